@@ -1,6 +1,5 @@
 """Client: talks to the masters of a running cluster."""
 
-import concurrent.futures
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, Self
 
 import msgspec
 
-from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, usual_token, wait_for
+from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, usual_token
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.job import Job, Urls
 from jobrunner.api.kv import Kv
@@ -39,6 +38,7 @@ from jobrunner.protocol.client import (
     ListJobs,
     PutBlob,
     Submitted,
+    SubmitWithBlobs,
     TransferLeadership,
     Transferred,
 )
@@ -59,12 +59,12 @@ from jobrunner.spec.settings import Settings
 if TYPE_CHECKING:
     from jobrunner.planner.build import BuiltJob
 
-Uploads = list["concurrent.futures.Future[Ack]"]
 
 _BACKUP_BYTES_MAX = 1 << 32
 _BACKUP_S = 600.0
 _PAUSE_S = 0.2
 _CLEAN_UP_S = 10.0  # An ended job's clean-up takes no longer.
+_SMALL_BLOB_SHARE = 16  # A blob of at most this part of a piece travels with its job: asking first would take longer.
 _SUBMIT_TRIES = 3
 
 
@@ -196,48 +196,40 @@ class Client:
         Raises Unknown with field `job`.
         """
         failpoint("client.submit.before")
-        uploads = self._upload_missing(built)
+        bytes_max = self.settings.limits.piece_bytes // _SMALL_BLOB_SHARE
+        small = {name: data for name, data in built.blobs.items() if len(data) <= bytes_max}
+        message = SubmitWithBlobs(built.submit, small)
+        self._upload_missing(built, message)
         try:
-            answer = self._submit_uploaded(built, uploads)
+            answer = self._submit_uploaded(built, message)
         except Unknown as error:
             job = built.submit.job
             raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
         failpoint("client.submit.after")
         return JobHandle(self._connection, answer.job)
 
-    def _submit_uploaded(self, built: "BuiltJob", uploads: Uploads) -> Submitted:
+    def _submit_uploaded(self, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
         """Submit the job, and try again as long as the reason for a refusal goes away."""
         for _ in range(_SUBMIT_TRIES - 1):
             try:
-                return self._connection.call(built.submit, Submitted)
+                return self._connection.call(message, Submitted)
             except Refused as refusal:
                 # In this order: the clean-up of an ended job also deletes its code, which this job may share.
                 output_is_free = self._wait_for_clean_up(refusal)
-                uploads += self._upload_missing(built)
-                for upload in uploads:
-                    wait_for(upload)
-                if not (output_is_free or uploads):
+                if not (self._upload_missing(built, message) or output_is_free):
                     raise
-                uploads = []
-        return self._connection.call(built.submit, Submitted)
+        return self._connection.call(message, Submitted)
 
-    def _upload_missing(self, built: "BuiltJob") -> Uploads:
-        """Upload the blobs that the masters lack. Return the last pieces, whose answers nobody has waited for.
-
-        The masters write these pieces and the job, which follows at once, to their disks together.
-        """
+    def _upload_missing(self, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
+        """Upload the blobs that neither the masters nor `message` have. Return whether there was one."""
         piece_bytes = self.settings.limits.piece_bytes
-        uploads: Uploads = []
-        for name in self._connection.call(HaveBlobs(list(built.blobs)), BlobsHeld).missing:
+        large = [name for name in built.blobs if name not in message.blobs]
+        missing = self._connection.call(HaveBlobs(large), BlobsHeld).missing if large else []
+        for name in missing:
             data = built.blobs[name]
-            pieces = [
-                PutBlob(name, offset, len(data), data[offset : offset + piece_bytes])
-                for offset in range(0, len(data), piece_bytes)
-            ]
-            for piece in pieces[:-1]:
-                self._connection.call(piece, Ack)
-            uploads.append(self._connection.start(pieces[-1], Ack))
-        return uploads
+            for offset in range(0, len(data), piece_bytes):
+                self._connection.call(PutBlob(name, offset, len(data), data[offset : offset + piece_bytes]), Ack)
+        return bool(missing)
 
     def _wait_for_clean_up(self, refusal: Refused) -> bool:
         """Return True if an ended job had the output only until its clean-up, which is over now."""

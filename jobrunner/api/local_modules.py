@@ -10,7 +10,7 @@ import importlib.util
 import os
 import sys
 from collections.abc import Iterable, Iterator
-from functools import cache
+from functools import cache, lru_cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from opcode import opmap
 from types import CodeType, ModuleType
@@ -21,6 +21,7 @@ from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import ModuleSource, Pickled
 
 MODULES_MAX = 2_000
+_SHORT_PICKLE_BYTES = 2_000
 _IMPORT = opmap["IMPORT_NAME"]
 _OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
@@ -37,8 +38,10 @@ def find_modules(pickled: Pickled) -> tuple[list[ModuleSource], list[str]]:
     Raises SpecError if there are more than MODULES_MAX local modules.
     """
     search = _ModuleSearch()
-    for name in _loaded():
-        if name.encode() in pickled.data:  # Other text may look like the name. Then a module travels for nothing.
+    text = pickled.data
+    # The cheaper test comes first: to search a short pickle, or to look at a module.
+    for name in list(sys.modules) if len(text) <= _SHORT_PICKLE_BYTES else _loaded():
+        if name.encode() in text:  # Other text may look like the name. Then a module travels for nothing.
             search.need(name)
     search.scan(pickled.codes, package="")
     modules = search.finish()
@@ -174,20 +177,25 @@ def _has_packages(directory: str) -> bool:
         return False
 
 
+@lru_cache(maxsize=256)  # Code objects are compared by their content, so a changed file is read again.
+def _instructions(code: CodeType) -> list[tuple[int, Any]]:
+    return [(one.opcode, one.argval) for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
+
+
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield the imports of one code object: the name of a module, and the names imported from it."""
     if _IMPORT not in code.co_code[::2]:
         return
-    instructions = [one for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
-    for number, one in enumerate(instructions):
-        if one.opcode != _IMPORT:
+    instructions = _instructions(code)
+    for number, (opcode, name) in enumerate(instructions):
+        if opcode != _IMPORT:
             continue
-        level, members = (before.argval for before in instructions[number - 2 : number])
+        level, members = (argument for _, argument in instructions[number - 2 : number])
         if not level:
-            yield one.argval, members or ()
+            yield name, members or ()
         elif package:
             above = package.rsplit(".", level - 1)[0]
-            yield f"{above}.{one.argval}" if one.argval else above, members or ()
+            yield f"{above}.{name}" if name else above, members or ()
 
 
 def _nested(code: CodeType | None) -> Iterator[CodeType]:

@@ -183,6 +183,7 @@ def prepare(
     if spec.has_reduce and request.reducers is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = isinstance(job.first.reduce, BuiltinReducer)
+    has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # Then no partition is split.
     built = build_job(
         spec,
         listing,
@@ -195,7 +196,7 @@ def prepare(
         user=request.user or _user(),
         capabilities=promises,
         has_builtin_reducer=foldable,
-        slots=slots() if foldable else 0,
+        slots=slots() if foldable and not has_one_map else 0,
         uncut=whole,
         shown_params=mask_params(request.params),
         command=request.command,

@@ -60,6 +60,7 @@ class DropBlobs(Command, frozen=True):
 
 class Submit(Command, frozen=True):
     job: SubmitJob
+    blobs: dict[Hash, bytes] = {}  # Its plan and code, unless they came before as pieces.
 
 
 class Kill(Command, frozen=True):

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import msgspec
 
 from jobrunner.errors import NotLeader, Refused, SessionEnded
-from jobrunner.ids import AttemptId, JobId, SessionId
+from jobrunner.ids import AttemptId, Hash, JobId, SessionId
 from jobrunner.master import task_views, views
 from jobrunner.master.changes import ChangeLog
 from jobrunner.master.commands import (
@@ -57,6 +57,7 @@ from jobrunner.protocol.client import (
     Story,
     SubmitJob,
     Submitted,
+    SubmitWithBlobs,
     TaskColumns,
     TransferLeadership,
     Transferred,
@@ -145,7 +146,8 @@ class Requests:
             GetWinners: self._winners,
             HaveBlobs: self._have_blobs,
             PutBlob: self._put_blob,
-            SubmitJob: self._submit,
+            SubmitJob: lambda message: self._submit(message, {}),
+            SubmitWithBlobs: lambda message: self._submit(message.job, message.blobs),
             KillJob: self._kill,
             PrioritizeJob: self._prioritize,
             GetJob: self._get_job,
@@ -294,15 +296,20 @@ class Requests:
 
     async def _put_blob(self, message: PutBlob) -> Ack:
         self._master.leading()
-        limits = self._master.settings.limits
-        if message.total > limits.job_bytes_max or len(message.data) > limits.frame_bytes_max:
-            raise Refused(f"a blob of {message.total} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
+        self._check_blob(message.total, message.data)
         await self._master.propose(PutPiece(message.hash, message.offset, message.total, message.data))
         return Ack()
 
-    async def _submit(self, message: SubmitJob) -> Submitted:
+    def _check_blob(self, total_bytes: int, piece: bytes) -> None:
+        limits = self._master.settings.limits
+        if total_bytes > limits.job_bytes_max or len(piece) > limits.frame_bytes_max:
+            raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
+
+    async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
         controller = self._master.leading()
         limits = self._master.settings.limits
+        for data in blobs.values():
+            self._check_blob(len(data), data)
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
@@ -313,7 +320,7 @@ class Requests:
 
             check_guard(guard, message.output)
             message = msgspec.structs.replace(message, guard=guard)
-        existing: bool = await self._propose_with_follow_ups(controller, Submit(message))
+        existing: bool = await self._propose_with_follow_ups(controller, Submit(message, blobs))
         return Submitted(message.job, existing)
 
     def _check_new(self, message: SubmitJob) -> None:

@@ -144,6 +144,8 @@ def _submit(state: MasterState, command: Submit) -> Result:
     if submit.job in state.jobs:
         return True
     _check_submit(submit)
+    for hash, data in command.blobs.items():
+        state.blobs.put(hash, 0, len(data), data)
     missing = [hash for hash in (submit.plan, submit.code) if not state.blobs.has(hash)]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is not here; send it first")

@@ -78,6 +78,13 @@ class SubmitJob(Message, frozen=True):
     guard: str = ""  # Where to hold a lock for the output. "": as the masters' settings say.
 
 
+class SubmitWithBlobs(Message, frozen=True):
+    """Store small blobs and submit the job that uses them, as one entry of the log."""
+
+    job: SubmitJob
+    blobs: dict[Hash, bytes]
+
+
 class Submitted(Message, frozen=True):
     job: JobId
     existing: bool
@@ -421,6 +428,7 @@ class Chronicle(Message, frozen=True):
 
 ClientMessage = (
     HaveBlobs | BlobsHeld | PutBlob | SubmitJob | Submitted | KillJob | PrioritizeJob | JobStatus | GetJob | WaitJob
+    | SubmitWithBlobs
     | ListJobs | JobList | FindJobs | JobsFound | GetAttempts | AttemptList | GetCluster | ClusterInfo | GetMember
     | MemberInfo | TransferLeadership | Transferred | GetStory | Story | GetColumns | TaskColumns | GetChronicle
     | Chronicle

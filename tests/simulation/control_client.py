@@ -14,7 +14,7 @@ from zlib import crc32
 import msgspec
 
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused
-from jobrunner.ids import JobId, StageName
+from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import (
     GetJob,
@@ -25,6 +25,7 @@ from jobrunner.protocol.client import (
     PutBlob,
     StageSpec,
     SubmitJob,
+    SubmitWithBlobs,
 )
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Needs, Priority, SplitRule, TaskKind
@@ -156,7 +157,13 @@ class SimClient(Actor):
         self.caller.ask(message, then, refused)
 
     def _put(self, job: SimJob) -> None:
-        """Blobs in two pieces each, then the job; from the start again if a blob is not there by then."""
+        """Blobs in two pieces each, then the job; from the start again if a blob is not there by then.
+
+        Half of the jobs bring their blobs along instead.
+        """
+        if crc32(b"blobs" + job.id.encode()) % 2:
+            self._submit(job, {blob_hash(data): data for data in (CODE, job.plan)})
+            return
         pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
         for data in (CODE, job.plan):
             cut = len(data) // 2
@@ -168,10 +175,13 @@ class SimClient(Actor):
 
     def _send(self, job: SimJob, pieces: list[msgspec.Struct]) -> None:
         if not pieces:
-            submit = job.submit(self.world.wall_ms(self.name))
-            self._ask(submit, lambda answer: self._accepted(job), lambda error: self._not_accepted(job, error))
+            self._submit(job, {})
             return
         self._ask(pieces[0], lambda answer: self._send(job, pieces[1:]), lambda error: self._put_later(job))
+
+    def _submit(self, job: SimJob, blobs: dict[Hash, bytes]) -> None:
+        submit = SubmitWithBlobs(job.submit(self.world.wall_ms(self.name)), blobs)
+        self._ask(submit, lambda answer: self._accepted(job), lambda error: self._not_accepted(job, error))
 
     def _put_later(self, job: SimJob) -> None:
         self.later(50 * MS, lambda: self._put_again(job))

@@ -29,7 +29,7 @@ class SimGuard:
     def protect(self, command: AnyCommand) -> AnyCommand:
         """Give some jobs the guard, as the masters' settings would."""
         if isinstance(command, Submit) and crc32(b"guard" + command.job.job.encode()) % 100 < 100 * self._share:
-            return Submit(replace(command.job, guard=GUARD))
+            return replace(command, job=replace(command.job, guard=GUARD))
         return command
 
     def look(self, master: Master) -> None:

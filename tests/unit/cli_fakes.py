@@ -33,6 +33,7 @@ from jobrunner.protocol.client import (
     Story,
     SubmitJob,
     Submitted,
+    SubmitWithBlobs,
     WaitJob,
     WorkerInfo,
 )
@@ -106,6 +107,9 @@ class FakeMasters:
                 assert offset == len(self.blobs.get(name, b""))
                 self.blobs[name] = self.blobs.get(name, b"") + data
                 return Ack()
+            case SubmitWithBlobs(job=submit, blobs=blobs):
+                self.blobs |= blobs
+                return await self.call(submit, deadline_s=deadline_s, timeout_s=timeout_s)
             case SubmitJob(job=job, output=output):
                 existing = job in self.jobs
                 if not existing:

@@ -28,7 +28,7 @@ from jobrunner.errors import (
 from jobrunner.host import default_slots
 from jobrunner.ids import JobId, job_id_from_number
 from jobrunner.planner.plan import decode_plan
-from jobrunner.protocol.client import JobState, JobStatus, PutBlob, SubmitJob
+from jobrunner.protocol.client import JobState, JobStatus, PutBlob, SubmitJob, SubmitWithBlobs
 from jobrunner.shuffle.partition import HASH_VERSION as SHUFFLE_HASH_VERSION
 from jobrunner.spec.settings import LimitsSection, Settings, WorkerSection
 
@@ -75,6 +75,14 @@ def test_submit_sends_the_blobs_and_then_the_job(
     assert set(masters.blobs) == {job.plan, job.code}
     assert (plan.params, plan.inputs[0].url, plan.output.url) == ({"n": "3"}, str(text), str(tmp_path / "out"))
     assert isinstance(masters.told[-1], SubmitJob)
+
+
+def test_a_tiny_job_is_submitted_by_one_call(masters: FakeMasters, text: Path, tmp_path: Path) -> None:
+    """Each call is a round trip, and each blob by itself is a round of the log."""
+    with Client.over(masters, settings=Settings()) as client:
+        client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
+    call, job = masters.told  # The fake tells itself the job.
+    assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == {job.plan, job.code}
 
 
 def test_code_that_went_with_another_job_is_sent_again(
