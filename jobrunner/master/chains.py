@@ -15,11 +15,14 @@ from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Needs
 from jobrunner.protocol.worker import FOLLOWERS_MAX
 
+_FEW_REDUCES = 4  # So many may wait for each other at one worker. If there are more, each needs a free slot there.
 
-def is_tiny(job: SubmitJob) -> bool:
-    """Return whether all tasks of a job may be one chain. Each of them takes one slot."""
+
+def is_tiny(job: SubmitJob, free_slots: int) -> bool:
+    """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
     tasks = [spec.tasks for spec in job.stages]
-    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= FOLLOWERS_MAX and job.needs == Needs()
+    reduces_max = min(max(_FEW_REDUCES, free_slots), FOLLOWERS_MAX)
+    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == Needs()
 
 
 def followers_of(set_up: Placement, job: SubmitJob) -> list[Placement]:

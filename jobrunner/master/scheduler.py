@@ -334,9 +334,12 @@ class Placer:
         set_up, room = self.placements[-1], self._room
         is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
         is_free = set_up.session in room.free and set_up.session not in room.held
-        if is_tiny(job) and is_free and not (is_capped or self._watch.open):
+        if not is_free or is_capped or self._watch.open:
+            return
+        slots, used = room.slots_of[set_up.session], room.free[set_up.session]
+        if is_tiny(job, slots - used):
             self.placements += followers_of(set_up, job)
-            room.update(set_up.session, room.slots_of[set_up.session], room.free[set_up.session] + 1)
+            room.update(set_up.session, slots, used + 1)
 
     def _may_set_up(self, job: JobRecord) -> bool:
         is_begun = job.submit.job in self._state.assigned.set_ups

@@ -243,7 +243,7 @@ class Winners(Message, frozen=True):
 
 # --- master to agent (pushed) ----------------------------------------------------------------------------------------
 
-FOLLOWERS_MAX = 3  # Attempts that may follow the same one. Their tokens come right after its own.
+FOLLOWERS_MAX = 16  # Attempts that may follow the same one. Their tokens come right after its own.
 
 
 class Start(Value, tag=True, frozen=True):

@@ -346,9 +346,11 @@ class Attempts:
         if start.after and (before is None or (before.report is not None and not has_result(before.report))):
             return [Refuse(f"{start.attempt}: the attempt before it has no result here")]
         attempt = self._attempts[start.token] = LocalAttempt(start)
-        if before is not None and before.report is None:
-            attempt.phase = Phase.FOLLOWING
-            return []
+        if before is not None:
+            before.followers += (start.token,)
+            if before.report is None:
+                attempt.phase = Phase.FOLLOWING
+                return []
         return [prepare(attempt, before)]
 
     def _make_ready(self, attempt: LocalAttempt) -> None:
@@ -359,7 +361,7 @@ class Attempts:
         """Keep the report until there is a verdict. Prepare the attempts that follow this one, or drop them."""
         attempt.phase, attempt.report = Phase.ENDED, report
         self._ended.add(attempt.start.token)
-        followers = followers_of(self._attempts, attempt.start.token)
+        followers = followers_of(self._attempts, attempt)
         if has_result(report):
             return [prepare(one, attempt) for one in followers]
         for one in followers:
@@ -367,9 +369,8 @@ class Attempts:
         return []
 
     def _drop(self, token: Token) -> None:
-        self._attempts.pop(token, None)
         self._ended.discard(token)
-        for one in followers_of(self._attempts, token):
+        for one in followers_of(self._attempts, self._attempts.pop(token, None)):
             if one.phase is Phase.FOLLOWING:
                 self._drop(one.start.token)
 

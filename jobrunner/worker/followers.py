@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping
 from jobrunner.ids import Token
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import (
-    FOLLOWERS_MAX,
     BlockOwner,
     CommitTaskDone,
     Ended,
@@ -25,17 +24,15 @@ GATHER_S = 0.025  # While slots are busy, ends are reported together after this 
 FOLLOWED_S = 0.2  # Ends of attempts whose followers run are reported after this time, or with the last follower.
 
 
-def followers_of(attempts: Mapping[Token, LocalAttempt], token: Token) -> list[LocalAttempt]:
+def followers_of(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
     """Return the attempts that follow this one, whether or not they have begun."""
-    next_ones = (attempts.get(Token(token + distance)) for distance in range(1, FOLLOWERS_MAX + 1))
-    return [one for one in next_ones if one is not None and one.start.after == token]
+    return [attempts[token] for token in before.followers if token in attempts] if before is not None else []
 
 
 def goes_on(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
     """Return whether an attempt that follows this one, directly or not, has not ended yet."""
-    return any(
-        one.phase is not Phase.ENDED or goes_on(attempts, one.start.token) for one in followers_of(attempts, token)
-    )
+    followers = followers_of(attempts, attempts.get(token))
+    return any(one.phase is not Phase.ENDED or goes_on(attempts, one.start.token) for one in followers)
 
 
 def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> float:

@@ -50,6 +50,7 @@ class LocalAttempt(msgspec.Struct):
     has_input: bool = False
     report: Ended | None = None
     run_us: int = 0
+    followers: tuple[Token, ...] = ()  # Some may have been dropped since.
     withdrawn: str = ""  # The reason, while it is not known whether the slot has begun the attempt.
 
     def describe(self, now: float) -> HeldAttempt:

@@ -8,15 +8,15 @@ from collections.abc import Callable, Container
 
 from jobrunner.ids import SlotOwner
 from jobrunner.planner.plan import JobPlan
-from jobrunner.worker.prefetch import SMALL_JOB_QUEUE_MAX
+from jobrunner.protocol.worker import FOLLOWERS_MAX
 
 _UNUSED_S = 5.0  # Shared slots wait so long for the next job with their code.
 
 
 def is_tiny(plan: JobPlan) -> bool:
-    """Return whether one slot is enough for all tasks: a map, and reduces that wait behind each other."""
+    """Return whether a job has one map and few reduces, so that it may come as one chain."""
     tasks = [stage.tasks for stage in plan.stages]
-    return tasks[0] == 1 and max(tasks) <= 1 + SMALL_JOB_QUEUE_MAX
+    return tasks[0] == 1 and max(tasks) <= FOLLOWERS_MAX
 
 
 class SlotOwners:

@@ -1,5 +1,6 @@
 """Chains: all tasks of a tiny job are assigned at once, to one worker."""
 
+import pytest
 from test_master_state import JOB, MAP, REDUCE, FakeCluster, cluster  # noqa: F401 - a fixture
 
 from jobrunner.ids import JobId, SessionId, StageName
@@ -13,11 +14,11 @@ from jobrunner.protocol.values import EndCause, OutputFile
 from jobrunner.protocol.worker import CommitTaskDone, Failed, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
 
 
-def begin(cluster: FakeCluster, slots: int = 1) -> tuple[SessionId, list[Start]]:  # noqa: F811
-    """Submit a job with one map and two reduces. Return its worker and what the worker got, by token."""
+def begin(cluster: FakeCluster, slots: int = 1, reduces: int = 2) -> tuple[SessionId, list[Start]]:  # noqa: F811
+    """Submit a job with one map. Return its worker and what the worker got, by token."""
     session = cluster.register(1, slots=slots)
     cluster.tick()
-    cluster.submit(maps=1, reduces=2)
+    cluster.submit(maps=1, reduces=reduces)
     cluster.tick()
     cluster.tick()
     return session, sorted(cluster.held[session].values(), key=lambda start: start.token)
@@ -32,6 +33,22 @@ def test_a_worker_gets_a_tiny_job_whole_and_each_attempt_after_the_one_that_it_n
     assert [start.attempt.stage for start in starts] == ["setup", "map", "reduce", "reduce"]
     assert (set_up.after, map.after) == (0, set_up.token)
     assert [start.after for start in reduces] == [map.token, map.token]
+
+
+@pytest.mark.parametrize(
+    ("slots", "reduces", "is_whole"), [(1, 4, True), (2, 5, False), (8, 8, True), (16, 16, True), (32, 17, False)]
+)
+def test_a_job_with_a_reduce_for_each_slot_of_its_worker_is_still_tiny(
+    cluster: FakeCluster,  # noqa: F811
+    slots: int,
+    reduces: int,
+    is_whole: bool,
+) -> None:
+    """That is the default number of reduces."""
+    session, (set_up, *followers) = begin(cluster, slots, reduces)
+    assert len(followers) == (1 + reduces if is_whole else 0)
+    cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
+    assert not cluster.state.attempts[session]
 
 
 def test_one_report_may_hold_a_whole_job_and_brings_the_publication_with_it(cluster: FakeCluster) -> None:  # noqa: F811

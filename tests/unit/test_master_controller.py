@@ -363,7 +363,7 @@ def test_a_new_job_is_not_put_behind_a_stranger_while_another_worker_is_idle(clu
     """What was assigned since the last tick was not counted: its first map waited ten hours, and was called running."""
     sessions = [cluster.register(number, slots=1) for number in range(2)]
     for number in range(2):
-        cluster.submit(maps=1, reduces=4, job=job_id_from_number(number + 1), output=f"/out{number}")
+        cluster.submit(maps=1, reduces=5, job=job_id_from_number(number + 1), output=f"/out{number}")
         cluster.tick()
         cluster.tick(beats=False)
     for session, start in cluster.running("setup"):  # Both reports come between two ticks.
