@@ -6,7 +6,7 @@ for that, and nothing here needs these modules.
 """
 
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, cast
 
 import numpy as np
@@ -109,10 +109,12 @@ def numbers_of(column: Any) -> Any:
     """Return a column of numbers, or of booleans as uint8, as a numpy array that shares its memory. Takes no nulls."""
     if isinstance(column, pa.ChunkedArray):
         column = pa.concat_arrays(column.chunks) if column.num_chunks != 1 else column.chunk(0)
-    if pa.types.is_boolean(column.type):
-        column = column.cast(pa.uint8())
     assert not column.null_count, column.type
     data = column.buffers()[1]
+    if pa.types.is_boolean(column.type):
+        byte, bit = divmod(column.offset, 8)
+        packed = np.frombuffer(data or b"", np.uint8)[byte:]
+        return np.unpackbits(packed, count=bit + len(column), bitorder="little")[bit:]
     kind = np.dtype(column.type.to_pandas_dtype())
     return np.frombuffer(data or b"", kind, len(column) if data else 0, column.offset * kind.itemsize if data else 0)
 
@@ -133,6 +135,7 @@ def binary_scalar(value: bytes, kind: Any = _BINARY) -> Any:
     return binary_column([value], kind)[0]
 
 
+@lru_cache(maxsize=64)
 def text_scalar(value: str) -> Any:
     """Return a text as an Arrow scalar, for Arrow's functions."""
     return binary_column([value.encode()]).cast(pa.string())[0]

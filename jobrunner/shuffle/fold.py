@@ -131,16 +131,16 @@ def constant(values: Any) -> int | None:
     """Return the number that all values of an int64 column have, or None."""
     if not pa.types.is_int64(values.type):
         return None
-    bounds = pc.min_max(values).as_py()
-    return int(bounds["min"]) if bounds["min"] == bounds["max"] else None
+    numbers = numbers_of(values)
+    return int(numbers[0]) if numbers.min() == numbers.max() else None
 
 
 def _sums_fit(values: Any) -> bool:
     """Return True if no sum of these numbers can wrap. Sums of floats never wrap."""
     if pa.types.is_float64(values.type):
         return True
-    bounds = pc.min_max(values)
-    return bool(max(abs(bounds["min"].as_py()), abs(bounds["max"].as_py())) * len(values) < 1 << 63)
+    numbers = numbers_of(values)
+    return max(-int(numbers.min()), int(numbers.max())) * len(values) < 1 << 63
 
 
 def _fold_one_by_one(rows: Any, reducer: BuiltinReducer) -> Any:

@@ -8,14 +8,15 @@ the data may repeat in such steps. The sample depends only on the data, so a map
 
 import zlib
 from collections.abc import Callable
+from heapq import nsmallest
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import aggregate, binary_column, number_column, numbers_of
+from jobrunner.arrow import number_column, numbers_of
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
-from jobrunner.shuffle.keys import decode_keys
+from jobrunner.shuffle.keys import decode_key
 
 _WHOLE_ROWS, _SAMPLE_MAX = 512, 4096
 _KEPT_MAX = 1024
@@ -53,10 +54,8 @@ class HeavyHitters:
         self._count()
         least = 0 if self._sampled == self._rows else self._rows / _SHARE_MIN
         kept = zip(self._keys[0].to_pylist(), self._weights[0].tolist(), strict=True) if self._keys else ()
-        heaviest = sorted(((key, rows) for key, rows in kept if rows > least), key=lambda item: (-item[1], item[0]))
-        del heaviest[KEYS_MAX:]
-        shown = decode_keys(binary_column([key for key, _ in heaviest]))
-        return tuple(KeyWeight(_shown(key), round(rows)) for key, (_, rows) in zip(shown, heaviest, strict=True))
+        heaviest = nsmallest(KEYS_MAX, ((-rows, key) for key, rows in kept if rows > least))
+        return tuple(KeyWeight(_shown(decode_key(key)), round(-rows)) for rows, key in heaviest)
 
     def _hold(self, keys: Any, weights: Any) -> None:
         self._keys.append(keys)
@@ -68,11 +67,10 @@ class HeavyHitters:
         """Join equal keys, and keep only the most frequent ones."""
         if not self._keys:
             return
-        held = pa.table({"key": pa.concat_arrays(self._keys), "rows": number_column(np.concatenate(self._weights))})
-        counted = aggregate(held, [("rows", "sum")]).combine_chunks()
-        weights = numbers_of(counted.column("rows_sum"))
+        held = pa.concat_arrays(self._keys).dictionary_encode()
+        weights = np.bincount(numbers_of(held.indices), np.concatenate(self._weights))
         heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
-        keys = counted.column("key").chunk(0).take(number_column(heaviest))
+        keys = held.dictionary.take(number_column(heaviest))
         self._keys, self._weights, self._held_rows, self._held_bytes = [], [], 0, 0
         self._hold(keys, weights[heaviest])
         self._held_rows = self._held_bytes = 0  # These are already counted.

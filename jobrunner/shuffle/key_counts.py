@@ -192,16 +192,15 @@ def as_array(column: Any) -> Any:
 
 
 _LONG_BYTES_MAX = 1 << 23  # Longer texts are grouped once there are so many bytes.
-_FEW_ROWS = 1_000  # For fewer keys, grouping is faster than integers.
+_FEW_ROWS = 8_000  # For fewer keys, Arrow's hash table is faster than integers.
 
 
 def count_rows(keys: Any) -> Any:
     """Return rows (key, count) of an encoded key column, in any order."""
-    if len(keys) > _FEW_ROWS:
-        counter, head = TextCounter(len(keys)), common_first_byte(keys)
-        if counter.add_short(keys, len(head)):
-            return counter.take(head)
-    return group_keys(keys)
+    if len(keys) <= _FEW_ROWS:
+        return make_rows(*pc.value_counts(keys).flatten())
+    counter, head = TextCounter(len(keys)), common_first_byte(keys)
+    return counter.take(head) if counter.add_short(keys, len(head)) else group_keys(keys)
 
 
 class TextCounter:

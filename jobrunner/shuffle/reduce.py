@@ -5,9 +5,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from jobrunner.shuffle.columns import concat_rows, rows_bytes, values_list
+from jobrunner.shuffle.columns import concat_rows, cut_rows, rows_bytes, values_list
 from jobrunner.shuffle.composite import split_batches
-from jobrunner.shuffle.fold import count_groups, fold_rows, vectorises
+from jobrunner.shuffle.fold import count_groups, fold_rows, fold_sorted, vectorises
 from jobrunner.shuffle.groups import doubled, grouped
 from jobrunner.shuffle.keys import decode_keys
 from jobrunner.shuffle.merge import fold_batches, merge_all
@@ -78,6 +78,9 @@ def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePl
     rows = _rows_that_fit(runs, limits)
     if rows is None or not vectorises(rows.column("value"), reducer):
         yield from merge_all(runs, limits, scratch, reducer)
+        return
+    if len(runs) == 1:
+        yield from cut_rows(fold_sorted(rows, reducer), rows_max=limits.batch_rows_max, bytes_max=limits.batch_bytes)
         return
     folded = fold_rows(rows, reducer)
     yield from sorted_pieces(folded, sort_order(folded.column("key")))

@@ -20,6 +20,7 @@ from jobrunner.shuffle.partition import row_words
 
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
 _ROUNDS_MAX = 12  # After so many rounds, Arrow sorts the ties by whole keys: they are long or mostly equal.
+_FEW_ROWS = 2_000  # Arrow sorts so many whole keys before the first round of words would be done.
 _MANY_ROWS = 1 << 12  # Fewer rows are not checked for repeated keys.
 _FEW = 8  # If less than one row in 8 has to move, only the groups of these rows are sorted.
 _SAMPLE_ROWS = 256  # Rows that tell whether keys repeat.
@@ -52,6 +53,8 @@ def sort_order(column: Any) -> Indices:
     """
     if len(column) < 2:
         return np.arange(len(column))
+    if len(column) <= _FEW_ROWS:
+        return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
     if len(column) >= _MANY_ROWS and _has_repeated_keys(column):
         return _sort_distinct_keys(column)
     keys = _key_words(column)

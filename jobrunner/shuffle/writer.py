@@ -28,7 +28,7 @@ from jobrunner.shuffle.keys import decode_keys
 from jobrunner.shuffle.merge import merge_all
 from jobrunner.shuffle.partition import PartitionFunction, hash_column, partition_of, rows_digest
 from jobrunner.shuffle.reducers import BuiltinReducer, Count, Distinct
-from jobrunner.shuffle.runs import FileRun, RowsRun, Run, even_batches, write_partition
+from jobrunner.shuffle.runs import FileRun, RowsRun, Run, write_partition
 from jobrunner.shuffle.sorting import sort_order, sorted_pieces
 from jobrunner.shuffle.timing import phase, phased
 from jobrunner.shuffle.total_order import cut_order
@@ -258,11 +258,15 @@ class MapOutputWriter:
     ) -> BlockSummary:
         path = Path(self._path)
         path.parent.mkdir(parents=True, exist_ok=True)
-        digest, rows = 0, 0
+        held = join_rows(self._held) if self._held else make_rows(KeyBuffer().take(), ValueBuffer(None).take())
+        self._held = []
+        # The digest does not depend on the order of rows. A few rows are digested at once, not once for each reducer.
+        are_few = not self._spills and 0 < rows_bytes(held) <= self._plan.batch_bytes
+        digest, rows = rows_digest(held.column("key"), held.column("value")) if are_few else 0, 0
         with PartitionFile(path.with_suffix(".tmp")) as file:
-            for batches in self._final_partitions():
+            for batches in self._final_partitions(held):
                 digested = _DigestedBatches(batches)
-                rows += write_partition(file, digested, self._plan)
+                rows += write_partition(file, batches if are_few else digested, self._plan)
                 digest += digested.digest
             if extra_partition is not None:
                 rows += write_partition(file, extra_partition.batches(), self._plan)
@@ -282,13 +286,11 @@ class MapOutputWriter:
         weights = Weights(heaviest_partitions(file.lengths, file.rows), self._heavy_hitters.heaviest())
         return BlockSummary(digest, rows, size, len(self._spills), weights)
 
-    def _final_partitions(self) -> Iterator[Iterable[Any]]:
+    def _final_partitions(self, held: Any) -> Iterator[Iterable[Any]]:
         """Yield the sorted batches of each reducer."""
-        held = join_rows(self._held) if self._held else make_rows(KeyBuffer().take(), ValueBuffer(None).take())
-        self._held = []
         for reducer, order in enumerate(self._partitions(held)):
             if not self._spills:
-                yield even_batches(sorted_pieces(held, order, bytes_max=self._plan.batch_bytes), self._plan)
+                yield sorted_pieces(held, order, bytes_max=self._plan.batch_bytes)
                 continue
             runs: list[Run] = [spill[reducer] for spill in self._spills]
             runs.append(RowsRun(held, order, self._plan))

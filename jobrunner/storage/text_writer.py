@@ -83,7 +83,7 @@ class TextWriter:
         nothing, tab, end = (text_scalar(text) for text in ("", "\t", "\n"))
         ends = pc.binary_join_element_wise(values.cast(pa.string()), nothing, end)
         lines = pc.binary_join_element_wise(keys, ends, tab)
-        data = lines.buffers()[2].to_pybytes()[: int(pc.sum(pc.binary_length(lines)).as_py() or 0)]
+        data = lines.buffers()[2].to_pybytes()[: lines.view(pa.binary()).total_values_length]
         if data.count(b"\t") != len(keys) or data.count(b"\n") != len(keys) or b"\r" in data or b"\\" in data:
             return False
         self._file.write(data)

@@ -1,6 +1,7 @@
 """The order of encoded keys is that of their bytes, and equal ones keep theirs."""
 
 import random
+from collections.abc import Iterator
 from unittest.mock import patch
 
 import pyarrow as pa
@@ -15,6 +16,12 @@ from jobrunner.shuffle.sorting import sort_order, sort_rows, sorted_pieces
 # Keys that agree in their first bytes, end in zeros, or are each other's beginning.
 parts = st.sampled_from([b"", b"\x00", b"\x06", b"a", b"ab\x00", b"abcdefgh", b"\xff", b"\x06abcdefg"])
 keys = st.lists(parts, max_size=4).map(b"".join) | st.binary(max_size=3)
+
+
+@pytest.fixture(autouse=True, scope="module", params=[0, sorting._FEW_ROWS], ids=["by words", "few by Arrow"])
+def few_rows(request: pytest.FixtureRequest) -> Iterator[None]:
+    with patch.object(sorting, "_FEW_ROWS", request.param):
+        yield
 
 
 def expected(column: list[bytes]) -> list[int]:
