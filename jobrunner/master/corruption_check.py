@@ -281,12 +281,15 @@ class CorruptionCheck:
         """
         self._inconclusive = True
 
+    def may_be_due(self, now: float) -> bool:
+        return bool(self._check_s) and now >= self._due
+
     def due(self, state: MasterState, now: float) -> HashState | None:
         """Return the command to propose, if a part is due. Only the leader asks, at each tick.
 
         An idle cluster is checked until all masters have answered, with ever longer pauses.
         """
-        if not self._check_s or now < self._due:
+        if not self.may_be_due(now):
             return None
         if self._next == START and not self._begins(now):
             return None

@@ -66,7 +66,7 @@ class CorruptionMonitor:
         return web.Response(status=404) if known is None else web.Response(body=msgspec.json.encode(known))
 
     def tick(self, state: MasterState, now: float) -> None:
-        if self._running is not None or len(list(self._members())) < 2:
+        if self._running is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:
             return
         command = self._check.due(state, now)
         if command is not None:

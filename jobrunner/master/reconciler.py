@@ -8,6 +8,7 @@ may be too old to tell. So the worker is asked first, because restarting a reduc
 """
 
 from collections.abc import Container, Mapping
+from itertools import filterfalse, islice
 from typing import TypeVar
 
 import msgspec
@@ -118,7 +119,7 @@ class WorkerReconciler(msgspec.Struct):
         if self.forgotten.keys() == forgettable.keys():  # The usual case. This check is quick.
             return []
         _keep_only(self.forgotten, forgettable)
-        jobs = [job for job in forgettable if job not in self.forgotten][:count_max]
+        jobs = list(islice(filterfalse(self.forgotten.__contains__, forgettable), count_max))
         self.forgotten |= dict.fromkeys(jobs, sequence)
         return [Forget(job) for job in jobs]
 
@@ -152,5 +153,5 @@ def _drop_above(sent: dict[Key, int], received: int) -> None:
 
 
 def _keep_only(sent: dict[Key, int], keys: Container[object]) -> None:
-    for key in [key for key in sent if key not in keys]:
+    for key in list(filterfalse(keys.__contains__, sent)):
         del sent[key]

@@ -1,7 +1,7 @@
 """Fetches what attempts need before they can run, each thing once for all attempts.
 
     plan, code           ── GET /blobs/<hash> from a master ──► a file, checked against its hash
-    MapOutputs, Winners  ── a call to the leader ──► a file that slots read
+    MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or a part of their message
 
 Small ones come with the instruction and are not fetched.
 """
@@ -9,7 +9,7 @@ Small ones come with the instruction and are not fetched.
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -31,12 +31,16 @@ from jobrunner.rpc.client import MasterClient
 from jobrunner.spec.settings import Settings
 from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob
 from jobrunner.worker.followers import outputs_here
+from jobrunner.worker.ipc import Outputs
+
+T = TypeVar("T")
+Key = tuple[str, ...]  # Kind and name.
 
 _FETCHES_MAX = 8  # At the same time. Each one has a connection of its own.
 
 
 class ArtifactCache:
-    """Keeps plans in memory, and all else in files.
+    """Keeps plans and short outputs in memory, and all else in files.
 
     Its methods raise the errors of MasterClient, OSError if the disk fails, and CorruptData.
     """
@@ -46,9 +50,10 @@ class ArtifactCache:
         self._masters = masters
         self._bytes_max = settings.limits.job_bytes_max
         self._plans: dict[Hash, JobPlan] = {}
-        self._files: dict[tuple[str, ...], str] = {}  # By kind and name.
+        self._files: dict[Key, str] = {}  # Of blobs.
+        self._outputs: dict[Key, Outputs] = {}
         self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
-        self._fetching: dict[tuple[str, ...], asyncio.Task[str]] = {}
+        self._fetching: dict[Key, asyncio.Task[Any]] = {}
 
     def cached_plan(self, plan: Hash) -> JobPlan | None:
         return self._plans.get(plan)
@@ -62,41 +67,42 @@ class ArtifactCache:
 
     async def blob(self, blob: Hash) -> str:
         """Return the file of a blob."""
-        return await self._once(("blob", blob), lambda: self._fetch_blob(blob))
+        return await self._once(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
-    def cached_outputs(self, start: Start) -> str | None:
+    def cached_outputs(self, start: Start) -> Outputs | None:
         """Return the same as `outputs` if no fetch is necessary, else None."""
         key = _outputs_key(start)
-        return "" if key is None else self._files.get(key)
+        return Outputs() if key is None else self._outputs.get(key)
 
-    async def outputs(self, start: Start) -> str:
-        """Return the file of the MapOutputs that the attempt reads, or of the Winners that it publishes; "" if none."""
+    async def outputs(self, start: Start) -> Outputs:
+        """Return the MapOutputs that the attempt reads, or the Winners that it publishes, if any."""
         key = _outputs_key(start)
         if key is None:
-            return ""
+            return Outputs()
         job = start.attempt.job
         if start.reads:
             question: GetMapOutputs | GetWinners = GetMapOutputs(job, start.reads, start.version)
         else:
             question = GetWinners(job)
-        return await self._once(key, lambda: self._fetch_outputs(key, question))
+        return await self._once(self._outputs, key, lambda: self._fetch_outputs(key, question))
 
     def keep_piggyback(self, message: Instruct) -> None:
         """Keep what came with an instruction. If the disk fails, it is fetched later."""
         with contextlib.suppress(OSError):
             for blob in message.blobs:
                 name = blob_hash(blob)
-                self._files[("blob", name)] = keep_blob(self._directory, name, blob)
+                if ("blob", name) not in self._files:
+                    self._files[("blob", name)] = keep_blob(self._directory, name, blob)
             for start in message.items:
                 if isinstance(start, Start) and start.token in message.answers and (key := _outputs_key(start)):
-                    self._files[key] = self._keep_outputs(key, message.answers[start.token])
+                    self._outputs[key] = self._keep_outputs(key, message.answers[start.token])
 
     def keep_source(self, start: Start, done: MapDone, session: SessionId, address: str) -> None:
         """Keep where an attempt finds its input, which was made here. If the disk fails, it is fetched later."""
         key, owner = _outputs_key(start), BlockOwner(session, self._directory.uuid, address)
         if key is not None:
             with contextlib.suppress(OSError):
-                self._files[key] = self._keep_outputs(key, outputs_here(start, done, owner))
+                self._outputs[key] = self._keep_outputs(key, outputs_here(start, done, owner))
 
     def jobs(self) -> set[JobId]:
         """Jobs whose plans are here."""
@@ -108,8 +114,10 @@ class ArtifactCache:
         for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
         used = {kept.code for kept in self._plans.values()} | set(self._plans)
-        for key in [key for key in self._files if key[1] == job or key[1] in dropped - used]:
-            del self._files[key]
+        for blob in dropped - used:
+            self._files.pop(("blob", blob), None)
+        for key in [key for key in self._outputs if key[1] == job]:
+            del self._outputs[key]
         return sorted(dropped - used)
 
     async def _fetch_blob(self, blob: Hash) -> str:
@@ -119,35 +127,35 @@ class ArtifactCache:
             data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
         return keep_blob(self._directory, blob, data)
 
-    async def _fetch_outputs(self, key: tuple[str, ...], question: GetMapOutputs | GetWinners) -> str:
+    async def _fetch_outputs(self, key: Key, question: GetMapOutputs | GetWinners) -> Outputs:
         page = whole = await self._masters.call(question)
         while isinstance(page, MapOutputs | Winners) and page.more:
             page = await self._masters.call(msgspec.structs.replace(question, offset=_rows(whole)))
             whole = _join(whole, page)
         return self._keep_outputs(key, whole)
 
-    def _keep_outputs(self, key: tuple[str, ...], outputs: msgspec.Struct) -> str:
+    def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> Outputs:
         return keep_outputs(self._directory, JobId(key[1]), "-".join((key[0], *key[2:])), outputs)
 
-    async def _once(self, key: tuple[str, ...], fetch: Callable[[], Coroutine[Any, Any, str]]) -> str:
-        """Return a file, fetched once for all callers. If the fetch fails, all present callers get the error."""
-        if key in self._files:
-            return self._files[key]
-        task = self._fetching.get(key)
+    async def _once(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return an artifact, fetched once for all callers. If the fetch fails, all present callers get the error."""
+        if key in kept:
+            return kept[key]
+        task: asyncio.Task[T] | None = self._fetching.get(key)
         if task is None:
-            task = self._fetching[key] = asyncio.create_task(self._fetch(key, fetch))
+            task = self._fetching[key] = asyncio.create_task(self._fetch(kept, key, fetch))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # No caller may be left.
         return await asyncio.shield(task)
 
-    async def _fetch(self, key: tuple[str, ...], fetch: Callable[[], Coroutine[Any, Any, str]]) -> str:
+    async def _fetch(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         try:
-            self._files[key] = await fetch()
-            return self._files[key]
+            kept[key] = await fetch()
+            return kept[key]
         finally:
             del self._fetching[key]
 
 
-def _outputs_key(start: Start) -> tuple[str, ...] | None:
+def _outputs_key(start: Start) -> Key | None:
     """Return the key of the outputs that an attempt needs, or None."""
     if start.reads:
         return ("outputs", start.attempt.job, start.reads, str(start.version))

@@ -5,9 +5,9 @@ this.
 """
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import msgspec
 
@@ -21,40 +21,50 @@ from jobrunner.worker import ipc
 _PROGRESS_S = 5.0
 
 
-def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> CommitTaskDone:
+def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
     """Run one commit task. Raises StorageFailed, CorruptData or OSError if it may succeed when it is tried again."""
     start = run.start
     committer = committer_for(plan)
     outcome, detail = "done", ""
-    with _report_progress(progress):
-        try:
-            if start.kind is TaskKind.SETUP:
-                committer.set_up()
-            elif start.kind is TaskKind.PUBLISH:
-                committer.publish(msgspec.msgpack.decode(Path(run.outputs).read_bytes(), type=Winners))
-            elif start.kind is TaskKind.RETRACT:
-                outcome = committer.retract()
-            else:
-                assert start.kind is TaskKind.CLEANUP, start.kind
-                committer.clean_up()
-        except CommitRefused as error:
-            outcome, detail = "refused", str(error)
+    try:
+        if start.kind is TaskKind.SETUP:
+            committer.set_up()
+        elif start.kind is TaskKind.PUBLISH:
+            committer.publish(msgspec.msgpack.decode(run.outputs.read(), type=Winners))
+        elif start.kind is TaskKind.RETRACT:
+            outcome = committer.retract()
+        else:
+            assert start.kind is TaskKind.CLEANUP, start.kind
+            committer.clean_up()
+    except CommitRefused as error:
+        outcome, detail = "refused", str(error)
     return CommitTaskDone(start.attempt, start.token, outcome, detail)
 
 
-@contextmanager
-def _report_progress(progress: Callable[[], None]) -> Iterator[None]:
-    """Report progress all the time. A commit task may work long on many files, and the committer has its own limits."""
-    done = threading.Event()
+class ProgressTicker:
+    """Reports progress all the time. A commit task may work long on many files, and the committer has its own limits.
 
-    def report() -> None:
-        while not done.wait(_PROGRESS_S):
-            progress()
+    One thread serves all tasks of a slot: to start one takes as long as a short task.
+    """
 
-    thread = threading.Thread(target=report, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._progress: Callable[[], None] | None = None
+        threading.Thread(target=self._tick, name="progress", daemon=True).start()
+
+    @contextmanager
+    def calling(self, progress: Callable[[], None]) -> Iterator[None]:
+        """Call `progress` every few seconds, and never after the context has ended."""
+        self._progress = progress
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._progress = None
+
+    def _tick(self) -> None:
+        while True:
+            time.sleep(_PROGRESS_S)
+            with self._lock:
+                if self._progress is not None:
+                    self._progress()

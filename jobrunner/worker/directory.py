@@ -2,7 +2,7 @@
 
     worker-N/directory.json          {"uuid", "cluster_id"}, written once
     worker-N/blobs/<hash>            plans and code, checked against their hash
-    worker-N/answers/<job>/...       MapOutputs and Winners, as files that slots read
+    worker-N/answers/<job>/...       long MapOutputs and Winners, as files that slots read
     worker-N/scratch/<job>/slot-1/   of one slot; emptied after each attempt, deleted after the slot has exited
     worker-N/blocks/<job>/...        block files: map output
     worker-N/trash/                  is being deleted
@@ -33,6 +33,7 @@ from jobrunner.protocol.worker import Start
 from jobrunner.shuffle.blocks import block_path
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import is_local
+from jobrunner.worker.ipc import OUTPUTS_BYTES_MAX, Outputs
 
 IDENTITY_FILE = "directory.json"
 _HASH = re.compile(r"[0-9a-f]{64}")
@@ -137,13 +138,16 @@ def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
     return path
 
 
-def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> str:
-    """Store MapOutputs or Winners for slots to read, and return the file. Raises OSError."""
+def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> Outputs:
+    """Encode MapOutputs or Winners for slots to read. Raises OSError."""
+    data = msgspec.msgpack.encode(outputs)
+    if len(data) <= OUTPUTS_BYTES_MAX:
+        return Outputs(data=data)
     folder = directory.below("answers", job)
     os.makedirs(folder, mode=0o700, exist_ok=True)
     path = os.path.join(folder, name)
-    write_atomically(path, msgspec.msgpack.encode(outputs), sync_file=False, sync_name=False)
-    return path
+    write_atomically(path, data, sync_file=False, sync_name=False)
+    return Outputs(path)
 
 
 def empty_directory(path: str) -> None:

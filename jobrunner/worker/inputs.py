@@ -130,7 +130,7 @@ def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, scratch: Path, progress:
 
     Raises LostOutput, Denied, OSError.
     """
-    outputs = msgspec.msgpack.decode(Path(run.outputs).read_bytes(), type=MapOutputs)
+    outputs = msgspec.msgpack.decode(run.outputs.read(), type=MapOutputs)
     share = run.start.share
     fetched = fetch_runs(
         outputs,

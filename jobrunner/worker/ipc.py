@@ -18,6 +18,7 @@ import struct
 import sys
 import termios
 import threading
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -33,6 +34,7 @@ FDS_MAX = 4
 CAN_PREFETCH = sys.platform == "linux"  # Elsewhere a slot cannot see whether the agent has read its output.
 ATTEMPT_SOCKET = socket.SOCK_SEQPACKET if CAN_PREFETCH else socket.SOCK_DGRAM  # One packet for each attempt.
 ATTEMPT_BYTES_MAX = 65_536
+OUTPUTS_BYTES_MAX = 4_096 if CAN_PREFETCH else 0  # In such a packet. On macOS a whole packet has only 2 KiB.
 
 
 class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
@@ -123,6 +125,16 @@ class ChildExited(IpcMessage, frozen=True):
 # --- agent to slot ---------------------------------------------------------------------------------------------------
 
 
+class Outputs(msgspec.Struct, frozen=True, array_like=True):
+    """Encoded MapOutputs or Winners. Long ones are in a file."""
+
+    file: str = ""
+    data: bytes = b""
+
+    def read(self) -> bytes:
+        return Path(self.file).read_bytes() if self.file else self.data
+
+
 class ExecuteAttempt(IpcMessage, frozen=True):
     """Run one attempt. It names files that hold all that the masters know: a slot never talks to them."""
 
@@ -134,7 +146,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     cluster_token: str
     certificates: Certificates | None = None
     memory_bytes: int = 0  # Limit of the attempt; 0: none.
-    outputs: str = ""  # File of the MapOutputs that it reads, or of the Winners that it publishes.
+    outputs: Outputs = Outputs()  # The MapOutputs that it reads, or the Winners that it publishes.
     gpus: tuple[str, ...] = ()  # The slot's own. A slot keeps them for all its attempts.
 
 

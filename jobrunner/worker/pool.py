@@ -202,7 +202,7 @@ class Pool:
         job.fork_server.job, job.fork_server.state = job, ForkServerState.IMPORTING
         job.fork_server.output.add_attempt(make_log)
         job.fork_server.link.send(job.request)
-        if self._spare_server_timer is None:
+        if self._spare_server_timer is None and not self._one_job:
             self._spare_server_timer = asyncio.get_running_loop().call_later(_SPARE_SERVER_S, self._add_spare_server)
 
     def _on_fork_server_message(self, server: _ForkServerChild, message: ipc.FromForkServer) -> None:
@@ -302,7 +302,7 @@ class Pool:
         slot = self._slots[number]
         slot.output.add_attempt(make_log)
         slot.attempts.send(run)
-        if slot.output.attempts > 1:  # Short attempts: read many of their ends at once, a few milliseconds late.
+        if slot.output.attempts > 1 and not run.start.reads:  # Short maps: read many ends at once, a little late.
             slot.link.listen(False)
             if self._poll_timer is None:
                 self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)

@@ -178,7 +178,7 @@ def reap() -> list[Exit]:
 def children() -> list[int]:
     """Return the pids of all children that are not reaped, also of adopted ones. Empty if the system does not tell."""
     try:
-        with open(f"/proc/self/task/{os.getpid()}/children") as file:
+        with open(f"/proc/self/task/{os.getpid()}/children", "rb", buffering=0) as file:
             return [int(word) for word in file.read().split()]
     except OSError:
         return []

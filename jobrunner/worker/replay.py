@@ -78,7 +78,7 @@ class Replay(msgspec.Struct):
             scratch=str(self.home / "scratch"),
             directory_id=_HERE,
             cluster_token="",
-            outputs=outputs,
+            outputs=ipc.Outputs(outputs),
         )
         return self._code[spec.name].run_attempt(run, lambda: None, lambda: None)
 

@@ -35,7 +35,7 @@ from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.storage.text_writer import TextWriter
 from jobrunner.worker import ipc
 from jobrunner.worker.attempts import USER_KINDS
-from jobrunner.worker.commit_task import run_commit_task
+from jobrunner.worker.commit_task import ProgressTicker, run_commit_task
 from jobrunner.worker.context import seed
 from jobrunner.worker.gpus import VISIBLE_GPUS
 from jobrunner.worker.job_code import JobCode, load_code, load_plan
@@ -71,6 +71,7 @@ class SlotProcess:
         self._heap_limit = 0  # The limit to which malloc was last adapted.
         self._spent = False  # The attempt may have left state in this process.
         self._returned_memory_at = -GRACE_S
+        self._ticker: ProgressTicker | None = None
 
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
@@ -109,13 +110,15 @@ class SlotProcess:
 
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
         start = run.start
-        seed(start.attempt.task)
 
         def progress() -> None:
             self._agent.send(ipc.ProgressMade(start.token))
 
         if start.kind not in USER_KINDS:
-            return run_commit_task(run, load_plan(run.plan), progress)
+            self._ticker = self._ticker or ProgressTicker()
+            with self._ticker.calling(progress):
+                return run_commit_task(run, load_plan(run.plan))
+        seed(start.attempt.task)
         os.environ["TRACEPARENT"] = traceparent(start.attempt.job, start.attempt.stage)
         if self._code is None or self._code.plan_file != run.plan:
             self._code = load_code(self._code_file, run.plan) if self._code is None else self._code.for_job(run.plan)

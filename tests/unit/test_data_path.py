@@ -120,7 +120,9 @@ class Case:
             id = AttemptId(JobId("j-x"), StageName(kind.name.lower()), number, 0)
             start = Start(id, Token(self._token), kind, Hash(""), StageName(reads), share=how.get("share"))
             directory, scratch = str(self.home), str(self.home / "scratch")
-            run = ipc.ExecuteAttempt(start, "", directory, scratch, "here", "", outputs=how.get("outputs", ""))
+            run = ipc.ExecuteAttempt(
+                start, "", directory, scratch, "here", "", outputs=ipc.Outputs(how.get("outputs", ""))
+            )
             return function(run, plan, code, lambda: None, lambda: None)
 
         def answer(done: list[MapDone]) -> str:
@@ -179,7 +181,9 @@ def as_text(pairs: Pairs) -> bytes:
 def play(seed: int, home: Path) -> None:
     case = Case(seed, home)
     with ExitStack() as stack:
-        small = {"buffer.ROWS_MAX": 7, "combiner.ROWS_MAX": 7, "buffer.CHUNK": 3, "key_counts._FEW_ROWS": 0}
+        small = {"buffer.ROWS_MAX": 7, "combiner.ROWS_MAX": 7, "buffer.CHUNK": 3}
+        if seed % 3:  # The others take the ways for few rows.
+            small |= {"key_counts._FEW_ROWS": 0, "sorting._FEW_ROWS": 0}
         for name, value in small.items():
             stack.enter_context(patch(f"jobrunner.shuffle.{name}", value))
         stack.enter_context(patch("jobrunner.worker.reduce_task.committer_for", lambda plan: case))
