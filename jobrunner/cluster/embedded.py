@@ -160,8 +160,11 @@ def prefork_embedded() -> EmbeddedLauncher:
     In between, import all that the cluster's processes and the client need, so that the forks share the modules.
     """
     from jobrunner.gc_pause import gc_paused
-    from jobrunner.worker.forkserver import start_fork_server
-    from jobrunner.worker.processes import run_child
+
+    with gc_paused():
+        _import_for_all()
+        from jobrunner.worker.forkserver import start_fork_server
+        from jobrunner.worker.processes import run_child
 
     fork_server = start_fork_server(one_job=True)
     with gc_paused():
@@ -258,6 +261,7 @@ class _Supervisor:
         self._path = path
         hold(path)  # The forks inherit the lock: the directory is in use as long as one of them lives.
         directory = ClusterDir.read(path)
+        directory.settings()  # Parsed once for all children.
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._master, directory, daemon.id)))
         for daemon in directory.file.workers:
@@ -370,8 +374,18 @@ class _Supervisor:
                     os.waitpid(child.pid, 0)
 
 
+def _import_for_all() -> None:
+    """Import what both the fork server and the other processes need. None of it imports numpy or Arrow."""
+    import jobrunner.api.job
+    import jobrunner.commit.committer
+    import jobrunner.planner.code_bundle
+    import jobrunner.worker.attempts
+    import jobrunner.worker.directory  # noqa: F401
+
+
 def _import_for_children() -> None:
     """Import all that every master and worker needs, so that the forks share it."""
+    import encodings.idna  # noqa: F401 - the first connection of each process would import it
     import gc
 
     from jobrunner.rpc.aiohttp_import import import_aiohttp
@@ -381,8 +395,10 @@ def _import_for_children() -> None:
     import jobrunner.master.daemon
     import jobrunner.worker.main  # noqa: F401
     from jobrunner.protocol.messages import message_decoder
+    from jobrunner.spec.settings_file import parse_settings
 
     message_decoder()
+    parse_settings("", "")  # The first call studies the types of all settings.
 
     with contextlib.suppress(ImportError):
         import uvloop  # noqa: F401

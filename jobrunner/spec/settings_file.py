@@ -9,6 +9,7 @@ import json
 import sys
 import tomllib
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -56,6 +57,7 @@ def read_settings(path: Path) -> Settings:
         raise SpecError(f"{path}: not TOML: {error}") from error
 
 
+@lru_cache(maxsize=1)  # The processes of an embedded cluster inherit the result.
 def parse_settings(text: str, source: str) -> Settings:
     """Read settings from a TOML text. `source` names the text in errors. Raises SpecError."""
     try:
