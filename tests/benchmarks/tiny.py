@@ -1,0 +1,145 @@
+"""A word count of 10 kB: this tree, earlier trees and other programs, in turns. Every side's output is checked.
+
+    python -m tests.benchmarks.tiny warm INPUT --base TREE [--peers PEERS --python PYTHON] [--rounds 5]
+    python -m tests.benchmarks.tiny cold INPUT --base TREE [--rounds 15]
+
+INPUT is a directory with a text file. TREE is a worktree of an earlier version; there may be several. PEERS is the
+folder with the other programs' scripts, and PYTHON has Ray and Dask.
+
+warm: 40 jobs with four parts, one behind the other, on three masters and two slots. Time is the median from the call of
+submit until wait() returns. Processor time is that of all processes, for each job.
+cold: `jobrunner run`, beside a process that only imports the libraries that a run needs.
+
+Printed are medians of the rounds, and the median of each round's ratio of this tree to the side.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import resource
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from jobrunner.testing.local import LocalCluster, descendants
+from tests.benchmarks.warm import count_again
+
+HERE = Path(__file__).resolve().parents[2]
+_JOBS = 40
+_LIBRARIES = """
+import gc, os
+gc.disable()
+os.environ["OPENBLAS_NUM_THREADS"] = "1"
+from jobrunner.rpc.aiohttp_import import import_aiohttp
+import_aiohttp()
+import aiohttp.web, cloudpickle, msgspec, numpy, pyarrow.compute, typer, uvloop
+os._exit(0)
+"""
+
+Figures = dict[str, float]  # In seconds.
+
+
+def processor_s(cluster: LocalCluster) -> float:
+    """Return the processor time of this process and of the cluster's, also of those that have ended."""
+    ticks = 0
+    for daemon in (*cluster.masters, *cluster.workers):
+        for pid in {daemon.pid, *descendants(daemon.pid)}:
+            with contextlib.suppress(OSError):
+                ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
+    return time.process_time() + ticks / os.sysconf("SC_CLK_TCK")
+
+
+def run_warm_jobs(source: Path, output: Path) -> Figures:
+    """Measure the version that this process has imported."""
+    with LocalCluster(3, 1, 2) as cluster:
+        count_again(cluster, source, output.with_name("first"), parts=4, repeat=2)
+        before_s = processor_s(cluster)
+        median_s = count_again(cluster, source, output, parts=4, repeat=_JOBS)["warm_job_median_s"]
+        return {"time": median_s, "processor": (processor_s(cluster) - before_s) / _JOBS}
+
+
+def run(tree: Path, *command: object) -> str:
+    """Run a command with the modules of `tree`. Return its last line."""
+    environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
+    done = subprocess.run(list(map(str, command)), cwd=tree, env=environment, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr.decode()
+    return done.stdout.decode().strip().rpartition("\n")[2]
+
+
+def timed(tree: Path, *arguments: object) -> Figures:
+    used_s, began = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]), time.perf_counter()
+    run(tree, sys.executable, *arguments)
+    time_s = time.perf_counter() - began
+    return {"time": time_s, "processor": sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used_s}
+
+
+def cold(tree: Path, source: Path, output: Path) -> Figures:
+    return timed(tree, "-m", "jobrunner", "run", "examples/wordcount.py", source, "--output", output)
+
+
+def warm(tree: Path, source: Path, output: Path) -> Figures:
+    return json.loads(run(tree, sys.executable, "-P", __file__, "side", source, "--output", output))
+
+
+def peer(command: list[object], source: Path, output: Path) -> Figures:
+    line = run(output.parent, *command, "--input", source, "--output", output, "--repeat", _JOBS)
+    return {"time": json.loads(line)["warm_job_median_s"]}
+
+
+def checked(side: Callable[[Path, Path], Figures], source: Path) -> Figures:
+    counts = Counter(word for file in source.iterdir() for word in file.read_text().split())
+    with tempfile.TemporaryDirectory(prefix="jobrunner-tiny-") as name:
+        figures = side(source, Path(name, "out"))
+        lines = [line for part in Path(name, "out").glob("[!_.]*") for line in part.read_text().splitlines()]
+    assert sorted(lines) == sorted(f"{word}\t{count}" for word, count in counts.items()), side
+    return figures
+
+
+def compare(sides: dict[str, Callable[[], Figures]], rounds: int) -> None:
+    """The first round does not count: it compiles modules."""
+    _, *results = [{name: side() for name, side in sides.items()} for _ in range(1 + rounds)]
+    for name in sides:
+        print(f"{name:16}", end="")
+        for what in results[0][name]:
+            seconds = [one[name][what] for one in results]
+            ratio = statistics.median(one["this tree"][what] / one[name][what] for one in results)
+            spread = f"[{1000 * min(seconds):.0f}..{1000 * max(seconds):.0f}]"
+            print(f"  {what} {1000 * statistics.median(seconds):6.1f} ms {spread:12} ours {ratio:.2f} x", end="")
+        print()
+
+
+def main() -> None:
+    words = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    words.add_argument("what", choices=["warm", "cold", "side"])
+    words.add_argument("input", type=Path)
+    words.add_argument("--base", type=Path, action="append", default=[])
+    words.add_argument("--peers", type=Path)
+    words.add_argument("--python", default=sys.executable)
+    words.add_argument("--rounds", type=int, default=5)
+    words.add_argument("--output", type=Path, help=argparse.SUPPRESS)
+    asked = words.parse_args()
+    source = asked.input.resolve()
+    if asked.what == "side":
+        print(json.dumps(run_warm_jobs(source, asked.output)))
+        return
+    trees = {"this tree": HERE} | {tree.name: tree.resolve() for tree in asked.base}
+    ours = warm if asked.what == "warm" else cold
+    sides = {name: partial(checked, partial(ours, tree), source) for name, tree in trees.items()}
+    if asked.what == "cold":
+        sides["only imports"] = partial(timed, HERE, "-c", _LIBRARIES)
+    elif asked.peers:
+        for name, script, work in (("Ray tasks", "peer_ray.py", "w5corewarm"), ("Dask bag", "peer_dask.py", "w5warm")):
+            command = [asked.python, asked.peers.resolve() / script, work]
+            sides[name] = partial(checked, partial(peer, command), source)
+    compare(sides, asked.rounds)
+
+
+if __name__ == "__main__":
+    main()
