@@ -365,8 +365,8 @@ class _Supervisor:
                 os.kill(child.pid, signal.SIGCONT)
         deadline = time.monotonic() + _STOP_S
         while time.monotonic() < deadline and any(child.pid for child in self._children):
+            time.sleep(0.002)
             self._collect_dead()
-            time.sleep(0.005)
         for child in self._children:
             if child.pid:
                 os.kill(child.pid, signal.SIGKILL)

@@ -306,9 +306,8 @@ class Attempts:
     @property
     def report_delay_s(self) -> float:
         """How long ends may wait to be reported. More may follow soon, and each report is an entry of the log."""
-        if len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max:
-            return GATHER_S
-        return delay_of(self._attempts, self._ended)
+        is_busy = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max
+        return max(GATHER_S if is_busy else 0.0, delay_of(self._attempts, self._ended))
 
     def running_on(self, number: int) -> Start | None:
         """The attempt that a slot runs."""

@@ -38,14 +38,15 @@ def goes_on(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
 def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> float:
     """Return how long the reports of these attempts may wait, in seconds.
 
-    They wait until the last follower has ended. Nobody waits for a clean-up, so the next job may take its report along.
+    They wait until the last follower has ended. The next tiny job may take the report of a clean-up along, if jobs
+    share slots here. Otherwise there may be no next job, and `jobrunner run` waits for the report.
     """
     delay_s = 0.0
     for token in ended:
         start = attempts[token].start
         if goes_on(attempts, token) or (start.after and goes_on(attempts, start.after)):
             delay_s = FOLLOWED_S
-        elif start.kind is TaskKind.CLEANUP:
+        elif start.kind is TaskKind.CLEANUP and attempts[token].owner != start.attempt.job:
             delay_s = max(delay_s, GATHER_S)
         else:
             return 0.0

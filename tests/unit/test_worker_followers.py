@@ -3,7 +3,7 @@
 import msgspec
 from test_worker_attempts import OTHER, Worker, failed, map_done, sealable, start
 
-from jobrunner.ids import Token
+from jobrunner.ids import Hash, Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOwner, CommitTaskDone, Start, Stop
 from jobrunner.worker import actions as todo
@@ -89,10 +89,16 @@ def test_ends_of_a_chain_are_reported_together() -> None:
 
 
 def test_only_the_end_of_a_clean_up_may_wait_for_others() -> None:
-    """Nobody waits for it, and the next job's report can take it along. Somebody waits for a publication."""
-    for kind, delay_s in ((TaskKind.CLEANUP, GATHER_S), (TaskKind.PUBLISH, 0.0)):
+    """The next tiny job's report can take it along. But `jobrunner run` has no next job, and waits for it."""
+    shared = Hash("code")
+    for kind, owner, delay_s in (
+        (TaskKind.CLEANUP, shared, GATHER_S),
+        (TaskKind.CLEANUP, None, 0.0),
+        (TaskKind.PUBLISH, shared, 0.0),
+    ):
         worker, item = Worker(), start(1, kind)
-        worker.run(item)
+        worker.tell(item)
+        worker.core.prepared(item.token, 10, owner)
         worker.core.ended(set_up_done(item))
         assert worker.core.report_delay_s == delay_s
 
