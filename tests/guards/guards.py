@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import pytest
-from consul_server import ConsulServer
 
 from jobrunner.testing.local import wait_until
 
 ZOOKEEPER = "/usr/share/java/zookeeper.jar"
+CONSUL = shutil.which("consul") or ""
 
 
 def free_port() -> int:
@@ -203,68 +203,69 @@ class KazooLock:
 
 class Consul(Guard):
     kind = "consul"
-    holder = "Consul lock for 'cron' at host-7"
-    server: ConsulServer | None = None
+    holder = "Consul lock for 'echo held; exec cat'"
+
+    def command(self) -> list[str]:
+        config = self.directory / "consul.json"
+        if not config.exists():
+            ports = {"http": self.port, "server": free_port(), "serf_lan": free_port(), "serf_wan": -1, "dns": -1}
+            quick = {"performance": {"raft_multiplier": 1}, "disable_update_check": True}
+            config.write_text(json.dumps({"ports": ports, **quick}))
+        return [CONSUL, "agent", "-server", "-bootstrap", "-bind", "127.0.0.1", "-node", "host-7",
+                "-data-dir", str(self.directory / "data"), "-config-file", str(config)]  # fmt: skip
 
     def start(self) -> None:
-        self.server = ConsulServer(self.port, self.server)
-        threading.Thread(target=self.server.serve_forever, args=(0.01,), daemon=True).start()
+        super().start()
+        wait_until(lambda: self.ask("status/leader") and self.ask("health/node/host-7"), what="Consul's leader")
 
-    def kill(self) -> None:
-        assert self.server is not None
-        self.server.is_dead = True
-        self.server.shutdown()
-        self.server.server_close()
-
-    def want(self, lock: str) -> ForeignLock:
-        return ConsulLock(self.port, lock)
-
-    def names(self, lock: str) -> list[str]:
-        assert self.server is not None
-        key = self.server.keys.get(f"{lock}/.lock", {})
-        return [key["Session"]] if "Session" in key else []
-
-    def take_away(self, lock: str) -> None:
-        assert self.server is not None
-        self.server.invalidate(self.names(lock)[0])
-        self.server.closed_until.clear()
-
-
-class ConsulLock:
-    """Sends the requests of `consul lock PREFIX cron`, as api/lock.go of Consul does."""
-
-    FLAGS = 0x2DDCCBC058A50C18
-
-    def __init__(self, port: int, prefix: str) -> None:
-        self._url, self._key = f"http://127.0.0.1:{port}/v1", f"kv/{prefix}/.lock"
-        self.has_asked = self.is_held = self._is_over = False
-        self._session = self._ask("session/create", {"Name": "Consul lock for 'cron'", "TTL": "15s"})["ID"]
-        threading.Thread(target=self._acquire, daemon=True).start()
-
-    def _ask(self, path: str, body: object = None, method: str = "PUT") -> Any:
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{self._url}/{path}", data=data, method=method)
+    def ask(self, path: str, put: object = None) -> Any:
+        data = None if put is None else json.dumps(put).encode()
+        url, method = f"http://127.0.0.1:{self.port}/v1/{path}", "PUT" if data else "GET"
         try:
-            with urllib.request.urlopen(request) as answer:
+            with urllib.request.urlopen(urllib.request.Request(url, data, method=method)) as answer:
                 return json.load(answer)
         except urllib.error.HTTPError as error:
             if error.code != 404:
                 raise
             return []
 
-    def _acquire(self) -> None:
-        while not (self._is_over or self.is_held):
-            found = self._ask(self._key, method="GET")
-            assert not found or found[0]["Flags"] == self.FLAGS, "Existing key does not match lock use"
-            if not found or "Session" not in found[0]:
-                self.is_held = self._ask(f"{self._key}?acquire={self._session}&flags={self.FLAGS}")
-            self.has_asked = True
-            time.sleep(0.02)
+    def foreign_sessions(self, lock: str) -> list[str]:
+        return [session["ID"] for session in self.ask("session/list") if lock in session["Name"]]
+
+    def want(self, lock: str) -> ForeignLock:
+        return ConsulLock(self, lock)
+
+    def names(self, lock: str) -> list[str]:
+        return [key["Session"] for key in self.ask(f"kv/{lock}/.lock") if key.get("Session")]
+
+    def take_away(self, lock: str) -> None:
+        """Hand the lock over in one transaction: Consul has no wait queue, so the job might get it again."""
+        (key,), (waiting,) = self.ask(f"kv/{lock}/.lock"), self.foreign_sessions(lock)
+        steps = [{"Verb": "delete"}, {"Verb": "lock", "Session": waiting, "Flags": key["Flags"]}]
+        self.ask("txn", [{"KV": {"Key": key["Key"], **step}} for step in steps])
+        self.ask(f"session/destroy/{key['Session']}", {})
+
+
+class ConsulLock:
+    """`consul lock` runs a command that prints a word, and ends with its input."""
+
+    def __init__(self, consul: Consul, lock: str) -> None:
+        self._consul, self._lock, self._before = consul, lock, set(consul.foreign_sessions(lock))
+        self._path = consul.directory / f"lock-{time.monotonic_ns()}"
+        command = [CONSUL, "lock", f"-http-addr=127.0.0.1:{consul.port}", "-pass-stdin", lock, "echo held; exec cat"]
+        with self._path.open("wb") as file:
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file)
+
+    @property
+    def has_asked(self) -> bool:
+        return bool(set(self._consul.foreign_sessions(self._lock)) - self._before)
+
+    @property
+    def is_held(self) -> bool:
+        return self._path.read_text().startswith("held")
 
     def release(self) -> None:
-        self._is_over = True
-        self._ask(f"{self._key}?release={self._session}&flags={self.FLAGS}")
-        self._ask(f"session/destroy/{self._session}")
+        self._process.communicate()
 
 
 def missing(kind: type[Guard]) -> str:
@@ -273,6 +274,8 @@ def missing(kind: type[Guard]) -> str:
         return "needs etcd and etcdctl: apt-get install etcd-server etcd-client"
     if kind is ZooKeeper and not os.path.exists(ZOOKEEPER):
         return "needs ZooKeeper: apt-get install zookeeper"
+    if kind is Consul and not CONSUL:
+        return "needs consul on PATH: from HashiCorp, or from conda-forge"
     return ""
 
 
