@@ -21,11 +21,21 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.filesystem import open_filesystem, stat_info
-from jobrunner.storage.urls import canonical_url, is_local, is_text, local_path, refuse_password, shown_url
+from jobrunner.storage.urls import (
+    canonical_url,
+    is_local,
+    is_text,
+    local_path,
+    refuse_password,
+    scheme_of,
+    server_of,
+    shown_url,
+)
 
 _SUCCESS = "_SUCCESS"
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # At once, for one listing.
+_ON_SERVERS = ("hdfs", "webhdfs", "ftp", "sftp", "ssh")  # fsspec lists paths of these stores without their server.
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -214,6 +224,8 @@ def _remote(text: str) -> tuple[list[InputFile], list[str]]:
         names = [name.rpartition("/")[2] for root in roots for name in filesystem.find(root)]
         _refuse_hidden(names, shown, problems)
         return [], problems
+    if scheme_of(url) in _ON_SERVERS:
+        return [stat_info(info, server_of(url) + name) for name, info in entries], []
     return [stat_info(info, filesystem.unstrip_protocol(name)) for name, info in entries], []
 
 

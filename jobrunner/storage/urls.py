@@ -94,6 +94,11 @@ def scheme_of(url: str) -> str:
     return _ALIASES.get(scheme, scheme)
 
 
+def server_of(url: str) -> str:
+    """Return a URL without its path, such as hdfs://host:8020."""
+    return "/".join(url.split("/", 3)[:3])
+
+
 def canonical_url(text: str) -> str:
     """Return the one canonical form of a URL. A local URL becomes an absolute path with links resolved.
 
