@@ -107,9 +107,16 @@ def read_head(url: str, size: int) -> bytes:
             return read_exactly(cast(BinaryIO, file), size)
     filesystem, path = open_filesystem(url)
     try:
-        return bytes(filesystem.cat_file(path, start=0, end=size))[:size]
+        return read_range(filesystem, path, start=0, end=size)[:size]
     except Exception as error:  # Each store has errors of its own.
         raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path) from error
+
+
+def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
+    """Return bytes [start, end) of a file in a store. Raises the errors of the store's library."""
+    # For start=0, fsspec's wrapper of pyarrow opens a stream that cannot seek, and then seeks.
+    options = {"seekable": True} if getattr(filesystem, "protocol", "") == "hdfs" else {}
+    return bytes(filesystem.cat_file(path, start=start, end=end, **options))
 
 
 def _fetched(filesystem: Any, path: str) -> BinaryIO:

@@ -11,6 +11,7 @@ import io
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
+from jobrunner.storage.filesystem import read_range
 from jobrunner.storage.urls import shown_url
 
 RANGE_BYTES = 4 << 20
@@ -85,7 +86,7 @@ class RangedFile(io.RawIOBase):
     def _range(self, start: int) -> bytes:
         end = min(start + self._range_bytes, self._size)
         try:
-            return bytes(self._filesystem.cat_file(self._path, start=start, end=end))
+            return read_range(self._filesystem, self._path, start=start, end=end)
         except OSError:
             raise
         except Exception as error:  # Each library has its own errors.
