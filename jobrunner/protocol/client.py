@@ -39,7 +39,7 @@ class PutBlob(Message, frozen=True):
 SOURCES_MAX = 20
 
 
-class StageSpec(Value, frozen=True):
+class StageSpec(Value, frozen=True, omit_defaults=True):
     """A stage, as masters need it. Attempts of a `final` stage write output; the others leave block files."""
 
     name: StageName
@@ -48,6 +48,8 @@ class StageSpec(Value, frozen=True):
     final: bool
     # The earlier stage whose output it reads. Task N of a map stage reads only the output of task N.
     reads: StageName = StageName("")
+    # Only in the first stage: the blob with the hosts of its splits. Left out if "", because log level 1 lacks it.
+    locations: Hash = Hash("")
 
 
 class SubmitJob(Message, frozen=True):
@@ -76,6 +78,16 @@ class SubmitJob(Message, frozen=True):
     extras_max: Natural = 10  # Second attempts of slow tasks that the job may start.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as the user gave them, without secrets. For display.
     guard: str = ""  # Where to hold a lock for the output. "": as the masters' settings say.
+
+    @property
+    def blobs(self) -> tuple[Hash, ...]:
+        locations = self.stages[0].locations
+        return (self.plan, self.code, locations) if locations else (self.plan, self.code)
+
+    def located(self, locations: Hash) -> "SubmitJob":
+        """Return the job with these locations of its splits. "": without any."""
+        first = msgspec.structs.replace(self.stages[0], locations=locations)
+        return msgspec.structs.replace(self, stages=[first, *self.stages[1:]])
 
 
 class SubmitWithBlobs(Message, frozen=True):

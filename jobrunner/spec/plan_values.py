@@ -39,6 +39,22 @@ class Piece(PlanValue, array_like=True, frozen=True):
     length: int
 
 
+class DataHost(PlanValue, array_like=True, frozen=True):
+    """A host that has input on its disk."""
+
+    name: str
+    address: str = ""  # Its IP address, if known.
+    is_private: bool = False  # Other hosts may be unable to read this input.
+
+
+class Extent(PlanValue, frozen=True):
+    """Bytes [start, end) of a file that lie on the same hosts, such as a block of HDFS."""
+
+    start: int
+    end: int
+    hosts: tuple[DataHost, ...]
+
+
 class InputPlan(PlanValue, frozen=True):
     """How to read the files of one input."""
 

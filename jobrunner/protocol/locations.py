@@ -1,0 +1,71 @@
+"""Locations of input splits: the hosts on whose disks each split lies.
+
+The client packs them into a blob, which `StageSpec.locations` names. Masters drop the blob when the job is cleaned up.
+A split takes six bytes, and next to nothing in the blob if its neighbours lie on the same hosts.
+"""
+
+import struct
+import zlib
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from jobrunner.errors import Refused
+from jobrunner.protocol.values import Value
+from jobrunner.spec.plan_values import DataHost
+
+REPLICAS_MAX = 3  # Hosts of one split.
+_ROW = struct.Struct(f"<{REPLICAS_MAX}H")  # Positions in `hosts`, from 1 on. 0: no host.
+_HOSTS_MAX = 65_535
+_BYTES_MAX = 1 << 27  # After inflating.
+
+
+class SplitLocations(Value, frozen=True):
+    hosts: list[DataHost]
+    rows: bytes  # One for each split.
+
+    def of(self, partition: int) -> list[DataHost]:
+        """Return the hosts of a split. A row that is missing or names no host gives none."""
+        if (partition + 1) * _ROW.size > len(self.rows):
+            return []
+        hosts = self.hosts
+        return [hosts[n - 1] for n in _ROW.unpack_from(self.rows, partition * _ROW.size) if 0 < n <= len(hosts)]
+
+    def private_host(self, partition: int) -> DataHost | None:
+        """Return the host of a split that other hosts may be unable to read."""
+        return next((host for host in self.of(partition) if host.is_private), None)
+
+
+def encode_locations(splits: Iterable[Sequence[DataHost]]) -> bytes:
+    """Pack the hosts of each split, the best first. Return no bytes if no split has a host."""
+    numbers: dict[DataHost, int] = {}
+    rows = bytearray()
+    for hosts in splits:
+        row = [0] * REPLICAS_MAX
+        for position, host in enumerate(hosts[:REPLICAS_MAX]):
+            if len(numbers) < _HOSTS_MAX or host in numbers:
+                row[position] = numbers.setdefault(host, len(numbers) + 1)
+        rows += _ROW.pack(*row)
+    return zlib.compress(msgspec.msgpack.encode(SplitLocations(list(numbers), bytes(rows))), 1) if numbers else b""
+
+
+def decode_locations(data: bytes) -> SplitLocations:
+    """Raises Refused."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, _BYTES_MAX), type=SplitLocations)
+    except (zlib.error, msgspec.MsgspecError, ValueError) as error:
+        raise Refused(f"the locations of the input cannot be read: {error}") from None
+
+
+def host_keys(*names: str) -> list[str]:
+    """Return what to compare of a host's names and addresses. Two hosts are the same if they share a key.
+
+    A name counts without its domain, because one program says `d1` where another says `d1.example.org`.
+    """
+    keys = []
+    for name in names:
+        key = name.strip("[]").lower()
+        if key and key != "::1" and not key.startswith("127."):  # Every host has these addresses.
+            is_address = ":" in key or key.replace(".", "").isdecimal()
+            keys.append(key if is_address else key.partition(".")[0])
+    return keys

@@ -1,0 +1,114 @@
+"""Finds the hosts on whose disks input files lie. Runs in the client, when a job is planned.
+
+    a path on a disk of this host    this host
+    a path on NFS or SMB             the server
+    hdfs://, webhdfs://              the DataNodes of each block
+    anything else                    no host
+
+Locations only make a job faster. So a store that does not tell them is no error.
+"""
+
+import logging
+import os
+import re
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from heapq import nlargest
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from jobrunner.spec.plan_values import DataHost, Extent, InputFile
+from jobrunner.storage.filesystem import open_filesystem
+from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
+
+logger = logging.getLogger(__name__)
+
+MOUNTS = Path("/proc/self/mounts")
+_OWN_DISKS = frozenset(
+    {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
+     "vfat", "xfs", "zfs"}
+)  # fmt: skip
+_SERVED = frozenset({"nfs", "nfs4", "cifs", "smb3"})
+_ASKED_MAX = 10_000  # Files of one HDFS, the largest. Each one costs the NameNode a request.
+_REQUESTS_MAX = 16  # At once.
+
+
+def locate_files(files: Sequence[InputFile], output_url: str) -> dict[int, list[Extent]]:
+    """Return the extents of the files whose hosts are known, by the index of the file."""
+    own = DataHost(socket.gethostname())
+    mounts = _read_mounts(own)
+    # A host that cannot read the input on our disk would write such an output to its own disk. That job has to fail.
+    is_private = not (is_local(output_url) and _host_of(output_url.removeprefix("file://"), mounts) is own)
+    own_input = msgspec.structs.replace(own, is_private=is_private)
+    extents: dict[int, list[Extent]] = {}
+    by_name_node: dict[str, dict[int, InputFile]] = {}
+    for index, file in enumerate(files):
+        if file.bytes <= 0:
+            continue
+        if is_local(file.url):
+            if host := _host_of(file.url, mounts):
+                extents[index] = [Extent(0, file.bytes, (own_input if host is own else host,))]
+        elif scheme_of(file.url) in ("hdfs", "webhdfs"):
+            by_name_node.setdefault(server_of(file.url), {})[index] = file
+    for root, some in by_name_node.items():
+        extents.update(_locate_blocks(root, some))
+    return extents
+
+
+def _read_mounts(own: DataHost) -> dict[str, DataHost | None]:
+    """Return the host behind each mount point. A later mount hides an earlier one at the same point."""
+    try:
+        lines = os.fsdecode(MOUNTS.read_bytes()).split("\n")
+    except OSError:  # Only Linux has this file.
+        return {}
+    mounts: dict[str, DataHost | None] = {}
+    for source, point, kind, options in (line.split(" ")[:4] for line in lines if line.count(" ") >= 3):
+        host = own if kind in _OWN_DISKS else None
+        if kind in _SERVED:  # The source is server:/path or //server/share.
+            address = next((one.removeprefix("addr=") for one in options.split(",") if one.startswith("addr=")), "")
+            host = DataHost(source.lstrip("/").partition("/")[0].removesuffix(":"), address)
+        mounts[re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), point).rstrip("/")] = host
+    return mounts
+
+
+def _host_of(path: str, mounts: dict[str, DataHost | None]) -> DataHost | None:
+    while path and path not in mounts:
+        path = path.rpartition("/")[0]
+    return mounts.get(path)
+
+
+def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int, list[Extent]]]:
+    """Yield the blocks of files of one HDFS, until a request fails."""
+    asked = nlargest(_ASKED_MAX, files, key=lambda index: files[index].bytes)
+    try:
+        with _connect(root) as blocks_of, ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+            paths = (files[index].url.removeprefix(root) for index in asked)
+            yield from zip(asked, pool.map(blocks_of, paths), strict=True)
+    except Exception as error:  # Each library has its own errors.
+        logger.warning("%s", shown_url(f"input {root}: no locations of blocks, so maps run on any host: {error}"))
+
+
+@contextmanager
+def _connect(root: str) -> Iterator[Callable[[str], list[Extent]]]:
+    """Give out a function that returns the blocks of a path."""
+    filesystem, _ = open_filesystem(f"{root}/")
+    if scheme_of(root) == "webhdfs":
+        yield lambda path: _web_blocks(filesystem, path)
+    else:
+        from jobrunner.storage.libhdfs import connect_libhdfs
+
+        with connect_libhdfs(filesystem.storage_options) as blocks_of:
+            yield blocks_of
+
+
+def _web_blocks(filesystem: Any, path: str) -> list[Extent]:
+    """Ask by GET_BLOCK_LOCATIONS, because older NameNodes do not know GETFILEBLOCKLOCATIONS."""
+    extents = []
+    for block in filesystem._call("GET_BLOCK_LOCATIONS", path=path).json()["LocatedBlocks"]["locatedBlocks"]:
+        hosts = tuple(DataHost(node["hostName"], node["ipAddr"]) for node in block["locations"])
+        extents.append(Extent(block["startOffset"], block["startOffset"] + block["block"]["numBytes"], hosts))
+    return extents

@@ -1,0 +1,59 @@
+"""From mounts and blocks to the hosts of each split."""
+
+import socket
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from jobrunner.planner.build import plan_splits
+from jobrunner.planner.locations import hosts_of_split
+from jobrunner.protocol.locations import decode_locations, encode_locations
+from jobrunner.spec.plan_values import DataHost, Extent, InputFile
+from jobrunner.storage import locations
+
+MOUNTS = r"""/dev/sda1 / ext4 rw 0 0
+systemd-1 /data autofs rw 0 0
+files.example.org:/export /data nfs4 rw,clientaddr=10.0.0.9,addr=10.0.0.1 0 0
+//win/share /my\040share cifs rw 0 0
+10.0.0.2@tcp:/fs /data/lustre lustre rw 0 0
+"""
+BLOCKS = st.lists(st.lists(st.sampled_from([DataHost(name) for name in "abcde"]), unique=True), max_size=5)
+
+
+@given(st.lists(BLOCKS, max_size=3), st.integers(1, 30))
+def test_a_split_gets_the_hosts_with_most_of_its_bytes(files: list[list[list[DataHost]]], split_bytes: int) -> None:
+    """Splits and blocks have different borders. Here each byte is counted."""
+    extents = {
+        file: [Extent(7 * number, 7 * number + 7, tuple(hosts)) for number, hosts in enumerate(blocks)]
+        for file, blocks in enumerate(files)
+    }
+    splits = plan_splits([7 * len(blocks) for blocks in files], split_bytes=split_bytes, files_max=9)
+    blob = encode_locations(hosts_of_split(pieces, extents) for pieces in splits)
+    for partition, pieces in enumerate(splits):
+        held = Counter(h for p in pieces for at in range(p.start, p.start + p.length) for h in files[p.file][at // 7])
+        wanted = [host for host, size in held.most_common(3) if 2 * size > max(held.values())]
+        assert (decode_locations(blob).of(partition) if blob else []) == wanted
+
+
+@pytest.mark.parametrize(
+    ("url", "output", "host"),
+    [
+        ("/database/a", "/data/out", DataHost(socket.gethostname(), is_private=True)),
+        ("/database/a", "/out", DataHost(socket.gethostname())),
+        ("/data/a", "/out", DataHost("files.example.org", "10.0.0.1")),
+        ("/my share/a", "/out", DataHost("win")),
+        ("/data/lustre/a", "/out", None),
+        ("s3://bucket/a", "/out", None),
+        ("webhdfs://127.0.0.1:1/a", "/out", None),
+    ],
+)
+def test_a_file_lies_on_the_host_behind_its_mount(
+    url: str, output: str, host: DataHost | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A store that tells no host, or does not answer, is no error."""
+    monkeypatch.setattr(locations, "MOUNTS", tmp_path / "mounts")
+    locations.MOUNTS.write_text(MOUNTS)
+    assert locations.locate_files([InputFile(url, 5, 0)], output) == ({0: [Extent(0, 5, (host,))]} if host else {})
