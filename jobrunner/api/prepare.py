@@ -205,7 +205,18 @@ def prepare(
     )
     if built.submit.not_promised:
         logger.warning("output %s: %s", shown_url(output_url), "; ".join(built.submit.not_promised))
+    if settings.input.locality and not one_host:
+        built = _with_locations(built, settings)
     return _with_sharing(built, request, needs)
+
+
+def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
+    """Return the job with the hosts on whose disks its splits lie."""
+    from jobrunner.planner.locations import with_locations
+    from jobrunner.storage.locations import locate_files
+
+    extents = locate_files(built.plan.inputs, built.plan.output.url)
+    return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)
 
 
 def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:

@@ -18,7 +18,8 @@ from jobrunner.spec.settings import NoticeEvent
 
 # The highest log level that this version writes and understands. A change needs a new level if older versions would not
 # know a command, or would apply it differently. The leader uses a new level once every master understands it.
-LEVEL = 1
+LEVEL = 2
+LOCATIONS_LEVEL = 2  # From this level on, a job may have `StageSpec.locations`.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -61,6 +62,12 @@ class DropBlobs(Command, frozen=True):
 class Submit(Command, frozen=True):
     job: SubmitJob
     blobs: dict[Hash, bytes] = {}  # Its plan and code, unless they came before as pieces.
+
+
+def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
+    """Return the job without what masters of this log level do not know."""
+    is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
+    return job.located(Hash("")) if is_too_new else job
 
 
 class Kill(Command, frozen=True):

@@ -160,7 +160,7 @@ class Controller:
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:
             if isinstance(item, Failed):
-                if item.cause in CHARGED:
+                if item.cause in CHARGED and item.cause != EndCause.INPUT_CHANGED:  # No worker is to blame for that.
                     self._failures.add(session, item.attempt, now)
                 continue
             task = item.attempt
@@ -327,6 +327,8 @@ class Controller:
             self._next_waits = has, now
         if not rules.preempt_s or now - self._next_waits[1] < rules.preempt_s:
             return []
+        if next.first_stage.is_pinned and next.first_stage.open_count:
+            return []  # The slots might be on hosts where the job cannot use them.
         return choose_attempts(state, rules, next, self._limits.placements_max)
 
     def _may_move(self, state: MasterState, token: Token, next: JobRecord | None) -> bool:
@@ -383,7 +385,9 @@ class Controller:
     def _attempts_ahead(self, job: JobRecord, stage: Stage) -> int:
         """Return how many attempts of a stage may wait for each slot: about AHEAD_MS of work, if attempts are short."""
         ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
-        return 0 if ms > LONG_MS else min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
+        return (
+            0 if ms > LONG_MS or stage.is_pinned else min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
+        )
 
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_recorded:

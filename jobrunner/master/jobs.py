@@ -141,9 +141,14 @@ class JobRecord(msgspec.Struct):
         return is_cleaned_up(self.phase)
 
     @property
+    def first_stage(self) -> Stage:
+        """The maps that read the job's input."""
+        return next(iter(self.stages.values()))
+
+    @property
     def awaits_first_task(self) -> bool:
         """Return whether the job is set up and none of its tasks was ever assigned."""
-        return self.phase == JobPhase.RUNNING and not next(iter(self.stages.values())).started
+        return self.phase == JobPhase.RUNNING and not self.first_stage.started
 
     @property
     def running_count(self) -> int:

@@ -3,14 +3,19 @@
 - A map of a later step reads the output of one task, which lies at one worker.
 - A reduce reads a part of every map output. Mostly each worker has a similar share, and then any worker will do.
 
-Nothing is known about the job's own input. All workers must be able to read it under the same path or URL.
+For maps that read the job's own input, see nearby_maps.py.
 """
 
 from collections.abc import Container
+from typing import TYPE_CHECKING
 
 from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.jobs import JobRecord
+from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage
+
+if TYPE_CHECKING:
+    from jobrunner.master.nearby_maps import HostDirectory
 
 _OUTPUTS_MAX = 10_000  # A stage with more outputs has them on many workers, and counting them takes long.
 
@@ -20,6 +25,16 @@ class InputLocator:
 
     def __init__(self) -> None:
         self._holders: dict[tuple[JobId, StageName], tuple[int, SessionId]] = {}  # With the version of the outputs.
+        self._hosts: HostDirectory | None = None
+
+    def hosts(self, state: MasterState) -> "HostDirectory":
+        """Return the workers and the open maps of each host."""
+        if self._hosts is None:
+            from jobrunner.master.nearby_maps import HostDirectory  # A cluster on one host never needs it.
+
+            self._hosts = HostDirectory()
+        self._hosts.follow(state)
+        return self._hosts
 
     def nearest(self, job: JobRecord, stage: Stage, partition: int) -> SessionId:
         """Return the worker with more than half of a task's input, or 0. That worker may be lost."""
@@ -38,6 +53,8 @@ class InputLocator:
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Forget all other jobs."""
         self._holders = {key: known for key, known in self._holders.items() if key[0] in jobs}
+        if self._hosts is not None:
+            self._hosts.keep_only(jobs)
 
 
 def _main_holder(source: Stage) -> SessionId:

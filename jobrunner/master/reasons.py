@@ -67,6 +67,11 @@ def wait_reason(
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         room = f"room for {needs} at one worker" if needs_more(job, shapes) and needs != NO_NEEDS else _slot_of(job)
+        if job.first_stage.is_pinned:
+            from jobrunner.master.located_maps import awaited_host  # Few jobs are pinned.
+
+            if host := awaited_host(state, job):
+                room += f" on host {host.name}: other hosts do not see its input"
         return WaitReason(room, since_ms, _who_has_slots(state), _jobs_ahead(state))
     return WaitReason(_progress(job))
 

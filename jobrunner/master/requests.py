@@ -25,6 +25,7 @@ from jobrunner.master.commands import (
     PutPiece,
     RegisterSession,
     Submit,
+    job_at_level,
 )
 from jobrunner.master.controller import Controller, Proposal
 from jobrunner.master.leases import beat_ms_of
@@ -320,7 +321,8 @@ class Requests:
 
             check_guard(guard, message.output)
             message = msgspec.structs.replace(message, guard=guard)
-        existing: bool = await self._propose_with_follow_ups(controller, Submit(message, blobs))
+        command = Submit(job_at_level(message, self._master.state.level), blobs)
+        existing: bool = await self._propose_with_follow_ups(controller, command)
         return Submitted(message.job, existing)
 
     def _check_new(self, message: SubmitJob) -> None:

@@ -6,7 +6,7 @@
 - A job is set up only when workers will soon have room for it, because then they import its modules. Until then it
   waits at the masters, where it costs nothing.
 - Commit tasks need no slot. So a job can be published while another one fills the cluster.
-- A task goes to the worker that has most of its input, if that worker has a free slot.
+- A task goes to the worker that has most of its input, if that worker has a free slot. No slot stays idle for that.
 - A task that has failed on a worker goes to another one, if there is any.
 
 Only this leader knows on which workers a task has failed. The next one may try the same worker again: no harm.
@@ -17,6 +17,7 @@ from functools import partial
 from heapq import heapify, heapreplace
 from itertools import islice
 from math import inf
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -34,6 +35,9 @@ from jobrunner.master.wide_tasks import FittingWorkers
 from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import TaskKind
+
+if TYPE_CHECKING:
+    from jobrunner.master.nearby_maps import NearbyMaps
 
 TASKS_MAX = 10_000  # Failed tasks that are remembered for each job. A job with more of them will fail anyway.
 _PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0
@@ -70,6 +74,10 @@ class FailureTracker:
         tasks = self._jobs.get(job)
         return tasks.get((stage, partition)) if tasks else None
 
+    def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
+        """Return the workers on which each task has failed."""
+        return {key[1]: failed.sessions for key, failed in self._jobs.get(job, {}).items() if key[0] == stage}
+
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Forget all other jobs."""
         for job in [job for job in self._jobs if job not in jobs]:
@@ -99,13 +107,16 @@ class OpenTasks:
             if self.stage is None:
                 return None
             if len(self._tasks) < self._asked:  # The stage has no more.
-                self.stage, self._tasks = next(self._stages, None), []
-                self._position = self._asked = 0
+                self.leave_stage()
                 continue
             self._asked = max(2 * self._asked, self._asked + wanted)
             self._tasks = self._job.next_tasks(self.stage, self._asked)
         self._position += 1
         return self._tasks[self._position - 1]
+
+    def leave_stage(self) -> None:
+        self.stage, self._tasks = next(self._stages, None), []
+        self._position = self._asked = 0
 
     def put_back(self) -> None:
         """Let `next` return the last task again."""
@@ -144,6 +155,7 @@ class Placer:
         self._sized: dict[JobId, bool] = {}  # Answers of `_needs_more`.
         self._served: set[tuple[JobId, StageName, int]] = set()  # Tasks that got the worker that was held for them.
         self._tasks: dict[JobId, OpenTasks] = {}
+        self._nearby: dict[JobId, NearbyMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
         self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by their number of attempts.
         self.placements: list[Placement] = []
@@ -231,6 +243,8 @@ class Placer:
         The task may take at most `most` slots. If there is no such limit, a worker is held for the first that does not
         fit.
         """
+        if tasks.stage is not None and tasks.stage.spec.locations:
+            return self._place_map(job, tasks, None, most)
         id, holds = job.submit.job, most < inf
         while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
             assert tasks.stage is not None
@@ -270,6 +284,8 @@ class Placer:
     def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
         """Place the next task of a job. Return False if it has none, or if there is no room for it."""
         places, id = self._places_of(depth), job.submit.job
+        if tasks.stage is not None and tasks.stage.spec.locations:
+            return bool(places and self._place_map(job, tasks, places, inf))
         failing = self._failures.count_of(id)
         while places and (partition := tasks.next(wanted)) is not None:
             assert tasks.stage is not None
@@ -285,6 +301,25 @@ class Placer:
                 return False
             tasks.passed += 1
         return False
+
+    def _place_map(self, job: JobRecord, tasks: OpenTasks, places: LeastLoaded | None, most: float) -> int:
+        """Place a map of a stage with locations. Return its slots, or 0. Arguments: see `NearbyMaps.take`."""
+        id, name = job.submit.job, job.first_stage.spec.name
+        maps = self._nearby.get(id)
+        if maps is None:
+            from jobrunner.master.nearby_maps import NearbyMaps  # A cluster on one host never needs it.
+
+            hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
+            served = {task[2] for task in self._served if task[:2] == (id, name)}
+            maps = self._nearby[id] = NearbyMaps(self._state, job, hosts, self._room, self._fitting, failures, served)
+        taken = maps.take(places, most)
+        if maps.is_exhausted:
+            tasks.leave_stage()
+        if taken is None:
+            return 0
+        partition, session, slots = taken
+        self.placements.append(Placement(id, name, partition, session))
+        return slots
 
     def _should_wait(self, failed: TaskFailures, id: SessionId) -> bool:
         """Return whether a task that has failed on some workers must not run at worker `id`.
@@ -331,6 +366,8 @@ class Placer:
 
         A job or queue that may soon have too many slots gets each one by its turn.
         """
+        if job.stages and job.stages[0].locations and self._locator.hosts(self._state).has_several:
+            return  # The map goes to the host of its input.
         set_up, room = self.placements[-1], self._room
         is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
         is_free = set_up.session in room.free and set_up.session not in room.held

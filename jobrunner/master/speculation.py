@@ -100,6 +100,8 @@ class StragglerFinder:
                 continue
             task = running.attempt
             job = state.jobs[task.job]
+            if task.stage in job.stages and job.stages[task.stage].is_pinned:
+                continue  # The idle slots are on hosts that may not see the input.
             budget = budgets.setdefault(task.job, _budget_left(state, room, rules, job))
             failed = failures.of(task.job, task.stage, task.partition)
             excluded = {running.session, *(failed.sessions if failed is not None else ())}

@@ -8,7 +8,7 @@ import hashlib
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from heapq import nlargest
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -29,6 +29,9 @@ from jobrunner.protocol.client import AttemptInfo, JobError, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
 from jobrunner.protocol.worker import FOLLOWERS_MAX
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.locations import SplitLocations
 
 _Key = TypeVar("_Key", bound=Hashable)
 LARGEST_MAX = 3
@@ -206,6 +209,7 @@ class BlobTable:
     def __init__(self) -> None:
         self._whole: dict[Hash, bytes] = {}
         self._partial: dict[Hash, bytearray] = {}
+        self._locations: dict[Hash, SplitLocations] = {}  # Blobs that were decoded. Not part of the state.
 
     def get(self, hash: Hash) -> bytes | None:
         return self._whole.get(hash)
@@ -237,6 +241,14 @@ class BlobTable:
         self._whole[hash] = bytes(partial)
         return True
 
+    def locations(self, hash: Hash) -> "SplitLocations":
+        """Return the content of a complete blob with locations of splits. Raises Refused if it holds none."""
+        if hash not in self._locations:
+            from jobrunner.protocol.locations import decode_locations  # A cluster on one host never needs it.
+
+            self._locations[hash] = decode_locations(self._whole[hash])
+        return self._locations[hash]
+
     def whole(self) -> dict[Hash, bytes]:
         return dict(self._whole)
 
@@ -252,6 +264,7 @@ class BlobTable:
     def drop(self, hash: Hash) -> None:
         self._whole.pop(hash, None)
         self._partial.pop(hash, None)
+        self._locations.pop(hash, None)
 
 
 def line_of(job: JobRecord) -> Line:
@@ -294,7 +307,7 @@ class MasterState:
         return self.assigned.by_session
 
     def blobs_in_use(self) -> set[str]:
-        return {hash for job in self.active.values() for hash in (job.submit.plan, job.submit.code)}
+        return {hash for job in self.active.values() for hash in job.submit.blobs}
 
     def address_of(self, id: SessionId) -> str:
         """Return the address of a live worker, else ""."""
@@ -416,6 +429,6 @@ class MasterState:
         self.guards.finish(job.submit.job)
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()
-        for hash in (job.submit.plan, job.submit.code):
+        for hash in job.submit.blobs:
             if hash not in in_use:
                 self.blobs.drop(hash)

@@ -146,9 +146,11 @@ def _submit(state: MasterState, command: Submit) -> Result:
     _check_submit(submit)
     for hash, data in command.blobs.items():
         state.blobs.put(hash, 0, len(data), data)
-    missing = [hash for hash in (submit.plan, submit.code) if not state.blobs.has(hash)]
+    missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is not here; send it first")
+    if submit.stages[0].locations:
+        state.blobs.locations(submit.stages[0].locations)  # Refuses a blob that cannot be read.
     _reserve_output(state, submit)
     job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
     state.index_job(job)
@@ -164,6 +166,8 @@ def _check_submit(submit: SubmitJob) -> None:
         raise Refused(f"job {submit.job}: stages need distinct names and at least one task each")
     if any(spec.reads and spec.reads not in names[:position] for position, spec in enumerate(submit.stages)):
         raise Refused(f"job {submit.job}: a stage reads one that is not before it")
+    if any(spec.locations for spec in submit.stages[1:]):
+        raise Refused(f"job {submit.job}: only the first stage may have locations")
     if not any(spec.final for spec in submit.stages):
         raise Refused(f"job {submit.job}: no stage makes final output")
 

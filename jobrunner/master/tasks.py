@@ -127,6 +127,11 @@ class Stage(msgspec.Struct):
         return self.spec.kind == TaskKind.MAP and bool(self.spec.reads)
 
     @property
+    def is_pinned(self) -> bool:
+        """Return whether some maps can run only on the host of their input. See located_maps.py."""
+        return bool(self.spec.locations) and EndCause.INPUT_CHANGED in self.ends
+
+    @property
     def open_count(self) -> int:
         return self.spec.tasks - self.done - len(self.running)
 

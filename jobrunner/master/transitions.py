@@ -127,13 +127,19 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
     _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes,
               written=job.written.bytes - before)  # fmt: skip
     if not job.is_counted:
-        _count(state, job, item)
+        _count(state, job, stage, reporter, item)
     return Verdict.WON
 
 
-def _count(state: MasterState, job: JobRecord, item: MapDone | BlockOffer | OutputDone) -> None:
+def _count(
+    state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
+) -> None:
     """Add the counters of a task to those of the job. Fail the job if it has left out too many records."""
     job.add_counters(item.counters)
+    if stage.spec.locations:
+        from jobrunner.master.located_maps import count_locality  # A cluster on one host never needs it.
+
+        count_locality(state, job, stage, item.attempt.partition, worker)
     if text := job.bad_records_error():
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
 
@@ -212,7 +218,7 @@ def _record_output(
                         bytes=item.bytes)  # fmt: skip
     job.workers_used[owner] = None
     if not is_counted:
-        _count(state, job, item)
+        _count(state, job, stage, owner, item)
         if item.weights is not None and stage.spec.kind == TaskKind.MAP:
             stage.sizes = stage.sizes or PartitionSizes()
             stage.sizes.add(item.weights, item.bytes)
@@ -252,6 +258,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     running = state.assigned.by_token.get(item.token)
     if running is None or running.session != reporter:
         return Verdict.GONE
+    is_elsewhere = item.cause == EndCause.INPUT_CHANGED and _pin(state, job, stage, running)
     state.end_running(job, stage, running, item.cause)
     worker, session = state.describe_worker(reporter), state.sessions.live[reporter]
     job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
@@ -261,7 +268,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
                     item.tail, item.place, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
                     worker_id=session.name, record=item.record)
     )  # fmt: skip
-    if item.cause not in CHARGED:
+    if item.cause not in CHARGED or is_elsewhere:
         return Verdict.ACCEPTED
     if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED
@@ -271,6 +278,17 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
                          item.place, item.record)  # fmt: skip
         _give_up(state, job, stage, error)
     return Verdict.ACCEPTED
+
+
+def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> bool:
+    """Return whether an attempt has missed input that another host may have. The attempt's end then pins its stage."""
+    from jobrunner.master.located_maps import host_to_pin
+
+    host = host_to_pin(state, job, stage, running.attempt.partition, running.session)
+    if host is not None and not stage.is_pinned:
+        cause = f"{state.describe_worker(running.session)} does not see the input on the disk of {host.name}"
+        job.add_event(state.at_ms, "maps pinned", cause=cause)
+    return host is not None
 
 
 def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:

@@ -8,7 +8,7 @@
 Only this leader knows which workers are held. The next one holds others: no harm.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
 from jobrunner.ids import SessionId
@@ -46,6 +46,17 @@ class FittingWorkers:
                 self._give(id, slots, needs.gpus)
                 return id, slots
         return None
+
+    def take_at(self, id: SessionId, needs: Needs, slots_max: float) -> int:
+        """Return the slots that the task takes at this worker, or 0 if it does not fit there now."""
+        room = self._room
+        if id not in room.free or id in room.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
+            return 0
+        slots = slots_for(needs, self._state.assigned.shape_of(id))
+        if not 0 < slots <= min(slots_max, room.slots_of[id] - room.free[id]):
+            return 0
+        self._give(id, slots, needs.gpus)
+        return slots
 
     def _take_of(self, shape: WorkerShape, slots: int, gpus: int, refuses: Refuses) -> SessionId | None:
         heap, passed, chosen = self._heap(shape, has_gpus=gpus > 0), [], None
@@ -88,14 +99,15 @@ class FittingWorkers:
 
     # --- held workers ------------------------------------------------------------------------------------------------
 
-    def hold(self, task: HeldWorker, needs: Needs) -> None:
+    def hold(self, task: HeldWorker, needs: Needs, among: Iterable[SessionId] | None = None) -> None:
         """Hold the worker where the task will probably fit first, unless its job has one or too many are held."""
         held, assigned = self._room.held, self._state.assigned
         most = max(1, len(self._room.slots_of) // _HELD_PART)
         if len(held) >= most or any(other.job == task.job for other in held.values()):
             return
         fitting = {shape for shape in assigned.shapes if slots_for(needs, shape)}
-        candidates = (id for id in self._room.slots_of if id not in held and assigned.shape_of(id) in fitting)
+        among = self._room.slots_of if among is None else among
+        candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
         chosen = min(
             candidates,
             key=lambda id: (

@@ -27,8 +27,10 @@ from jobrunner.protocol.client import (
     SubmitJob,
     SubmitWithBlobs,
 )
+from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Needs, Priority, SplitRule, TaskKind
+from jobrunner.spec.plan_values import DataHost
 from tests.simulation.control_faults import QUEUES
 from tests.simulation.control_network import Actor, Caller
 from tests.simulation.raft_world import MS
@@ -54,6 +56,17 @@ class SimJob:
     faults_max: int
     replace: bool = False  # Another job's output may be there.
     empty: float = 0.0  # Of its maps: they make nothing.
+    is_located: bool = False
+
+    def hosts(self, partition: int) -> list[DataHost]:
+        """Where a split lies: nowhere, on two hosts that may have no worker, or where only worker 0 sees it."""
+        number = crc32(f"hosts {self.id}/{partition}".encode())
+        replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
+        return ([], replicas, [DataHost("w0", is_private=True)])[number % 3] if self.is_located else []
+
+    @property
+    def locations(self) -> bytes:
+        return encode_locations(map(self.hosts, range(self.maps)))
 
     @property
     def map_only(self) -> bool:
@@ -130,7 +143,7 @@ class SimJob:
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
             needs=self.needs,
             **self.sharing,
-        )  # fmt: skip
+        ).located(blob_hash(self.locations) if self.locations else Hash(""))  # fmt: skip
 
 
 class SimClient(Actor):
@@ -165,7 +178,7 @@ class SimClient(Actor):
             self._submit(job, {blob_hash(data): data for data in (CODE, job.plan)})
             return
         pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
-        for data in (CODE, job.plan):
+        for data in filter(None, (CODE, job.plan, job.locations)):
             cut = len(data) // 2
             pieces += [
                 PutBlob(blob_hash(data), 0, len(data), data[:cut]),

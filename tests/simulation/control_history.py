@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _SETUP = StageName(TaskKind.SETUP.value)
 COMPARE_EVERY = 8  # A difference stays, so a look at some entries finds it.
 # Caches, what follows from the rest, and what one entry leaves for its own sake.
-_NO_STATE = ("granted", "at_ms", "_sorted", "queued", "lines", "begun")
+_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "queued", "lines", "begun")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
 _NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
 
@@ -300,6 +300,8 @@ class ControlHistory:
                 raise Broken(f"{id}: published {published[id]}, won {parts}")
             if job.counters.get("parts") != len(parts):
                 raise Broken(f"{id}: {len(parts)} winners, counted {job.counters}")
+            if job.first_stage.is_pinned:
+                self._world.mark("pinned job committed")
         if job.phase in _NOT_COMMITTED:
             if id in published:
                 raise Broken(f"{id} is {job.phase}, and its output is published")

@@ -16,7 +16,6 @@ from jobrunner.ids import Epoch, MemberId
 from jobrunner.locks.limits import limits_of
 from jobrunner.master import state_machine
 from jobrunner.master.commands import (
-    LEVEL,
     AnyCommand,
     BeginClient,
     DropAttempts,
@@ -271,7 +270,7 @@ class Master(Node):
             sharing=sharing_rules(settings), master=self.name, sinks=self.world.sinks.wanted,
         )  # fmt: skip
         self.leader = Controller(Epoch(epoch), self.now(), limits)
-        self.leader.level = LEVEL
+        self.leader.level = self.world.level
         self._led_us = self.listened_us
         self.world.control.leads(self)
         self._announce()

@@ -127,6 +127,10 @@ class Run:
 
     def _map(self) -> None:
         start, world = self._start, self._world
+        hosts = world.job(start.attempt.job).hosts(start.attempt.partition)
+        if any(host.is_private and host.name != self._worker.name for host in hosts):
+            self._raise(EndCause.INPUT_CHANGED)
+            return
         if world.job(start.attempt.job).map_only:
             self._seal(0)
             return

@@ -14,6 +14,7 @@ from random import Random
 from msgspec.structs import replace
 
 from jobrunner.ids import JobId, job_id_from_number
+from jobrunner.master.commands import LOCATIONS_LEVEL
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.spec.settings import Settings
 from tests.simulation.control_client import SimClient, SimJob
@@ -38,6 +39,7 @@ class ControlWorld(RaftWorld):
     node_class = Master
     nodes: dict[str, Master]  # type: ignore[assignment]
     attempt_timeout_s = 2.0
+    level = 1  # Of the log. The entry that raises it would change the lives that are known to find planted bugs.
 
     def __init__(
         self, seed: int, *, faults: ControlFaults | None = None, load: Load | None = None,
@@ -197,7 +199,7 @@ class ControlWorld(RaftWorld):
             job_id_from_number(self.seed << 8 | number), f"/out{rng.randint(0, load.outputs - 1)}",
             maps=rng.choice(load.maps), reduces=rng.choice(load.reduces),
             fickle=rng.random() < self._control_faults.fickle, faults_max=rng.choice((2, 4)),
-            replace=rng.random() < 0.6, empty=load.empty,
+            replace=rng.random() < 0.6, empty=load.empty, is_located=self.level >= LOCATIONS_LEVEL,
         )  # fmt: skip
         self._jobs[job.id] = job
         return job

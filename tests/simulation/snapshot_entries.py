@@ -25,9 +25,10 @@ from jobrunner.raft.messages import EntryKind
 from tests.simulation.control_world import ControlWorld
 
 
-def entries_of_jobs(seed: int) -> list[bytes]:
+def entries_of_jobs(seed: int, *, level: int = 1) -> list[bytes]:
     """All that the masters applied in a random life of a cluster."""
     world = ControlWorld(seed, snapshots=False)
+    world.level = level
     world.play_all()
     world.finish()
     node = max(world.nodes.values(), key=lambda one: len(one.applied))

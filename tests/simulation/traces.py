@@ -25,9 +25,10 @@ def play_raft(seed: int) -> RaftWorld:
     return world
 
 
-def play_control(seed: int, *, notices: bool = False) -> ControlWorld:
+def play_control(seed: int, *, notices: bool = False, level: int = 1) -> ControlWorld:
     """A random life of the control plane, and that every job then ends."""
     world = ControlWorld(seed, notices=notices)
+    world.level = level
     world.play_all()
     world.finish()
     assert not world.stopped, f"healthy masters were told to stop: {world.stopped}"

@@ -72,7 +72,7 @@ def test_submit_sends_the_blobs_and_then_the_job(
     job = submitted(masters)
     plan = decode_plan(masters.blobs[job.plan])
     assert handle.id == job.job == plan.job
-    assert set(masters.blobs) == {job.plan, job.code}
+    assert set(masters.blobs) == set(job.blobs)
     assert (plan.params, plan.inputs[0].url, plan.output.url) == ({"n": "3"}, str(text), str(tmp_path / "out"))
     assert isinstance(masters.told[-1], SubmitJob)
 

@@ -1,0 +1,205 @@
+"""Chooses a map and a worker for a job whose input splits have locations. The scheduler has decided whose turn it is.
+
+1. A map that has failed goes first, so that a job with a bug fails early.
+2. A worker with a free slot gets a map whose input lies on its host.
+3. Otherwise the least loaded worker gets the next map. Only a pinned map waits for its host (see located_maps.py).
+
+Only the next WINDOW open maps are looked at. So neither a tick nor the rows of a stage grow with the size of the job.
+Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
+"""
+
+from collections.abc import Container, Iterator
+from heapq import heapify, heappop, heapreplace
+from math import inf
+
+from jobrunner.ids import JobId, SessionId
+from jobrunner.master.jobs import JobRecord
+from jobrunner.master.located_maps import is_too_small, worker_keys
+from jobrunner.master.resources import slots_for
+from jobrunner.master.state import MasterState
+from jobrunner.master.tasks import Stage, TaskState
+from jobrunner.master.wide_tasks import FittingWorkers
+from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom
+from jobrunner.protocol.locations import SplitLocations, host_keys
+from jobrunner.spec.plan_values import DataHost
+
+WINDOW = 4_096
+_REOPENED_PART = 64  # The window is filled again when this part of its size has been reopened.
+_PASSED_MAX = 256  # Maps of a job that are skipped in one tick, because they cannot run at the workers with room.
+Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
+Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
+
+
+class MapWindow:
+    """The next open maps of a stage by host, the next one last. Some may have been assigned since."""
+
+    def __init__(self, stage: Stage, locations: SplitLocations) -> None:
+        self._stage, self._started, self._open = stage, stage.started - stage.extras_started, stage.open_count
+        self.by_host: dict[DataHost, list[int]] = {}
+        self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists. None: workers have changed.
+        for partition in reversed(stage.next_open(WINDOW)):
+            for host in locations.of(partition):
+                self.by_host.setdefault(host, []).append(partition)
+
+    def is_current(self, stage: Stage) -> bool:
+        started = stage.started - stage.extras_started - self._started
+        reopened = stage.open_count - (self._open - started)
+        has_reopened = reopened * _REOPENED_PART >= min(WINDOW, stage.open_count)
+        return stage is self._stage and started < WINDOW // 2 and not has_reopened
+
+
+class HostDirectory:
+    """The workers and the open maps of each host. Only this leader knows them. The next one looks again."""
+
+    def __init__(self) -> None:
+        self._version = -1
+        self._keys: dict[SessionId, list[str]] = {}
+        self._workers: dict[str, list[SessionId]] = {}  # By the key of their host.
+        self._windows: dict[JobId, MapWindow] = {}
+        self.has_several = False  # Not all workers are on one host.
+
+    def follow(self, state: MasterState) -> None:
+        """Take in the sessions that have begun or ended."""
+        if self._version == state.assigned.sessions_version:
+            return
+        self._version, self._workers = state.assigned.sessions_version, {}
+        self._keys = {id: self._keys.get(id) or worker_keys(session) for id, session in state.sessions.live.items()}
+        for id, keys in self._keys.items():
+            for key in keys:
+                self._workers.setdefault(key, []).append(id)
+        self.has_several = len({session.host.hostname for session in state.sessions.live.values()}) > 1
+        for window in self._windows.values():
+            window.by_worker = None
+
+    def workers_on(self, host: DataHost) -> list[SessionId]:
+        return sorted({id for key in host_keys(host.name, host.address) for id in self._workers.get(key, ())})
+
+    def maps_by_worker(self, job: JobRecord, locations: SplitLocations) -> dict[SessionId, list[list[int]]]:
+        """Return the lists of the job's MapWindow for each worker that has any."""
+        window = self._windows.get(job.submit.job)
+        if window is None or not window.is_current(job.first_stage):
+            window = self._windows[job.submit.job] = MapWindow(job.first_stage, locations)
+        if window.by_worker is None:
+            window.by_worker = {}
+            for host, partitions in window.by_host.items():
+                for id in self.workers_on(host):
+                    window.by_worker.setdefault(id, []).append(partitions)
+        return window.by_worker
+
+    def keep_only(self, jobs: Container[JobId]) -> None:
+        """Forget all other jobs."""
+        self._windows = {id: window for id, window in self._windows.items() if id in jobs}
+
+
+class NearbyMaps:
+    """Gives out the maps of one job in one tick. `placed` are maps that have got a worker in this tick already."""
+
+    def __init__(
+        self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerRoom, fitting: FittingWorkers,
+        failures: Failures, placed: set[int],
+    ) -> None:  # fmt: skip
+        self._state, self._job, self._hosts, self._room, self._fitting = state, job, hosts, room, fitting
+        self._failures, self._placed = failures, placed
+        stage = self._stage = job.first_stage
+        self._locations = state.blobs.locations(stage.spec.locations)
+        self._local = hosts.maps_by_worker(job, self._locations)
+        self._free = [(room.free[id] - room.slots_of[id], id) for id in self._local.keys() & room.free.keys()]
+        heapify(self._free)
+        self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_PASSED_MAX:]
+        self._rest = self._in_order()
+        self._next = next(self._rest, None)
+        self._passed = 0
+        self._has_held = False
+
+    @property
+    def is_exhausted(self) -> bool:
+        return len(self._placed) >= self._stage.open_count
+
+    def take(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+        """Give a worker to one more map, which may take at most `slots_max` slots. Return None if there is no room.
+
+        `places` is None if the job's tasks may need several slots or GPUs.
+        """
+        taken = None
+        while self._retries and taken is None:
+            taken = self._take_task(self._retries.pop(), places, slots_max)
+        taken = taken or self._take_local(slots_max) or self._take_next(places, slots_max)
+        if taken is not None:
+            self._placed.add(taken[0])
+        return taken
+
+    def _is_open(self, partition: int) -> bool:
+        return partition not in self._placed and self._stage.state_of(partition) == TaskState.OPEN
+
+    def _in_order(self) -> Iterator[int]:
+        count = 0
+        while more := self._stage.next_open(2 * count + 1)[count:]:
+            count += len(more)
+            yield from more
+
+    def _local_map(self, id: SessionId) -> int | None:
+        """Return the next map whose input lies on a worker's host."""
+        for partitions in self._local.get(id, ()):
+            while partitions:
+                if self._is_open(partitions[-1]) and partitions[-1] not in self._failures:
+                    return partitions[-1]
+                partitions.pop()  # If its placement is never applied, `_take_next` still finds the map.
+        return None
+
+    def _take_local(self, slots_max: float) -> Taken | None:
+        """Give a local map to the least loaded worker that has one."""
+        while self._free:
+            over, id = self._free[0]
+            partition = self._local_map(id)
+            if partition is not None:
+                needs = self._fitting.needs_of(self._job, self._stage, partition)
+                if slots := self._fitting.take_at(id, needs, slots_max):
+                    heapreplace(self._free, (over + slots, id))
+                    return partition, id, slots
+            heappop(self._free)
+        return None
+
+    def _take_next(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+        """Place the first open map for which there is room."""
+        while (partition := self._next) is not None and self._passed < _PASSED_MAX:
+            if partition not in self._placed:
+                taken = self._take_task(partition, places, slots_max)
+                is_ordinary = not (
+                    partition in self._failures or partition in self._stage.memory or self._pinned_to(partition)
+                )
+                if taken and places is not None and is_ordinary and (local := self._local_map(taken[1])) is not None:
+                    return local, taken[1], 1  # The map will wait at that worker.
+                if taken or is_ordinary or (places is not None and not places):
+                    return taken
+                self._passed += 1
+            self._next = next(self._rest, None)
+        return None
+
+    def _pinned_to(self, partition: int) -> DataHost | None:
+        return self._locations.private_host(partition) if self._stage.is_pinned else None
+
+    def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+        """Find a worker for this map, first on its hosts. Avoid workers where it has failed, if there are others."""
+        room, fitting, pinned = self._room, self._fitting, self._pinned_to(partition)
+        needs = fitting.needs_of(self._job, self._stage, partition)
+        if pinned and is_too_small(self._state, self._hosts.workers_on(pinned), needs):
+            pinned = None
+        hosts = [pinned] if pinned else self._locations.of(partition)
+        near = [id for host in hosts for id in self._hosts.workers_on(host) if id in room.slots_of]
+        avoided = self._failures.get(partition, set())
+        others = (id for id in (near if pinned else room.slots_of) if id not in avoided)
+        if avoided and not any(slots_for(needs, self._state.assigned.shape_of(id)) for id in others):
+            avoided = set()
+        for id in near:
+            if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):
+                return partition, id, slots
+        if places is not None:
+            chosen = None if pinned else places.take(avoided.__contains__)
+            return None if chosen is None else (partition, chosen, 1)
+        if not pinned and (found := fitting.take(needs, slots_max, avoided.__contains__)):
+            return partition, *found
+        if slots_max == inf and not self._has_held:
+            task = HeldWorker(self._job.submit.job, self._stage.spec.name, partition)
+            fitting.hold(task, needs, near if pinned else None)
+            self._has_held = True
+        return None
