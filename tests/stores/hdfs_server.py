@@ -1,7 +1,6 @@
 """HDFS as its two clients see it: WebHDFS over HTTP, and pyarrow's file system, both on a tree in memory.
 
-Fakes of documented behaviour, not the real thing: no package of PyPI or Debian carries a NameNode or libhdfs (the
-wheel of pyspark has only the client's classes).
+Fakes of documented behaviour, not the real thing: a NameNode needs Java and takes long to start.
 """
 
 import io
@@ -20,6 +19,7 @@ from jobrunner.storage.hdfs import FsspecTree
 from tests.stores.trees import FakeTree, MovesInside
 
 _PREFIX = "/webhdfs/v1"
+BLOCK_BYTES = 1_024  # The blocks of a file lie on the hosts d1, d0, d1 ...
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -74,6 +74,18 @@ class Handler(BaseHTTPRequestHandler):
     def _liststatus(self, query: dict[str, str], path: str, body: bytes) -> Any:
         found = [self._status(f"{path}/{name}", name) for name in self.tree.names(path)]
         return _json({"FileStatuses": {"FileStatus": found}})
+
+    def _get_block_locations(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        size = len(self.tree.read(path))
+        blocks = [
+            {
+                "startOffset": start,
+                "block": {"numBytes": min(BLOCK_BYTES, size - start)},
+                "locations": [{"hostName": f"d{number % 2}.example.org", "ipAddr": f"10.0.0.{number % 2}"}],
+            }
+            for number, start in enumerate(range(0, size, BLOCK_BYTES), 1)
+        ]
+        return _json({"LocatedBlocks": {"locatedBlocks": blocks}})
 
     def _mkdirs(self, query: dict[str, str], path: str, body: bytes) -> Any:
         self.tree.make(path)
