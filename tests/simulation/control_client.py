@@ -175,7 +175,7 @@ class SimClient(Actor):
         Half of the jobs bring their blobs along instead.
         """
         if crc32(b"blobs" + job.id.encode()) % 2:
-            self._submit(job, {blob_hash(data): data for data in (CODE, job.plan)})
+            self._submit(job, {blob_hash(data): data for data in filter(None, (CODE, job.plan, job.locations))})
             return
         pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
         for data in filter(None, (CODE, job.plan, job.locations)):

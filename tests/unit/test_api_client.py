@@ -82,7 +82,7 @@ def test_a_tiny_job_is_submitted_by_one_call(masters: FakeMasters, text: Path, t
     with Client.over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
     call, job = masters.told  # The fake tells itself the job.
-    assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == {job.plan, job.code}
+    assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
 
 
 def test_code_that_went_with_another_job_is_sent_again(
