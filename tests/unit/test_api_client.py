@@ -72,7 +72,7 @@ def test_submit_sends_the_blobs_and_then_the_job(
     job = submitted(masters)
     plan = decode_plan(masters.blobs[job.plan])
     assert handle.id == job.job == plan.job
-    assert set(masters.blobs) == {job.plan, job.code}
+    assert set(masters.blobs) == set(job.blobs)
     assert (plan.params, plan.inputs[0].url, plan.output.url) == ({"n": "3"}, str(text), str(tmp_path / "out"))
     assert isinstance(masters.told[-1], SubmitJob)
 
@@ -82,7 +82,7 @@ def test_a_tiny_job_is_submitted_by_one_call(masters: FakeMasters, text: Path, t
     with Client.over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
     call, job = masters.told  # The fake tells itself the job.
-    assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == {job.plan, job.code}
+    assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
 
 
 def test_code_that_went_with_another_job_is_sent_again(
