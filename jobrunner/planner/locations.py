@@ -12,6 +12,7 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.spec.plan_values import DataHost, Extent, Piece
 
 Extents = Mapping[int, Sequence[Extent]]  # By the index of the file, in the order of their bytes.
+_TINY_BYTES = 1 << 20  # A job gains more by going whole to any worker than by reading so little from a local disk.
 _END = attrgetter("end")
 
 
@@ -38,6 +39,9 @@ def hosts_of_split(pieces: Sequence[Piece], extents: Extents) -> list[DataHost]:
 
 def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:
     """Return the job with the locations of its splits, if any are known and their blob has at most `bytes_max`."""
+    is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
+    if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
+        return built
     blob = encode_locations(hosts_of_split(pieces, extents) for pieces in built.plan.splits) if extents else b""
     if not 0 < len(blob) <= bytes_max:
         return built

@@ -150,6 +150,8 @@ def stat_info(info: dict[str, Any], url: str) -> InputFile:
     """Return size and version from the result of fsspec's `info`, `find` or `glob`. Each store has its own keys."""
     etag = info.get("ETag") or info.get("etag") or info.get("md5Hash") or ""
     moment = next((info[name] for name in _MTIMES if info.get(name) is not None), None)
+    if moment is None and "modificationTime" in info:  # WebHDFS counts milliseconds.
+        moment = info["modificationTime"] / 1000
     size = info.get("size")
     return InputFile(url, UNSIZED if size is None else int(size), _mtime_ns(moment), str(etag).strip('"'))
 
