@@ -376,9 +376,9 @@ class _Supervisor:
 
 def _import_for_all() -> None:
     """Import what both the fork server and the other processes need. None of it imports numpy or Arrow."""
-    import jobrunner.api.job
     import jobrunner.commit.committer
     import jobrunner.planner.code_bundle
+    import jobrunner.shuffle.reducers
     import jobrunner.worker.attempts
     import jobrunner.worker.directory  # noqa: F401
 

@@ -10,7 +10,7 @@ charged (see `MasterState.end_running`). The same happens if that attempt takes 
 longer worth a place at the same worker.
 """
 
-from jobrunner.master.commands import Placement
+from jobrunner.master.commands import TINY_JOBS_LEVEL, Placement
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Needs
 from jobrunner.protocol.worker import FOLLOWERS_MAX
@@ -18,10 +18,10 @@ from jobrunner.protocol.worker import FOLLOWERS_MAX
 _FEW_REDUCES = 4  # So many may wait for each other at one worker. If there are more, each needs a free slot there.
 
 
-def is_tiny(job: SubmitJob, free_slots: int) -> bool:
+def is_tiny(job: SubmitJob, free_slots: int, level: int) -> bool:
     """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
     tasks = [spec.tasks for spec in job.stages]
-    reduces_max = min(max(_FEW_REDUCES, free_slots), FOLLOWERS_MAX)
+    reduces_max = min(max(_FEW_REDUCES, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else 3
     return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == Needs()
 
 

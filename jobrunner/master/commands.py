@@ -20,6 +20,7 @@ from jobrunner.spec.settings import NoticeEvent
 # know a command, or would apply it differently. The leader uses a new level once every master understands it.
 LEVEL = 2
 LOCATIONS_LEVEL = 2  # From this level on, a job may have `StageSpec.locations`.
+TINY_JOBS_LEVEL = 2  # From this level on, there is PutAndSubmit, and an attempt may have more than three followers.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -61,7 +62,12 @@ class DropBlobs(Command, frozen=True):
 
 class Submit(Command, frozen=True):
     job: SubmitJob
-    blobs: dict[Hash, bytes] = {}  # Its plan and code, unless they came before as pieces.
+
+
+class PutAndSubmit(Submit, frozen=True):
+    """Store small blobs, and submit the job that uses them. No clean-up can drop them in between."""
+
+    blobs: dict[Hash, bytes]
 
 
 def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
@@ -269,6 +275,7 @@ AnyCommand = (
     | PutPiece
     | DropBlobs
     | Submit
+    | PutAndSubmit
     | Kill
     | Prioritize
     | Assign

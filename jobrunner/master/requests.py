@@ -15,6 +15,7 @@ from jobrunner.ids import AttemptId, Hash, JobId, SessionId
 from jobrunner.master import task_views, views
 from jobrunner.master.changes import ChangeLog
 from jobrunner.master.commands import (
+    TINY_JOBS_LEVEL,
     AnyCommand,
     DrainWorkers,
     EndAttempts,
@@ -22,6 +23,7 @@ from jobrunner.master.commands import (
     LoseOutput,
     Offer,
     Prioritize,
+    PutAndSubmit,
     PutPiece,
     RegisterSession,
     Submit,
@@ -307,6 +309,10 @@ class Requests:
             raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
 
     async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
+        if self._master.state.level < TINY_JOBS_LEVEL:
+            for name, data in blobs.items():
+                await self._put_blob(PutBlob(name, 0, len(data), data))
+            blobs = {}
         controller = self._master.leading()
         limits = self._master.settings.limits
         for data in blobs.values():
@@ -321,7 +327,8 @@ class Requests:
 
             check_guard(guard, message.output)
             message = msgspec.structs.replace(message, guard=guard)
-        command = Submit(job_at_level(message, self._master.state.level), blobs)
+        message = job_at_level(message, self._master.state.level)
+        command = PutAndSubmit(message, blobs) if blobs else Submit(message)
         existing: bool = await self._propose_with_follow_ups(controller, command)
         return Submitted(message.job, existing)
 

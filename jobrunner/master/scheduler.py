@@ -374,7 +374,7 @@ class Placer:
         if not is_free or is_capped or self._watch.open:
             return
         slots, used = room.slots_of[set_up.session], room.free[set_up.session]
-        if is_tiny(job, slots - used):
+        if is_tiny(job, slots - used, self._state.level):
             self.placements += followers_of(set_up, job)
             room.update(set_up.session, slots, used + 1)
 

@@ -33,6 +33,7 @@ from jobrunner.master.commands import (
     Offer,
     Placement,
     Prioritize,
+    PutAndSubmit,
     PutPiece,
     RaiseLevel,
     RecordEvent,
@@ -138,14 +139,19 @@ def _drop_blobs(state: MasterState, command: DropBlobs) -> Result:
     return None
 
 
+def _put_and_submit(state: MasterState, command: PutAndSubmit) -> Result:
+    if command.job.job not in state.jobs:
+        for hash, data in command.blobs.items():
+            state.blobs.put(hash, 0, len(data), data)
+    return _submit(state, command)
+
+
 def _submit(state: MasterState, command: Submit) -> Result:
     """Return whether the job was there already."""
     submit = command.job
     if submit.job in state.jobs:
         return True
     _check_submit(submit)
-    for hash, data in command.blobs.items():
-        state.blobs.put(hash, 0, len(data), data)
     missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is not here; send it first")
@@ -376,6 +382,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     PutPiece: _put_piece,
     DropBlobs: _drop_blobs,
     Submit: _submit,
+    PutAndSubmit: _put_and_submit,
     Kill: _kill,
     Prioritize: _prioritize,
     Assign: _assign,

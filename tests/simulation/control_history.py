@@ -316,6 +316,7 @@ class ControlHistory:
         kind, id = job.error.kind, job.submit.job
         allowed = {
             "commit_refused": True,
+            "killed": bool(job.submit.guard),  # While its publication waited for the lock: a retraction ends it.
             "not_deterministic": self._world.job(id).fickle,
             "corrupt": id in self._damaged,
         }

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
 
+from jobrunner.master.commands import LEVEL
 from tests.simulation.control_history import state_bytes
 from tests.simulation.control_world import ControlWorld
 from tests.simulation.raft_world import MS, RaftWorld
@@ -25,10 +26,10 @@ def play_raft(seed: int) -> RaftWorld:
     return world
 
 
-def play_control(seed: int, *, notices: bool = False, level: int = 1) -> ControlWorld:
-    """A random life of the control plane, and that every job then ends."""
+def play_control(seed: int, *, notices: bool = False, level: int = 0) -> ControlWorld:
+    """A random life of the control plane, and that every job then ends. Every fourth has the oldest log level."""
     world = ControlWorld(seed, notices=notices)
-    world.level = level
+    world.level = level or (LEVEL if seed % 4 else 1)
     world.play_all()
     world.finish()
     assert not world.stopped, f"healthy masters were told to stop: {world.stopped}"

@@ -4,7 +4,16 @@ import pytest
 from test_master_state import JOB, MAP, REDUCE, FakeCluster, cluster  # noqa: F401 - a fixture
 
 from jobrunner.ids import JobId, SessionId, StageName
-from jobrunner.master.commands import CommitJob, DropAttempts, EndAttempts, EndSession, Placement, Speculate
+from jobrunner.master.commands import (
+    LEVEL,
+    CommitJob,
+    DropAttempts,
+    EndAttempts,
+    EndSession,
+    Placement,
+    RaiseLevel,
+    Speculate,
+)
 from jobrunner.master.invariants import check_state
 from jobrunner.master.snapshot import decode_state, encode_state
 from jobrunner.master.tasks import TaskState
@@ -45,10 +54,16 @@ def test_a_job_with_a_reduce_for_each_slot_of_its_worker_is_still_tiny(
     is_whole: bool,
 ) -> None:
     """That is the default number of reduces."""
+    cluster.propose(RaiseLevel(LEVEL))
     session, (set_up, *followers) = begin(cluster, slots, reduces)
     assert len(followers) == (1 + reduces if is_whole else 0)
     cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
     assert not cluster.state.attempts[session]
+
+
+def test_masters_of_level_1_get_no_long_chain(cluster: FakeCluster) -> None:  # noqa: F811
+    """They find only three followers."""
+    assert len(begin(cluster, slots=4, reduces=4)[1]) == 1
 
 
 def test_one_report_may_hold_a_whole_job_and_brings_the_publication_with_it(cluster: FakeCluster) -> None:  # noqa: F811
