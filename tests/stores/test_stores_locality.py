@@ -100,10 +100,11 @@ def test_a_listed_file_keeps_the_name_node_of_its_input() -> None:
 def test_a_tiny_job_on_webhdfs_knows_the_time_of_its_file_and_may_run_anywhere(tmp_path: Path) -> None:
     """Without the time, a file that is written again with the same size would go unnoticed."""
     with webhdfs() as (url, tree):
-        with tree.write("/a.txt") as file:
+        tree.make("/in")
+        with tree.write("/in/a.txt") as file:
             file.write(TEXT[:LINE_BYTES])
         job = Job(map=str.split, reduce=Sum())
-        request = make_request(job, input=f"{url}/a.txt", output=tmp_path / "out")
+        request = make_request(job, input=f"{url}/in", output=tmp_path / "out")
         built = prepare(job, request, resolve_settings({}), slots=lambda: 4)
     assert built.plan.inputs[0].mtime_ns == 1_700_000_000 * 10**9
     assert not built.submit.stages[0].locations
