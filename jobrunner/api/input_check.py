@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED
 from jobrunner.storage.content import HEAD_BYTES, Content, recognise  # The functions that tasks use, too.
-from jobrunner.storage.filesystem import read_head
+from jobrunner.storage.filesystem import is_file_server, read_head
 from jobrunner.storage.urls import compression_of, is_local, shown_url
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def _contents(files: "Sequence[InputFile]", split_bytes: int, encoding: str) -> 
         except OSError:  # Workers may have rights that this client lacks. They check the file again.
             return Content(compression_of(url))
 
-    if all(is_local(files[number].url) for number in wanted):
+    if all(is_local(files[number].url) or is_file_server(files[number].url) for number in wanted):
         return [(number, content(number)) for number in wanted]
     with ThreadPoolExecutor(_THREADS) as pool:
         return list(zip(wanted, pool.map(content, wanted), strict=True))

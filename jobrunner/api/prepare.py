@@ -288,7 +288,7 @@ def _with_split_bytes(job: Job, input_bytes: int, settings: Settings, slots: Cal
 
 def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapabilities | None]":
     """Check that the job may write its output. Return the canonical URL and, for an object store, its capabilities."""
-    from jobrunner.storage.urls import is_local
+    from jobrunner.storage.urls import is_local, shown_url
 
     if settings.output.guard:
         from jobrunner.guards.address import parse_guard
@@ -300,7 +300,12 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
 
         return check_output(spec.output, spec.if_exists, inputs), None
     from jobrunner.commit.store_checks import check_store_output
+    from jobrunner.storage.filesystem import is_file_server
 
+    if is_file_server(spec.output):
+        raise SpecError(
+            f"output: found {shown_url(spec.output)}, allowed: a path or a store; FTP and SFTP are only read"
+        )
     as_manifest = settings.output.commit == "manifest"
     url, promises = check_store_output(spec.output, spec.if_exists, inputs, as_manifest=as_manifest)
     return url, promises

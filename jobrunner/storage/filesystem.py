@@ -27,6 +27,11 @@ _EXTRAS = {"s3": "s3", "gs": "gcs", "hdfs": "hdfs", "webhdfs": "hdfs", "abfs": "
 _LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "pyarrow.fs", "abfs": "adlfs"}
 
 
+def is_file_server(url: str) -> bool:
+    """Return True for FTP and SFTP. Their filesystems have one connection, which threads must not share."""
+    return scheme_of(url) in ("ftp", "sftp", "ssh")
+
+
 def use_config_dir(directory: str) -> None:
     """Read credentials and options of stores from fsspec's files in `directory`, or from the usual places if it is "".
 
@@ -51,8 +56,10 @@ def open_filesystem(url: str) -> tuple[Any, str]:
             logging.getLogger(name).addHandler(logging.NullHandler())
     if logging.getLogger(_HEADER_LOGGER).level == logging.NOTSET:
         logging.getLogger(_HEADER_LOGGER).setLevel(logging.WARNING)
+    # SFTP caches nothing, and hands all options to its SSH client.
+    options = {} if scheme_of(url) in ("sftp", "ssh") else {"use_listings_cache": False}
     try:
-        filesystem, path = url_to_fs(url, use_listings_cache=False)
+        filesystem, path = url_to_fs(url, **options)
     except ImportError as error:
         raise SpecError(f"{shown_url(url)}: {_how_to_install(scheme_of(url), error)}", url=shown_url(url)) from error
     except ValueError as error:
@@ -97,7 +104,7 @@ def open_input(url: str) -> BinaryIO:
     file = stat_info(_info(filesystem, path), url)
     if file.bytes == UNSIZED:
         return _fetched(filesystem, path)
-    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes))
+    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, reads_ahead=not is_file_server(url)))
 
 
 def read_head(url: str, size: int) -> bytes:
@@ -148,7 +155,7 @@ def stat_local(status: os.stat_result, url: str) -> InputFile:
 
 def stat_info(info: dict[str, Any], url: str) -> InputFile:
     """Return size and version from the result of fsspec's `info`, `find` or `glob`. Each store has its own keys."""
-    etag = info.get("ETag") or info.get("etag") or info.get("md5Hash") or ""
+    etag = info.get("ETag") or info.get("etag") or info.get("md5Hash") or info.get("modify") or ""
     moment = next((info[name] for name in _MTIMES if info.get(name) is not None), None)
     if moment is None and "modificationTime" in info:  # WebHDFS counts milliseconds.
         moment = info["modificationTime"] / 1000

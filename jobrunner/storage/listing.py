@@ -20,7 +20,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import open_filesystem, stat_info
+from jobrunner.storage.filesystem import is_file_server, open_filesystem, stat_info
 from jobrunner.storage.urls import (
     canonical_url,
     is_local,
@@ -212,7 +212,7 @@ def _remote(text: str) -> tuple[list[InputFile], list[str]]:
             roots = sorted(match for match in filesystem.glob(path) if _wanted(match, path))
             if not roots:
                 return [], [f"{shown}: nothing matches"]
-        entries = sorted(_list_below(filesystem, roots).items())
+        entries = sorted(_list_below(filesystem, roots, on_file_server=is_file_server(url)).items())
     except SpecError as error:
         return [], [error.message.removeprefix("input: ")]
     except FileNotFoundError:
@@ -229,17 +229,31 @@ def _remote(text: str) -> tuple[list[InputFile], list[str]]:
     return [stat_info(info, filesystem.unstrip_protocol(name)) for name, info in entries], []
 
 
-def _list_below(filesystem: Any, roots: Sequence[str]) -> dict[str, dict[str, Any]]:
+def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
+    """Do what `ls` of other stores does. These servers list only directories, and tell the size of a link itself."""
+    entries = [filesystem.info(path or "/")]
+    if entries[0]["type"] == "directory":
+        listed = (one for one in filesystem.ls(path or "/", detail=True) if not _hidden(one["name"].rpartition("/")[2]))
+        entries = [filesystem.info(one["name"]) if one["type"] == "link" else one for one in listed]
+    for one in entries:
+        # For a link on FTP, fsspec gives 0 bytes or the length of the target's name, and reads no more than that.
+        if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
+            raise OSError(f"the server does not tell the size of {one['name']}: if it is a link, name its target")
+    return entries
+
+
+def _list_below(filesystem: Any, roots: Sequence[str], *, on_file_server: bool) -> dict[str, dict[str, Any]]:
     """Return the roots that are files, and the files below the others, except hidden ones. Lists each level at once.
 
     Raises FileNotFoundError if a root is not there.
     """
     files: dict[str, dict[str, Any]] = {}
     level = [root.rstrip("/") for root in roots]
-    with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+    ls = partial(_list_on_file_server, filesystem) if on_file_server else partial(filesystem.ls, detail=True)
+    with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
         while level:
             below: list[str] = []
-            for directory, entries in zip(level, pool.map(partial(filesystem.ls, detail=True), level), strict=True):
+            for directory, entries in zip(level, pool.map(ls, level), strict=True):
                 for info in entries:
                     name = info["name"].rstrip("/")
                     is_directory = info["type"] == "directory"

@@ -20,7 +20,10 @@ RANGE_BYTES = 4 << 20
 class RangedFile(io.RawIOBase):
     """A binary file for one thread. Converts all errors of the store's library to OSError."""
 
-    def __init__(self, filesystem: Any, path: str, size: int, *, range_bytes: int = RANGE_BYTES) -> None:
+    def __init__(
+        self, filesystem: Any, path: str, size: int, *, range_bytes: int = RANGE_BYTES, reads_ahead: bool = True
+    ) -> None:
+        self._reads_ahead = reads_ahead
         self._filesystem, self._path, self._size, self._range_bytes = filesystem, path, size, range_bytes
         self._position = 0
         self._start, self._data = 0, b""  # The current range.
@@ -78,7 +81,7 @@ class RangedFile(io.RawIOBase):
         self._data = ahead[1].result() if ahead is not None and ahead[0] == start else self._range(start)
         self._start = start
         after = start + len(self._data)
-        if self._data and after < self._size and (follows or start == 0):
+        if self._reads_ahead and self._data and after < self._size and (follows or start == 0):
             if self._thread is None:
                 self._thread = ThreadPoolExecutor(1, "read-ahead")
             self._ahead = (after, self._thread.submit(self._range, after))
