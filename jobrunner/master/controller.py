@@ -35,7 +35,7 @@ from jobrunner.master.job_watch import JobWatch
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.leases import Leases, LockTimers, beat_ms_of
 from jobrunner.master.locality import InputLocator
-from jobrunner.master.preemption import choose_attempts
+from jobrunner.master.preemption import Preemptor
 from jobrunner.master.reconciler import Drops, WorkerReconciler
 from jobrunner.master.scheduler import FailureTracker, Placer
 from jobrunner.master.speculation import SLOW_MS_MIN, StragglerFinder
@@ -112,14 +112,13 @@ class Controller:
         self._room = WorkerRoom()
         self._watch = JobWatch()
         self._sharing = ShareMemory(limits.sharing, now)
-        # The job whose turn it is, how many slots it has, and since when it waits for the next one.
-        self._next_waits: tuple[tuple[JobId, int] | None, float] = (None, now)
         self._crowded: dict[SessionId, None] = {}
         self._run_ms: dict[tuple[JobId, StageName], float] = {}  # Median run time of the attempts of each stage.
         self._ran_s: dict[JobId, float] = {}  # Run time that was reported since the last tick.
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
+        self._preemptor = Preemptor(self._room, self._sharing, self._failures)
         self.health = WorkerHealth(limits.avoid_s)
         self.loads: dict[SessionId, WorkerLoad] = {}  # What workers have said last about their hosts.
         self._blob_seen: dict[Hash, float] = {}  # When each unused blob came, or was asked for.
@@ -289,9 +288,8 @@ class Controller:
                 yield Proposal("assign", Assign(placements))
             elif movable := self._movable(state, placer.waiting):
                 yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it waited behind a long attempt"))
-            elif placer.waiting and (taken := self._preempt(state, placer.waiting, now)):
-                reason = f"job {placer.waiting.submit.job} was below its share"
-                yield Proposal("move", DropAttempts(taken, EndCause.PREEMPTED, reason))
+            elif "move" not in self._proposed and (preemption := self._preemptor.choose(state, now)):
+                yield Proposal("assign", preemption)  # With this key, nothing is assigned until the slots are free.
             elif self._stragglers and (extras := self._second_attempts(state)):
                 yield Proposal("speculate", Speculate(extras))
         for key, command in self.lock_timers.proposals(state.service, now):
@@ -318,16 +316,6 @@ class Controller:
             if id in state.assigned.waiting:
                 movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next)]
         return movable[:room]
-
-    def _preempt(self, state: MasterState, next: JobRecord, now: float) -> list[Token]:
-        """Return attempts that must give their slots to the job whose turn it is, if it has waited long enough."""
-        rules = self._limits.sharing
-        has = (next.submit.job, state.assigned.slots.jobs.get(next.submit.job, 0))
-        if self._next_waits[0] != has:
-            self._next_waits = has, now
-        if not rules.preempt_s or now - self._next_waits[1] < rules.preempt_s:
-            return []
-        return choose_attempts(state, rules, next, self._limits.placements_max)
 
     def _may_move(self, state: MasterState, token: Token, next: JobRecord | None) -> bool:
         """Return whether another worker may run the task. A task that has failed stays where it is."""

@@ -78,6 +78,7 @@ class ShareMemory:
         self.used: dict[Hashable, float] = {}  # Seconds. Later ones weigh more, so that the earlier need not shrink.
         self.waits_since: dict[Hashable, float] = {}
         self.aged_at: dict[Hashable, float] = {}  # When one of a queue or user last came first because of its age.
+        self.aged_jobs: set[Hashable] = set()  # Jobs that got a slot in this way.
 
     def factor(self, now: float) -> float:
         """Return what a second of now weighs in `used`."""
@@ -98,6 +99,7 @@ class ShareMemory:
         kept = {_ROOT} | {key for one in submits for key in (one.job, (one.queue, one.user), one.queue)}
         self.used = {key: used for key, used in self.used.items() if key in kept}
         self.aged_at = {key: at for key, at in self.aged_at.items() if key in kept}
+        self.aged_jobs &= kept
 
 
 _ROOT = ""  # Stands for the whole cluster, whose claimants are the queues.
@@ -230,11 +232,13 @@ class FairOrder:
         """Give slots to the first job."""
         queue = self._heap[0][1]
         user = queue.heap[0][1]
+        job = user.heap[0][1]
         parents = ((user.heap, user.key), (queue.heap, queue.key), (self._heap, _ROOT))
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
             if not turn:
                 self._memory.aged_at[parent] = self._now
+                self._memory.aged_jobs.add(job.key)
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)
             claimant.slots += slots
