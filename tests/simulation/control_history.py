@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from jobrunner.locks.table import PackedWinners
-from jobrunner.master.commands import AnyCommand, CommandEntry, EndAttempts, EndSession
+from jobrunner.master.commands import AnyCommand, CommandEntry, DropAttempts, EndAttempts, EndSession
 from jobrunner.master.invariants import check_state
 from jobrunner.master.job_lifecycle import JobPhase, is_cleaned_up
 from jobrunner.master.jobs import JobRecord
@@ -112,6 +112,9 @@ class ControlHistory:
             self._mark_races(master.state, command)
         if newest and isinstance(command, EndSession) and _has_followers(master.state, command.session):
             self._world.mark("worker lost during a chain")
+        if newest and isinstance(command, DropAttempts) and "below its share" in command.reason:
+            for _ in master.state.assigned.by_token.keys() & command.tokens:
+                self._world.mark("attempt preempted")
         if newest and isinstance(command, EndAttempts):
             running = master.state.attempts.values()
             self._late = [

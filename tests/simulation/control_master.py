@@ -19,7 +19,6 @@ from jobrunner.master.commands import (
     LEVEL,
     AnyCommand,
     BeginClient,
-    DropAttempts,
     EndClient,
     EndSession,
     RegisterSession,
@@ -387,8 +386,6 @@ class Master(Node):
             ttl_ms = self.world.cluster_settings.session.ttl_ms
             self.world.control.silent(self.name, f"session {command.session}", self.listened_us - heard_us, ttl_ms)
             self.world.mark("lease ran out")
-        if isinstance(command, DropAttempts) and "below its share" in command.reason:
-            self.world.mark("attempt preempted")
         if isinstance(command, EndClient) and command.failed:
             heard_us = max(self._heard.get(command.client, 0), self._led_us)
             ttl_ms = self.world.cluster_settings.locks.ttl_ms
