@@ -134,7 +134,7 @@ async def submit_job(source: Source, asked: SubmitBody, caller: Caller) -> JobVi
 
     After an error 503, send the same request with the same id again.
     """
-    if caller.role < WebRole.OPERATE and asked.user not in ("", caller.user):
+    if caller.user and asked.user not in ("", caller.user):  # Only the cluster's own token has no user.
         raise Denied(f"user: found {asked.user}, allowed: {caller.user}")
     id = await submit_at_worker(source, msgspec.structs.replace(asked, user=asked.user or caller.user))
     return job_view(await ask(source, GetJob(id), JobStatus))

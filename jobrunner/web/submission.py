@@ -60,7 +60,7 @@ class SubmitBody(Parameters, frozen=True):
     queue: str = "default"
     priority: Priority = Priority.NORMAL
     slots_max: Positive | None = None
-    user: Annotated[str, msgspec.Meta(description="Submit for somebody else. Only operators may do this.")] = ""
+    user: Annotated[str, msgspec.Meta(description="Submit for somebody else. Needs the cluster's own token.")] = ""
 
 
 async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:

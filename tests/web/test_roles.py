@@ -2,6 +2,7 @@
 
 import re
 import time
+import uuid
 
 import pytest
 
@@ -33,3 +34,11 @@ def test_who_submits_jobs_ends_only_their_own(cluster: WebCluster) -> None:
     assert cluster.ask(f"jobs/{job}")[1]["state"] == "running"
     status, killed, _ = cluster.ask(f"jobs/{job}/kill", {}, master=1, token=token(cluster, WebRole.SUBMIT, owner))
     assert (status, killed["state"]) == (200, "killed")
+
+
+@pytest.mark.parametrize("role", [WebRole.SUBMIT, WebRole.OPERATE])
+def test_a_personal_token_submits_for_nobody_else(cluster: WebCluster, role: WebRole) -> None:
+    """With a new name for each job, one person would get the shares of many."""
+    body = {"id": str(uuid.uuid4()), "target": "known_jobs:nothing", "output": "/nowhere", "user": "bob"}
+    status, problem, _ = cluster.ask("jobs", body, token=token(cluster, role))
+    assert status == 403 and "found bob, allowed: ann" in problem["detail"]
