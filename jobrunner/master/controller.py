@@ -261,8 +261,8 @@ class Controller:
     def _update_room(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
         """Take in how many attempts a worker has, without those that are `ending`."""
         session = state.sessions.live[id]
-        has_others = any(other != id for other in self._room.slots_of)
-        if state.sessions.is_draining(session) or (self.health.is_avoided(id) and has_others):
+        is_avoided = self.health.is_avoided(id) and any(other != id for other in self._room.slots_of)
+        if state.sessions.is_draining(session) or is_avoided:
             self._room.remove(id)
         else:
             self._room.update(id, session.slots, state.assigned.tasks[id] - ending)

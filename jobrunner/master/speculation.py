@@ -50,7 +50,10 @@ class StragglerFinder:
 
     def record(self, job: JobId, stage: StageName, run_ms: float) -> None:
         """Learn from the run time of an attempt that has finished."""
-        self._run_ms.setdefault((job, stage), deque(maxlen=_RUN_TIMES_MAX)).append(run_ms)
+        run_times = self._run_ms.get((job, stage))
+        if run_times is None:
+            run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
+        run_times.append(run_ms)
 
     def hear(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
         """Take in a heartbeat. `judge` must follow."""
@@ -116,7 +119,9 @@ class StragglerFinder:
 
     def overtaken(self, state: MasterState, session: SessionId) -> Iterator[AttemptId]:
         """Yield attempts of this worker that have ended because a second attempt was faster. Yield each only once."""
-        raced = self._raced.get(session, {})
+        raced = self._raced.get(session)
+        if raced is None:
+            return
         for token in [token for token in raced if token not in state.assigned.by_token]:
             attempt = raced.pop(token).attempt
             job = state.jobs.get(attempt.job)

@@ -179,6 +179,8 @@ class AssignmentIndex:
 
     def followers(self, running: AssignedAttempt) -> list[AssignedAttempt]:
         """Return the attempts that wait for the result of this one. Their tokens come right after its own."""
+        if running.attempt.partition:  # Only the one task of a stage is followed.
+            return []
         next_ones = (self.by_token.get(running.token + distance) for distance in range(1, FOLLOWERS_MAX + 1))
         return [one for one in next_ones if one is not None and one.after == running.token]
 
