@@ -1,21 +1,27 @@
 """The real state, scheduler and leader with thousands of workers and a job of a million tasks, in one process.
 
     python -m tests.benchmarks.scale [--workers 10000] [--slots 1] [--tasks 1000000] [--task-ms 1000] [--map-only]
-                                      [--jobs 1]
+                                      [--jobs 1] [--beside TREE [--rounds 3]]
 
 No sockets and no other masters: each entry is encoded, decoded and applied once, each instruction encoded, as a leader
 does. Workers are as simple as can be: they run what they are told, report it, and beat when it is due. Time is
 simulated; what is measured is processor time. With --map-only each task seals an output file of its own. With --jobs
-the tasks are divided among as many jobs. PYTHONPATH=TREE measures the masters of another version. Printed:
-entries and messages per task, their sizes, time per task by step, snapshot, `status`, a change of leader, and memory.
+the tasks are divided among as many jobs. Printed: entries and messages per task, their sizes, time per task by step,
+snapshot, `status`, a change of leader, and memory.
+
+With --beside, this version and the one in TREE take turns, each time in a new process. Printed: medians and ratios.
 """
 
 import argparse
+import json
+import os
 import resource
+import subprocess
 import sys
 import time
 from collections import Counter, deque
 from pathlib import Path
+from statistics import median
 
 import msgspec
 
@@ -235,6 +241,42 @@ def measured(what: str, action: "object", times: int = 3) -> object:
     return result
 
 
+def figures(cluster: Cluster, asked: argparse.Namespace) -> dict[str, float]:
+    """Return what --beside compares. Workers register only once, so that is no cost of a task."""
+    spent = cluster.clock.spent
+    joining = sum(seconds for name, seconds in spent.items() if name.endswith(RegisterSession.__name__))
+    return {
+        "ticks, us a task": 1e6 * spent["tick"] / asked.tasks,
+        "whole leader, us a task": 1e6 * (spent.total() - spent["worker"] - joining) / asked.tasks,
+        "one tick, ms": 1e3 * spent["tick"] / cluster.clock.count["tick"],
+        "registration, us a worker": 1e6 * joining / asked.workers,
+        "simulated time, s": cluster.now,
+    }
+
+
+def compare(other: Path, rounds: int) -> None:
+    """Run this file with the masters of both versions."""
+    if not (other / "jobrunner").is_dir():  # The installed version would be measured instead.
+        sys.exit(f"--beside: found {other}, allowed: a directory that contains the package jobrunner")
+    trees = other.resolve(), Path(__file__).resolve().parents[2]
+    runs: tuple[list[dict[str, float]], ...] = [], []
+    for number in range(rounds):
+        for side in (1, 0) if number % 2 else (0, 1):
+            command = [sys.executable, __file__, *sys.argv[1:], "--json"]
+            printed = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(trees[side])})
+            runs[side].append(json.loads(printed))
+    print(f"{f'median [range] of {rounds}':28}{other.name:>28}{'this version':>28}{'ratio':>8}")
+    for name in runs[0][0]:
+        theirs, ours = ([run[name] for run in side] for side in runs)
+        cells = (f"{median(one):.1f} [{min(one):.1f}..{max(one):.1f}]".rjust(28) for one in (theirs, ours))
+        print(f"{name:28}{''.join(cells)}{median(ours) / median(theirs):8.2f}")
+
+
+def submit_all(cluster: Cluster, asked: argparse.Namespace) -> None:
+    for number in range(asked.jobs):
+        cluster.submit(asked.tasks // asked.jobs, map_only=asked.map_only, number=number)
+
+
 def main() -> None:
     words = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     words.add_argument("--workers", type=int, default=10_000)
@@ -243,15 +285,30 @@ def main() -> None:
     words.add_argument("--task-ms", type=int, default=1_000)
     words.add_argument("--map-only", action="store_true")
     words.add_argument("--jobs", type=int, default=1)
+    words.add_argument("--beside", type=Path, metavar="TREE", help="a checkout of another version")
+    words.add_argument("--rounds", type=int, default=3)
+    words.add_argument("--json", action="store_true", help="print only what --beside compares")
     asked = words.parse_args()
+    asked.tasks -= asked.tasks % asked.jobs
+    if asked.json:
+        cluster = Cluster(asked.workers, asked.slots, asked.task_ms / 1000)
+        submit_all(cluster, asked)
+        while cluster.done < asked.tasks:
+            cluster.turn()
+        print(json.dumps(figures(cluster, asked)))
+    elif asked.beside:
+        compare(asked.beside, asked.rounds)
+    else:
+        show_all(asked)
+
+
+def show_all(asked: argparse.Namespace) -> None:
     began_mib = resident_mib()
     cluster = Cluster(asked.workers, asked.slots, asked.task_ms / 1000)
     workers_mib = resident_mib()
     print(f"memory: {1024 * (workers_mib - began_mib) / asked.workers:.2f} KiB a worker")
-    for number in range(asked.jobs):
-        cluster.submit(asked.tasks // asked.jobs, map_only=asked.map_only, number=number)
+    submit_all(cluster, asked)
     halfway = False
-    asked.tasks -= asked.tasks % asked.jobs
     while cluster.done < asked.tasks:
         cluster.turn()
         if cluster.done >= asked.tasks // 2 and not halfway:
