@@ -1,5 +1,6 @@
 """One cluster for most tests of this directory."""
 
+import os
 from collections.abc import Iterator
 
 import pytest
@@ -12,7 +13,8 @@ from tests.web.web_cluster import MODULE, WebCluster
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WebCluster]:
     directory = tmp_path_factory.mktemp("web")
     (directory / "known_jobs.py").write_text(MODULE)
-    with LocalCluster(masters=3, workers=1, slots=2, env={"PYTHONPATH": str(directory)}) as cluster:
+    path = os.pathsep.join(filter(None, (str(directory), os.environ.get("PYTHONPATH"))))
+    with LocalCluster(masters=3, workers=1, slots=2, env={"PYTHONPATH": path}) as cluster:
         web = WebCluster(cluster, directory)
         cluster.client.lock("warehouse/<orders>").acquire()
         yield web
