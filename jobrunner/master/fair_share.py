@@ -78,7 +78,7 @@ class ShareMemory:
         self.used: dict[Hashable, float] = {}  # Seconds. Later ones weigh more, so that the earlier need not shrink.
         self.waits_since: dict[Hashable, float] = {}
         self.aged_at: dict[Hashable, float] = {}  # When one of a queue or user last came first because of its age.
-        self.aged_jobs: set[Hashable] = set()  # Jobs that got a slot in this way.
+        self.spared_jobs: set[Hashable] = set()  # Their oldest attempt is not preempted, so that they do not starve.
 
     def factor(self, now: float) -> float:
         """Return what a second of now weighs in `used`."""
@@ -99,7 +99,7 @@ class ShareMemory:
         kept = {_ROOT} | {key for one in submits for key in (one.job, (one.queue, one.user), one.queue)}
         self.used = {key: used for key, used in self.used.items() if key in kept}
         self.aged_at = {key: at for key, at in self.aged_at.items() if key in kept}
-        self.aged_jobs &= kept
+        self.spared_jobs &= kept
 
 
 _ROOT = ""  # Stands for the whole cluster, whose claimants are the queues.
@@ -238,7 +238,7 @@ class FairOrder:
             (turn, _, _), claimant = heap[0]
             if not turn:
                 self._memory.aged_at[parent] = self._now
-                self._memory.aged_jobs.add(job.key)
+                self._memory.spared_jobs.add(job.key)
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)
             claimant.slots += slots

@@ -6,7 +6,7 @@ attempts: they lose the least work. No attempt should end in vain:
 - A slot is only taken if the other side would not take it back at once.
 - A slot is only taken where the waiting task may run. A task of several slots gets all of them at one worker.
 - Attempts that were assigned ahead to this worker are taken back first. Otherwise they would get the slot.
-- A job that came first because of its age keeps its oldest attempt. Otherwise the job would starve.
+- A job keeps its oldest attempt if it came first by its age, or has lost all its slots before. So no job starves.
 
 Only this leader knows since when a job is below its share. The next one begins to count anew.
 """
@@ -240,7 +240,10 @@ class VictimSearch:
         self._room.held.pop(session, None)
         for one in victims:
             del self._running[one.attempt.job][one.token]
-            self._count(self._state.jobs[one.attempt.job], -one.size.slots)
+            job = self._state.jobs[one.attempt.job]
+            self._count(job, -one.size.slots)
+            if not self._slots[_paths_of(job)[-1]]:
+                self._memory.spared_jobs.add(one.attempt.job)
         return [*map(Token, self._state.assigned.waiting.get(session, ())), *(one.token for one in victims)]
 
     def _attempts_of(self, path: _Path) -> Iterator[AssignedAttempt]:
@@ -255,7 +258,7 @@ class VictimSearch:
             begun = (one for one in attempts if not assigned.follows(one))
             running = [one for one in begun if one.token not in assigned.waiting.get(one.session, ())]
             running.sort(key=lambda one: -one.token)
-            if id in self._memory.aged_jobs:
+            if id in self._memory.spared_jobs:
                 running = running[:-1]
             self._running[id] = {one.token: one for one in running if one.session in self._room.slots_of}
         yield from self._running[id].values()

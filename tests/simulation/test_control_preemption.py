@@ -52,5 +52,5 @@ def test_a_preemption_that_is_charged_is_found(monkeypatch: pytest.MonkeyPatch) 
             faults[task.partition] = faults.get(task.partition, 0) + 1
 
     monkeypatch.setattr(MasterState, "drop_attempt", charge)
-    with pytest.raises(Broken, match="faults are charged"):
+    with pytest.raises(Broken, match=r"faults (are )?charged"):
         list(map(play_crowded, SEEDS))

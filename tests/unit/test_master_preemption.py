@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from test_master_fair_share import SharedCluster
 from test_master_state import MAP
@@ -19,8 +19,8 @@ QUEUES = {"default": QueueRule(0.3), "etl": QueueRule(0.3), "web": QueueRule(0.3
 class PreemptingCluster(SharedCluster):
     """Preempts after 10 s. Each slot has one processor, and each worker one GPU."""
 
-    def __init__(self, *workers: int) -> None:
-        super().__init__(SharingRules(QUEUES, preempt_s=10.0))
+    def __init__(self, *workers: int, preempt_s: float = 10.0) -> None:
+        super().__init__(SharingRules(QUEUES, preempt_s=preempt_s))
         self.sessions = [
             self.register(name, slots, capacity=Capacity(1_000 * slots, gpus=1)) for name, slots in enumerate(workers)
         ]
@@ -173,3 +173,20 @@ def test_preemption_comes_to_rest(jobs: list[dict[str, Any]], workers: list[int]
     preempted = cluster.preempted(*ids)
     cluster.wait(30)
     assert cluster.preempted(*ids) == preempted
+
+
+@settings(max_examples=20, deadline=None, derandomize=True)
+@given(st.lists(JOBS, min_size=2, max_size=4), st.booleans())
+@example([{"user": "a", "priority": Priority.LOW, "needs": Needs(3_000)}, {"user": "a"}], True)
+def test_nothing_starves_beside_jobs_that_never_end(jobs: list[dict[str, Any]], preempts: bool) -> None:
+    """Each job finishes a task sooner or later, with and without preemption. Tasks take 100 s."""
+    cluster = PreemptingCluster(3, preempt_s=10.0 if preempts else 0.0)
+    ids = [cluster.begin(**job | {"maps": 1_000}) for job in jobs]
+    began: dict[int, float] = {}
+    while not all(cluster.state.jobs[id].stages[MAP].done for id in ids):
+        assert cluster.now < 10_000
+        cluster.now += 25.0
+        for _, start in cluster.running("map"):
+            if cluster.now - began.setdefault(start.token, cluster.now) >= 100:
+                cluster.end_one(start.attempt.job, run_us=100_000_000)
+        cluster.settle()
