@@ -6,6 +6,8 @@ ends the session.
 Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8.
 """
 
+from collections import Counter
+from collections.abc import Iterable
 from itertools import count
 
 import msgspec
@@ -37,6 +39,12 @@ class SessionTable:
         self.lost: dict[str, WorkerSession] = {}  # By directory, for `cluster status`.
         # Reasons by directory. A draining worker gets no new attempts, whichever process it has.
         self.draining: dict[str, str] = {}
+        self._number_counts: Counter[int] = Counter()  # How many live sessions have each number.
+
+    def restore_live(self, sessions: Iterable[WorkerSession]) -> None:
+        """Replace the live sessions with those of a snapshot."""
+        self.live = {session.id: session for session in sessions}
+        self._number_counts = Counter(session.name for session in self.live.values())
 
     def find_process(self, directory: str, process: str) -> WorkerSession | None:
         """Return the live session of this process, or None. A process registers again if the reply was lost."""
@@ -50,6 +58,9 @@ class SessionTable:
         or the one that it had before.
         """
         before = self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
+        preferred = before.name if before is not None else wanted
+        if not self._number_counts[preferred]:  # The search below reads all workers.
+            return preferred
         taken = {one.name for one in self.live.values() if one.directory != directory and one.host.hostname != host}
         if before is not None and before.name not in taken:
             return before.name
@@ -58,6 +69,9 @@ class SessionTable:
     def register(self, session: WorkerSession) -> WorkerSession | None:
         """Add a session. Return the live session of the same directory that it replaces, if any."""
         replaced = self.live.pop(self.by_directory.get(session.directory, SessionId(-1)), None)
+        if replaced is not None:
+            self._number_counts[replaced.name] -= 1
+        self._number_counts[session.name] += 1
         self.live[session.id] = session
         self.by_directory[session.directory] = session.id
         self.lost.pop(session.directory, None)
@@ -67,6 +81,7 @@ class SessionTable:
         """End a session and return it, or None if it has ended before."""
         session = self.live.pop(id, None)
         if session is not None:
+            self._number_counts[session.name] -= 1
             self.by_directory.pop(session.directory, None)
             self.lost[session.directory] = session
         return session

@@ -269,7 +269,7 @@ def _restore(saved: _State) -> MasterState:
     state.active = {id: state.jobs[id] for id in saved.active}
     for job in state.active.values():
         state.index_job(job)
-    state.sessions.live = {session.id: session for session in saved.sessions}
+    state.sessions.restore_live(saved.sessions)
     state.sessions.by_directory, state.sessions.lost = saved.by_directory, saved.lost
     state.sessions.draining = saved.draining
     _restore_locks(state.locks, saved)

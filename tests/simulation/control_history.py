@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _SETUP = StageName(TaskKind.SETUP.value)
 COMPARE_EVERY = 8  # A difference stays, so a look at some entries finds it.
 # Caches, what follows from the rest, and what one entry leaves for its own sake.
-_NO_STATE = ("granted", "at_ms", "_sorted", "queued", "lines", "begun")
+_NO_STATE = ("granted", "at_ms", "_sorted", "_number_counts", "queued", "lines", "begun")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
 _NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
 
