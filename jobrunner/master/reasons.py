@@ -65,10 +65,10 @@ def wait_reason(
     needs, shapes = job.submit.needs, state.assigned.shapes
     if needs != NO_NEEDS and not any(slots_for(needs, shape) for shape in shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
+    room = f"room for {needs} at one worker" if needs != NO_NEEDS and needs_more(job, shapes) else ""
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
-        room = f"room for {needs} at one worker" if needs_more(job, shapes) and needs != NO_NEEDS else _slot_of(job)
-        return WaitReason(room, since_ms, _who_has_slots(state), _jobs_ahead(state))
-    return WaitReason(_progress(job))
+        return _behind_others(state, room or _slot_of(job), since_ms, queue="" if room else _full_queue(state, job))
+    return WaitReason(_progress(job, room or _slot_of(job)))
 
 
 def waiting_for(state: MasterState, job: JobRecord) -> str | None:
@@ -113,8 +113,7 @@ def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
 def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:
     stage = job.commit_stages[StageName(due.value)]
     if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
-        return WaitReason("its turn: the workers have jobs before it", since_ms, _who_has_slots(state),
-                          _jobs_ahead(state))  # fmt: skip
+        return _behind_others(state, "its turn: the workers have jobs before it", since_ms)
     return WaitReason(_COMMIT_TASKS[due] + _failures(job, stage), since_ms)
 
 
@@ -152,19 +151,22 @@ def _slot_of(job: JobRecord) -> str:
     return "a slot" if job.submit.queue == DEFAULT_QUEUE else f"a slot of queue {job.submit.queue}"
 
 
-def _who_has_slots(state: MasterState) -> str:
-    """Name the job with the most slots."""
-    first = next(iter(_jobs_ahead(state)), None)
-    return f"{first.name} uses {first.slots} of {state.assigned.slots_total}" if first is not None else ""
+def _full_queue(state: MasterState, job: JobRecord) -> str:
+    """Return the queue of a job that waits although slots are free, else "". Other queues are then not in its way."""
+    queues = state.assigned.slots.queues
+    return job.submit.queue if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total else ""
 
 
-def _jobs_ahead(state: MasterState) -> tuple[JobAhead, ...]:
+def _behind_others(state: MasterState, text: str, since_ms: int, *, queue: str = "") -> WaitReason:
+    """Return a reason that names the jobs with the most slots, of one queue or of all queues."""
     slots = state.assigned.slots
-    return tuple(JobAhead(id, state.jobs[id].submit.name, slots.jobs[id]) for id in slots.largest())
+    ahead = tuple(JobAhead(id, state.jobs[id].submit.name, slots.jobs[id]) for id in slots.largest(state.jobs, queue))
+    behind = f"{ahead[0].name} uses {ahead[0].slots} of {state.assigned.slots_total}" if ahead else ""
+    return WaitReason(text, since_ms, behind, ahead)
 
 
-def _progress(job: JobRecord) -> str:
-    """Tell how far each stage is."""
+def _progress(job: JobRecord, wanted: str) -> str:
+    """Tell how far each stage is. Open tasks wait for `wanted`."""
     parts = []
     for stage in job.stages.values():
         if stage.complete:
@@ -176,7 +178,7 @@ def _progress(job: JobRecord) -> str:
         text += f" ({len(stage.extra)} of them slow, so at a second worker too)" if stage.extra else ""
         waiting = job.assignable(stage)
         if waiting:
-            text += f", {waiting} waiting for a slot"
+            text += f", {waiting} waiting for {wanted}"
             text += f" (at most {job.submit.slots_max} at once)" if job.submit.slots_max else ""
         if stage.open_count > waiting:
             text += f", {stage.open_count - waiting} waiting for merges"

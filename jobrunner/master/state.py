@@ -6,7 +6,7 @@ clock, random numbers or the order of a set. What only the leader knows, such as
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Mapping
 from heapq import nlargest
 from typing import TypeVar
 
@@ -42,26 +42,27 @@ class SlotCounts:
         self.queues: dict[str, int] = {}
         self.users: dict[tuple[str, str], int] = {}  # By queue and user.
         self.jobs: dict[JobId, int] = {}
-        self._largest: list[JobId] | None = None
+        self._largest: dict[str, list[JobId]] = {}
 
-    def largest(self) -> list[JobId]:
-        """Return up to LARGEST_MAX jobs, those with the most slots first."""
-        if self._largest is None:  # Many jobs may wait behind them, and each answer about one of those names them.
-            self._largest = nlargest(LARGEST_MAX, self.jobs, key=lambda id: (self.jobs[id], id))
-        return self._largest
+    def largest(self, records: Mapping[JobId, JobRecord], queue: str = "") -> list[JobId]:
+        """Return up to LARGEST_MAX jobs of one queue or of all queues, those with the most slots first."""
+        if queue not in self._largest:  # Many jobs may wait behind them, and each answer about one of those names them.
+            jobs = (id for id in self.jobs if not queue or records[id].submit.queue == queue)
+            self._largest[queue] = nlargest(LARGEST_MAX, jobs, key=lambda id: (self.jobs[id], id))
+        return self._largest[queue]
 
     def add(self, submit: SubmitJob, slots: int) -> None:
         queue, user = submit.queue, (submit.queue, submit.user)
         self.queues[queue] = self.queues.get(queue, 0) + slots
         self.users[user] = self.users.get(user, 0) + slots
         self.jobs[submit.job] = self.jobs.get(submit.job, 0) + slots
-        self._largest = None
+        self._largest.clear()
 
     def remove(self, submit: SubmitJob, slots: int) -> None:
         _decrease(self.queues, submit.queue, slots)
         _decrease(self.users, (submit.queue, submit.user), slots)
         _decrease(self.jobs, submit.job, slots)
-        self._largest = None
+        self._largest.clear()
 
 
 def _decrease(counts: dict[_Key, int], key: _Key, slots: int) -> None:

@@ -1,16 +1,18 @@
 """What a job waits for: a reason for every state in which it can stand."""
 
 import pytest
+from test_master_fair_share import SharedCluster
 from test_master_state import JOB, FakeCluster, cluster, start_job  # noqa: F401
 
 from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.commands import DrainWorkers, EndAttempts, EndSession, Kill
+from jobrunner.master.fair_share import QueueRule, SharingRules
 from jobrunner.master.job_lifecycle import JobPhase
 from jobrunner.master.reasons import NO_MAJORITY, WaitReason, wait_reason, without_majority
 from jobrunner.master.tasks import COMMIT_KINDS
 from jobrunner.master.views import job_status
 from jobrunner.protocol.client import JobAhead
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import Capacity, EndCause, Needs
 from jobrunner.protocol.worker import CommitTaskDone, Failed
 
 OTHER = job_id_from_number(8)
@@ -107,3 +109,24 @@ def test_without_a_majority_a_job_waits_for_one(cluster: FakeCluster) -> None:  
     assert wait_reason(cluster.state, cluster.state.jobs[JOB]) is None
     ended = job_status(cluster.state, cluster.state.jobs[JOB])
     assert without_majority(ended) == ended
+
+
+def test_a_job_of_a_full_queue_waits_behind_the_jobs_of_this_queue() -> None:
+    """The largest job of another queue was blamed, although slots were free."""
+    shared = SharedCluster(SharingRules({"web": QueueRule(0.1, share_max=0.25)}))
+    shared.register(0, slots=4)
+    shared.add(1, 2)
+    first, second = (shared.add(number, 2, queue="web") for number in (2, 3))
+    shared.settle()
+    assert reason(shared, second) == WaitReason(
+        "a slot of queue web", 1000, "x uses 1 of 4", (JobAhead(first, "x", 1),)
+    )
+
+
+def test_tasks_that_wait_for_a_gpu_say_so() -> None:
+    """They were said to wait for a slot, although slots were free."""
+    shared = SharedCluster()
+    shared.register(0, slots=4, capacity=Capacity(gpus=1))
+    job = shared.add(1, 3, needs=Needs(gpus=1))
+    shared.settle()
+    assert reason(shared, job).text == "map: 0 of 3 done, 1 running, 2 waiting for room for 1 gpu at one worker"
