@@ -183,6 +183,7 @@ def prepare(
     if spec.has_reduce and request.reducers is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = isinstance(job.first.reduce, BuiltinReducer)
+    has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # Then no partition is split.
     built = build_job(
         spec,
         listing,
@@ -195,7 +196,7 @@ def prepare(
         user=request.user or _user(),
         capabilities=promises,
         has_builtin_reducer=foldable,
-        slots=slots() if foldable else 0,
+        slots=slots() if foldable and not has_one_map else 0,
         uncut=whole,
         shown_params=mask_params(request.params),
         command=request.command,
@@ -204,7 +205,18 @@ def prepare(
     )
     if built.submit.not_promised:
         logger.warning("output %s: %s", shown_url(output_url), "; ".join(built.submit.not_promised))
+    if settings.input.locality and not one_host:
+        built = _with_locations(built, settings)
     return _with_sharing(built, request, needs)
+
+
+def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
+    """Return the job with the hosts on whose disks its splits lie."""
+    from jobrunner.planner.locations import with_locations
+    from jobrunner.storage.locations import locate_files
+
+    extents = locate_files(built.plan.inputs, built.plan.output.url)
+    return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)
 
 
 def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:

@@ -18,7 +18,9 @@ from jobrunner.spec.settings import NoticeEvent
 
 # The highest log level that this version writes and understands. A change needs a new level if older versions would not
 # know a command, or would apply it differently. The leader uses a new level once every master understands it.
-LEVEL = 1
+LEVEL = 2
+LOCATIONS_LEVEL = 2  # From this level on, a job may have `StageSpec.locations`.
+TINY_JOBS_LEVEL = 2  # From this level on, there is PutAndSubmit, and an attempt may have more than three followers.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -60,6 +62,18 @@ class DropBlobs(Command, frozen=True):
 
 class Submit(Command, frozen=True):
     job: SubmitJob
+
+
+class PutAndSubmit(Submit, frozen=True):
+    """Store small blobs, and submit the job that uses them. No clean-up can drop them in between."""
+
+    blobs: dict[Hash, bytes]
+
+
+def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
+    """Return the job without what masters of this log level do not know."""
+    is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
+    return job.located(Hash("")) if is_too_new else job
 
 
 class Kill(Command, frozen=True):
@@ -261,6 +275,7 @@ AnyCommand = (
     | PutPiece
     | DropBlobs
     | Submit
+    | PutAndSubmit
     | Kill
     | Prioritize
     | Assign

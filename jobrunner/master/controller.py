@@ -159,7 +159,7 @@ class Controller:
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:
             if isinstance(item, Failed):
-                if item.cause in CHARGED:
+                if item.cause in CHARGED and item.cause != EndCause.INPUT_CHANGED:  # No worker is to blame for that.
                     self._failures.add(session, item.attempt, now)
                 continue
             task = item.attempt
@@ -371,7 +371,9 @@ class Controller:
     def _attempts_ahead(self, job: JobRecord, stage: Stage) -> int:
         """Return how many attempts of a stage may wait for each slot: about AHEAD_MS of work, if attempts are short."""
         ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
-        return 0 if ms > LONG_MS else min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
+        return (
+            0 if ms > LONG_MS or stage.is_pinned else min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
+        )
 
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_recorded:

@@ -129,6 +129,8 @@ class VictimSearch:
         return [self._use(path, 1) for path in _paths_of(self._state.jobs[id])]
 
     def _is_below(self, job: JobRecord) -> bool:
+        if job.first_stage.is_pinned and not job.first_stage.complete:
+            return False  # The slots might be on hosts where the job cannot use them.
         wants = self._open[job.submit.job] > 0 or bool(self._ahead.get(job.submit.job))
         return wants and self._may_have(job, 1) and any(self._rivals(job))
 

@@ -67,6 +67,11 @@ def wait_reason(
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
     room = f"room for {needs} at one worker" if needs != NO_NEEDS and needs_more(job, shapes) else ""
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
+        if job.first_stage.is_pinned:
+            from jobrunner.master.located_maps import awaited_host  # Few jobs are pinned.
+
+            if host := awaited_host(state, job):
+                room = f"{room or _slot_of(job)} on host {host.name}: other hosts do not see its input"
         return _behind_others(state, room or _slot_of(job), since_ms, queue="" if room else _full_queue(state, job))
     return WaitReason(_progress(job, room or _slot_of(job)))
 

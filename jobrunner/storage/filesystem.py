@@ -107,9 +107,16 @@ def read_head(url: str, size: int) -> bytes:
             return read_exactly(cast(BinaryIO, file), size)
     filesystem, path = open_filesystem(url)
     try:
-        return bytes(filesystem.cat_file(path, start=0, end=size))[:size]
+        return read_range(filesystem, path, start=0, end=size)[:size]
     except Exception as error:  # Each store has errors of its own.
         raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path) from error
+
+
+def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
+    """Return bytes [start, end) of a file in a store. Raises the errors of the store's library."""
+    # For start=0, fsspec's wrapper of pyarrow opens a stream that cannot seek, and then seeks.
+    options = {"seekable": True} if getattr(filesystem, "protocol", "") == "hdfs" else {}
+    return bytes(filesystem.cat_file(path, start=start, end=end, **options))
 
 
 def _fetched(filesystem: Any, path: str) -> BinaryIO:
@@ -143,6 +150,8 @@ def stat_info(info: dict[str, Any], url: str) -> InputFile:
     """Return size and version from the result of fsspec's `info`, `find` or `glob`. Each store has its own keys."""
     etag = info.get("ETag") or info.get("etag") or info.get("md5Hash") or ""
     moment = next((info[name] for name in _MTIMES if info.get(name) is not None), None)
+    if moment is None and "modificationTime" in info:  # WebHDFS counts milliseconds.
+        moment = info["modificationTime"] / 1000
     size = info.get("size")
     return InputFile(url, UNSIZED if size is None else int(size), _mtime_ns(moment), str(etag).strip('"'))
 

@@ -306,9 +306,8 @@ class Attempts:
     @property
     def report_delay_s(self) -> float:
         """How long ends may wait to be reported. More may follow soon, and each report is an entry of the log."""
-        if len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max:
-            return GATHER_S
-        return delay_of(self._attempts, self._ended)
+        is_busy = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max
+        return max(GATHER_S if is_busy else 0.0, delay_of(self._attempts, self._ended))
 
     def running_on(self, number: int) -> Start | None:
         """The attempt that a slot runs."""
@@ -346,9 +345,11 @@ class Attempts:
         if start.after and (before is None or (before.report is not None and not has_result(before.report))):
             return [Refuse(f"{start.attempt}: the attempt before it has no result here")]
         attempt = self._attempts[start.token] = LocalAttempt(start)
-        if before is not None and before.report is None:
-            attempt.phase = Phase.FOLLOWING
-            return []
+        if before is not None:
+            before.followers += (start.token,)
+            if before.report is None:
+                attempt.phase = Phase.FOLLOWING
+                return []
         return [prepare(attempt, before)]
 
     def _make_ready(self, attempt: LocalAttempt) -> None:
@@ -359,7 +360,7 @@ class Attempts:
         """Keep the report until there is a verdict. Prepare the attempts that follow this one, or drop them."""
         attempt.phase, attempt.report = Phase.ENDED, report
         self._ended.add(attempt.start.token)
-        followers = followers_of(self._attempts, attempt.start.token)
+        followers = followers_of(self._attempts, attempt)
         if has_result(report):
             return [prepare(one, attempt) for one in followers]
         for one in followers:
@@ -367,9 +368,8 @@ class Attempts:
         return []
 
     def _drop(self, token: Token) -> None:
-        self._attempts.pop(token, None)
         self._ended.discard(token)
-        for one in followers_of(self._attempts, token):
+        for one in followers_of(self._attempts, self._attempts.pop(token, None)):
             if one.phase is Phase.FOLLOWING:
                 self._drop(one.start.token)
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping
 from jobrunner.ids import Token
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import (
-    FOLLOWERS_MAX,
     BlockOwner,
     CommitTaskDone,
     Ended,
@@ -25,30 +24,29 @@ GATHER_S = 0.025  # While slots are busy, ends are reported together after this 
 FOLLOWED_S = 0.2  # Ends of attempts whose followers run are reported after this time, or with the last follower.
 
 
-def followers_of(attempts: Mapping[Token, LocalAttempt], token: Token) -> list[LocalAttempt]:
+def followers_of(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
     """Return the attempts that follow this one, whether or not they have begun."""
-    next_ones = (attempts.get(Token(token + distance)) for distance in range(1, FOLLOWERS_MAX + 1))
-    return [one for one in next_ones if one is not None and one.start.after == token]
+    return [attempts[token] for token in before.followers if token in attempts] if before is not None else []
 
 
 def goes_on(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
     """Return whether an attempt that follows this one, directly or not, has not ended yet."""
-    return any(
-        one.phase is not Phase.ENDED or goes_on(attempts, one.start.token) for one in followers_of(attempts, token)
-    )
+    followers = followers_of(attempts, attempts.get(token))
+    return any(one.phase is not Phase.ENDED or goes_on(attempts, one.start.token) for one in followers)
 
 
 def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> float:
     """Return how long the reports of these attempts may wait, in seconds.
 
-    They wait until the last follower has ended. Nobody waits for a clean-up, so the next job may take its report along.
+    They wait until the last follower has ended. The next tiny job may take the report of a clean-up along, if jobs
+    share slots here. Otherwise there may be no next job, and `jobrunner run` waits for the report.
     """
     delay_s = 0.0
     for token in ended:
         start = attempts[token].start
         if goes_on(attempts, token) or (start.after and goes_on(attempts, start.after)):
             delay_s = FOLLOWED_S
-        elif start.kind is TaskKind.CLEANUP:
+        elif start.kind is TaskKind.CLEANUP and attempts[token].owner != start.attempt.job:
             delay_s = max(delay_s, GATHER_S)
         else:
             return 0.0

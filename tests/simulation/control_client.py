@@ -14,7 +14,7 @@ from zlib import crc32
 import msgspec
 
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused
-from jobrunner.ids import JobId, StageName
+from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import (
     GetJob,
@@ -25,9 +25,12 @@ from jobrunner.protocol.client import (
     PutBlob,
     StageSpec,
     SubmitJob,
+    SubmitWithBlobs,
 )
+from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Needs, Priority, SplitRule, TaskKind
+from jobrunner.spec.plan_values import DataHost
 from tests.simulation.control_faults import QUEUES
 from tests.simulation.control_network import Actor, Caller
 from tests.simulation.raft_world import MS
@@ -53,6 +56,17 @@ class SimJob:
     faults_max: int
     replace: bool = False  # Another job's output may be there.
     empty: float = 0.0  # Of its maps: they make nothing.
+    is_located: bool = False
+
+    def hosts(self, partition: int) -> list[DataHost]:
+        """Where a split lies: nowhere, on two hosts that may have no worker, or where only worker 0 sees it."""
+        number = crc32(f"hosts {self.id}/{partition}".encode())
+        replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
+        return ([], replicas, [DataHost("w0", is_private=True)])[number % 3] if self.is_located else []
+
+    @property
+    def locations(self) -> bytes:
+        return encode_locations(map(self.hosts, range(self.maps)))
 
     @property
     def map_only(self) -> bool:
@@ -129,7 +143,7 @@ class SimJob:
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
             needs=self.needs,
             **self.sharing,
-        )  # fmt: skip
+        ).located(blob_hash(self.locations) if self.locations else Hash(""))  # fmt: skip
 
 
 class SimClient(Actor):
@@ -156,9 +170,15 @@ class SimClient(Actor):
         self.caller.ask(message, then, refused)
 
     def _put(self, job: SimJob) -> None:
-        """Blobs in two pieces each, then the job; from the start again if a blob is not there by then."""
+        """Blobs in two pieces each, then the job; from the start again if a blob is not there by then.
+
+        Half of the jobs bring their blobs along instead.
+        """
+        if crc32(b"blobs" + job.id.encode()) % 2:
+            self._submit(job, {blob_hash(data): data for data in filter(None, (CODE, job.plan, job.locations))})
+            return
         pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
-        for data in (CODE, job.plan):
+        for data in filter(None, (CODE, job.plan, job.locations)):
             cut = len(data) // 2
             pieces += [
                 PutBlob(blob_hash(data), 0, len(data), data[:cut]),
@@ -168,10 +188,13 @@ class SimClient(Actor):
 
     def _send(self, job: SimJob, pieces: list[msgspec.Struct]) -> None:
         if not pieces:
-            submit = job.submit(self.world.wall_ms(self.name))
-            self._ask(submit, lambda answer: self._accepted(job), lambda error: self._not_accepted(job, error))
+            self._submit(job, {})
             return
         self._ask(pieces[0], lambda answer: self._send(job, pieces[1:]), lambda error: self._put_later(job))
+
+    def _submit(self, job: SimJob, blobs: dict[Hash, bytes]) -> None:
+        submit = SubmitWithBlobs(job.submit(self.world.wall_ms(self.name)), blobs)
+        self._ask(submit, lambda answer: self._accepted(job), lambda error: self._not_accepted(job, error))
 
     def _put_later(self, job: SimJob) -> None:
         self.later(50 * MS, lambda: self._put_again(job))
