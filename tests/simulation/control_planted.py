@@ -138,9 +138,9 @@ def a_follower_stays(patch: Patch) -> None:
     """The attempt before it has failed, and its worker has dropped it."""
     right = MasterState.drop_attempt
 
-    def drop_attempt(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str) -> None:
+    def drop_attempt(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, **more: int) -> None:
         if not reason.startswith("it was to begin after"):
-            right(state, running, cause, reason)
+            right(state, running, cause, reason, **more)
 
     patch.setattr(MasterState, "drop_attempt", drop_attempt)
 
