@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from jobrunner.locks.table import PackedWinners
-from jobrunner.master.commands import AnyCommand, CommandEntry, EndAttempts, EndSession
+from jobrunner.master.commands import AnyCommand, CommandEntry, DropAttempts, EndAttempts, EndSession
 from jobrunner.master.invariants import check_state
 from jobrunner.master.job_lifecycle import JobPhase, is_cleaned_up
 from jobrunner.master.jobs import JobRecord
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _SETUP = StageName(TaskKind.SETUP.value)
 COMPARE_EVERY = 8  # A difference stays, so a look at some entries finds it.
 # Caches, what follows from the rest, and what one entry leaves for its own sake.
-_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "queued", "lines", "begun")
+_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "_number_counts", "queued", "lines", "begun")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
 _NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
 
@@ -112,6 +112,9 @@ class ControlHistory:
             self._mark_races(master.state, command)
         if newest and isinstance(command, EndSession) and _has_followers(master.state, command.session):
             self._world.mark("worker lost during a chain")
+        if newest and isinstance(command, DropAttempts) and "below its share" in command.reason:
+            for _ in master.state.assigned.by_token.keys() & command.tokens:
+                self._world.mark("attempt preempted")
         if newest and isinstance(command, EndAttempts):
             running = master.state.attempts.values()
             self._late = [
