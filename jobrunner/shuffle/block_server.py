@@ -50,10 +50,10 @@ def blocks_handler(
         frames = await _in_thread(list, _frames(root, query, index_of))
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = sum(HEADER.size + frame.length for frame in frames)
-        await response.prepare(request)
-        await _send(request, response, frames)
-        on_sent(response.content_length)
-        with contextlib.suppress(ConnectionResetError):  # The reducer closes the connection when it has everything.
+        with contextlib.suppress(ConnectionError):  # The reducer has everything, or was killed.
+            await response.prepare(request)
+            await _send(request, response, frames)
+            on_sent(response.content_length)
             await response.write_eof()
         return response
 

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, cast
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.urls import is_local, local_path, scheme_of, shown_url
+from jobrunner.storage.urls import is_local, local_path, scheme_of, server_of, shown_url
 
 _COPY_BYTES = 1 << 20
 
@@ -56,10 +56,9 @@ def open_filesystem(url: str) -> tuple[Any, str]:
             logging.getLogger(name).addHandler(logging.NullHandler())
     if logging.getLogger(_HEADER_LOGGER).level == logging.NOTSET:
         logging.getLogger(_HEADER_LOGGER).setLevel(logging.WARNING)
-    # SFTP caches nothing, and hands all options to its SSH client.
-    options = {} if scheme_of(url) in ("sftp", "ssh") else {"use_listings_cache": False}
     try:
-        filesystem, path = url_to_fs(url, **options)
+        is_sftp = scheme_of(url) in ("sftp", "ssh")
+        filesystem, path = _open_sftp(url) if is_sftp else url_to_fs(url, use_listings_cache=False)
     except ImportError as error:
         raise SpecError(f"{shown_url(url)}: {_how_to_install(scheme_of(url), error)}", url=shown_url(url)) from error
     except ValueError as error:
@@ -67,6 +66,23 @@ def open_filesystem(url: str) -> tuple[Any, str]:
     if scheme_of(url) == "gs":
         filesystem = without_grpc(filesystem)
     return filesystem, path
+
+
+def _open_sftp(url: str) -> tuple[Any, str]:
+    """Return a filesystem whose connection is alive: fsspec keeps connections, and servers end those that are idle.
+
+    It gets no option and no path, because it hands all options to its SSH client, also what follows a # or ?.
+    """
+    from fsspec.core import url_to_fs
+
+    server = server_of(url)
+    filesystem, _ = url_to_fs(f"{server}/")
+    try:
+        filesystem.ftp.normalize(".")
+    except Exception:  # paramiko has errors of its own.
+        filesystem.clear_instance_cache()
+        filesystem, _ = url_to_fs(f"{server}/")
+    return filesystem, url.removeprefix(server) or "/"
 
 
 def without_grpc(filesystem: Any) -> Any:
@@ -104,7 +120,7 @@ def open_input(url: str) -> BinaryIO:
     file = stat_info(_info(filesystem, path), url)
     if file.bytes == UNSIZED:
         return _fetched(filesystem, path)
-    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, reads_ahead=not is_file_server(url)))
+    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, file_server=url if is_file_server(url) else ""))
 
 
 def read_head(url: str, size: int) -> bytes:

@@ -11,7 +11,7 @@ import io
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from jobrunner.storage.filesystem import read_range
+from jobrunner.storage.filesystem import open_filesystem, read_range
 from jobrunner.storage.urls import shown_url
 
 RANGE_BYTES = 4 << 20
@@ -21,9 +21,10 @@ class RangedFile(io.RawIOBase):
     """A binary file for one thread. Converts all errors of the store's library to OSError."""
 
     def __init__(
-        self, filesystem: Any, path: str, size: int, *, range_bytes: int = RANGE_BYTES, reads_ahead: bool = True
+        self, filesystem: Any, path: str, size: int, *, range_bytes: int = RANGE_BYTES, file_server: str = ""
     ) -> None:
-        self._reads_ahead = reads_ahead
+        """`file_server` is the file's URL on FTP or SFTP. No thread reads ahead there, and connections may end."""
+        self._file_server = file_server
         self._filesystem, self._path, self._size, self._range_bytes = filesystem, path, size, range_bytes
         self._position = 0
         self._start, self._data = 0, b""  # The current range.
@@ -81,7 +82,7 @@ class RangedFile(io.RawIOBase):
         self._data = ahead[1].result() if ahead is not None and ahead[0] == start else self._range(start)
         self._start = start
         after = start + len(self._data)
-        if self._reads_ahead and self._data and after < self._size and (follows or start == 0):
+        if not self._file_server and self._data and after < self._size and (follows or start == 0):
             if self._thread is None:
                 self._thread = ThreadPoolExecutor(1, "read-ahead")
             self._ahead = (after, self._thread.submit(self._range, after))
@@ -89,6 +90,8 @@ class RangedFile(io.RawIOBase):
     def _range(self, start: int) -> bytes:
         end = min(start + self._range_bytes, self._size)
         try:
+            if self._file_server:
+                self._filesystem, _ = open_filesystem(self._file_server)
             return read_range(self._filesystem, self._path, start=start, end=end)
         except OSError:
             raise

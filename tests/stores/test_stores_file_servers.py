@@ -6,7 +6,10 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import fsspec
 import pytest
+
+from jobrunner.storage.filesystem import open_input
 
 WORDCOUNT = Path(__file__).parents[2] / "examples" / "wordcount.py"
 # Each serves its working directory, and prints its port.
@@ -57,7 +60,7 @@ def test_files_directories_globs_and_links_are_read(url: str, tmp_path: Path) ->
     """No SFTP server could be opened, and a file on FTP was taken for a directory."""
     for number in range(5):
         (tmp_path / "tree" / str(number)).mkdir(parents=True)
-        (tmp_path / "tree" / str(number) / "a").write_text("tree\n")
+        (tmp_path / "tree" / str(number) / "a#b?").write_text("tree\n")
         (tmp_path / f"{number}.txt").write_text("glob\n")
     (tmp_path / "target").write_text("link\n" * 100)
     (tmp_path / "tree" / "link").symlink_to("../target")
@@ -73,6 +76,17 @@ def test_a_link_of_unknown_size_is_not_taken_for_an_empty_file(url: str, tmp_pat
     (tmp_path / "in" / "link").symlink_to("../target")
     done = run(f"{url}/in")
     assert done.returncode and "/in/link" in done.stderr, done
+
+
+def test_a_file_is_read_on_after_its_connection_has_ended(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Servers end connections that are idle, as while a slow map works on one range."""
+    monkeypatch.setitem(fsspec.config.conf, url.partition(":")[0], {"password": "pin"})
+    (tmp_path / "a").write_bytes(b"text")
+    with open_input(f"{url}/a") as file:
+        file._filesystem.ftp.close()
+        assert file.read() == b"text"
 
 
 def test_an_output_is_refused() -> None:
