@@ -15,13 +15,16 @@ from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Needs
 from jobrunner.protocol.worker import FOLLOWERS_MAX
 
-_FEW_REDUCES = 4  # So many may wait for each other at one worker. If there are more, each needs a free slot there.
+# So many reduces may wait for each other at one worker, and one more if no other worker has a free slot. If there are
+# more, each needs a free slot there.
+_FEW_REDUCES = 3
 
 
-def is_tiny(job: SubmitJob, free_slots: int, level: int) -> bool:
+def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: bool) -> bool:
     """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
     tasks = [spec.tasks for spec in job.stages]
-    reduces_max = min(max(_FEW_REDUCES, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else 3
+    few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
+    reduces_max = min(max(few, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else _FEW_REDUCES
     return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == Needs()
 
 

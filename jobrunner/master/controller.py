@@ -150,10 +150,10 @@ class Controller:
         if tasks:
             key = (tasks[-1].attempt.job, tasks[-1].attempt.stage)
             ms = run_us / 1000 / len(tasks)
-            usual = self._run_ms.get(key, ms)
-            self._run_ms[key] = update_median(usual, ms)
             self._ran_s[key[0]] = self._ran_s.get(key[0], 0.0) + run_us / 1e6
             if not any(isinstance(item, Failed) for item in tasks):
+                usual = self._run_ms.get(key, ms)
+                self._run_ms[key] = update_median(usual, ms)
                 self._stragglers.record(*key, ms)
                 if max(ms, usual) > LONG_MS:  # Shorter ones may just have waited for a processor.
                     self.health.finished(session, ms / max(usual, 1.0), now)

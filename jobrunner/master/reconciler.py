@@ -84,12 +84,20 @@ class WorkerReconciler(msgspec.Struct):
                 if sent is not None and sent <= self.received:
                     drops.setdefault((EndCause.PREEMPTED, "the worker does not have it"), []).append(token)
             elif state.assigned.follows(running):
+                self.waited.pop(token, None)  # It does not wait for a slot yet.
                 if running.after in self.held and self.held[running.after].run_ms > FOLLOWED_MS_MAX:
                     drops.setdefault((EndCause.PREEMPTED, "the attempt before it takes long"), []).append(token)
+            elif running.after and self._is_overlooked(state, running):
+                drops.setdefault((EndCause.PREEMPTED, "the worker does not begin it"), []).append(token)
             elif held.ready or not _input_gone(state, running):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
+
+    def _is_overlooked(self, state: MasterState, running: AssignedAttempt) -> bool:
+        """Return whether a follower has input and a slot, but waits. Workers of older versions begin only three."""
+        has_slot = running.token not in state.assigned.waiting.get(running.session, ())
+        return running.token - running.after > 3 and has_slot and self.waited.get(running.token, 0) >= STUCK_BEATS
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
         """Return the next instruction, or None if the worker knows everything.

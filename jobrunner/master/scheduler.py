@@ -1,7 +1,8 @@
 """Assigns tasks to workers.
 
 - The next free slot goes to the job whose turn it is (see fair_share.py). In a job, maps come before the reduces.
-- Short attempts may also wait at a worker, but never while a job whose turn came before needs a free slot.
+- Short attempts may also wait at a worker that runs short ones, but never while a job whose turn came before needs a
+  free slot.
 - The largest partitions are reduced first, so that none of them is left alone at the end.
 - A job is set up only when workers will soon have room for it, because then they import its modules. Until then it
   waits at the masters, where it costs nothing.
@@ -158,6 +159,8 @@ class Placer:
         self._nearby: dict[JobId, NearbyMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
         self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by their number of attempts.
+        self._with_short: set[SessionId] = set()  # Workers for which `_runs_short` is known to be true.
+        self._placements_seen = 0  # By `_runs_short`.
         self.placements: list[Placement] = []
         self.waiting: JobRecord | None = None  # It is the turn of this job, and there is no free slot.
 
@@ -278,8 +281,26 @@ class Placer:
     def _places_of(self, depth: int) -> LeastLoaded:
         places = self._places.get(depth)
         if places is None:
-            places = self._places[depth] = LeastLoaded(self._room, depth)
+            places = self._places[depth] = LeastLoaded(self._room, depth, self._runs_short)
         return places
+
+    def _runs_short(self, id: SessionId) -> bool:
+        """Return whether a short attempt has a slot of a worker, or got one in this tick."""
+        if id in self._with_short:
+            return True
+        new, self._placements_seen = self.placements[self._placements_seen :], len(self.placements)
+        self._with_short.update(
+            one.session for one in new if one.session not in self._with_short and self._is_short(one)
+        )
+        waiting, assigned = self._state.assigned.waiting.get(id, ()), self._state.assigned.by_session[id]
+        if any(token not in waiting and self._is_short(one.attempt) for token, one in assigned.items()):
+            self._with_short.add(id)
+        return id in self._with_short
+
+    def _is_short(self, task: AttemptId | Placement) -> bool:
+        job = self._state.jobs[task.job]
+        stage = job.stage(task.stage)
+        return stage is not None and self._attempts_ahead(job, stage) > 0
 
     def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
         """Place the next task of a job. Return False if it has none, or if there is no room for it."""
@@ -374,7 +395,7 @@ class Placer:
         if not is_free or is_capped or self._watch.open:
             return
         slots, used = room.slots_of[set_up.session], room.free[set_up.session]
-        if is_tiny(job, slots - used, self._state.level):
+        if is_tiny(job, slots - used, self._state.level, others_are_free=len(room.free) > 1):
             self.placements += followers_of(set_up, job)
             room.update(set_up.session, slots, used + 1)
 

@@ -81,8 +81,9 @@ class LeastLoaded:
     Several of these, with other depths, may look at one WorkerRoom.
     """
 
-    def __init__(self, room: WorkerRoom, depth: int) -> None:
-        self._room, self._depth = room, depth
+    def __init__(self, room: WorkerRoom, depth: int, runs_short: Callable[[SessionId], bool] = lambda id: True) -> None:
+        """Attempts wait only at workers for which `runs_short` is true: elsewhere no slot may be free for hours."""
+        self._room, self._depth, self._runs_short = room, depth, runs_short
         slots_of = room.slots_of
         self._heap = [(used - slots_of[id], id) for id, used in room.free.items()]
         if depth:
@@ -125,6 +126,8 @@ class LeastLoaded:
                     heapreplace(heap, (used - slots, id))
                 else:
                     heappop(heap)
+            elif over >= 0 and not self._runs_short(id):
+                heappop(heap)
             elif refuses is not None and refuses(id):
                 passed.append(heappop(heap))
             else:

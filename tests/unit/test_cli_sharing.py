@@ -73,7 +73,7 @@ def test_a_wrong_word_is_refused_before_anything_is_sent(
 def test_an_unknown_queue_is_refused_with_those_that_exist(masters: FakeMasters) -> None:  # noqa: F811
     """Before the log: so every master of the next days may have other queues in its settings."""
     invoke("submit", "wordcount.py", "in.txt", "--output", "out", "--queue", "elt")
-    settings, state = Settings(queues={"etl": QueueSection(0.5)}), SimpleNamespace(jobs={}, active={})
+    settings, state = Settings(queues={"etl": QueueSection(0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
     master: Any = SimpleNamespace(settings=settings, state=state, leading=lambda: None)
     with pytest.raises(Refused, match=r"^queue: found elt, allowed: default, etl$"):
         asyncio.run(Requests(master).answer(submitted(masters)))  # type: ignore[arg-type]

@@ -172,3 +172,26 @@ def test_a_chain_is_given_only_to_a_free_slot(cluster: FakeCluster) -> None:  # 
     cluster.tick()
     stages = cluster.state.jobs[JobId("j-" + "1" * 26)].stages
     assert not stages[MAP].running and not stages[REDUCE].running
+
+
+def test_four_reduces_do_not_wait_for_one_slot_while_other_workers_are_idle(cluster: FakeCluster) -> None:  # noqa: F811
+    """They may be slow."""
+    cluster.propose(RaiseLevel(LEVEL))
+    cluster.register(2, slots=1)
+    begin(cluster, slots=1, reduces=4)
+    assert cluster.running("setup") and not cluster.running("reduce")
+
+
+def test_a_follower_that_its_worker_does_not_begin_is_taken_back(cluster: FakeCluster) -> None:  # noqa: F811
+    """A worker of an older version begins only three followers. The job would wait for ever."""
+    cluster.propose(RaiseLevel(LEVEL))
+    session, (*others, last) = begin(cluster, slots=8, reduces=4)
+    for start in others:
+        cluster.finish(session, start)
+    beat = WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], [HeldAttempt(last.token, False)])
+    for _ in range(2):
+        cluster.leader.beat(beat, cluster.now)
+    cluster.tick(beats=False)
+    assert last.token not in cluster.state.assigned.by_token
+    cluster.run()
+    assert cluster.job == "committed"

@@ -374,3 +374,34 @@ def test_a_new_job_is_not_put_behind_a_stranger_while_another_worker_is_idle(clu
             cluster.propose(proposal.command)
             cluster.leader.settled(proposal.key)
     assert [len(cluster.state.attempts[session]) for session in sessions] == [1, 1]
+
+
+def test_a_short_task_does_not_wait_behind_long_ones(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its job would have no task left for its own slot, lose the slot, and wait until a long task ends."""
+    for number in range(2):
+        cluster.register(number, slots=1)
+    for job, maps in ((job_id_from_number(2), 1), (JOB, 9)):
+        cluster.submit(maps=maps, reduces=5, job=job, output=f"/out{maps}")
+        cluster.tick()
+        cluster.tick()
+        cluster.finish_all("setup")
+        cluster.tick()
+        cluster.tick()
+    ((session, start),) = (one for one in cluster.running("map") if one[1].attempt.job == JOB)
+    cluster.finish(session, start)
+    cluster.leader.reported(session, [MapDone(start.attempt, start.token, 10, 1, 1, {})], 10_000, cluster.now)
+    cluster.tick()
+    assert [one.session for one in cluster.state.jobs[JOB].stages[MAP].attempts()] == [session] * 5
+
+
+def test_attempts_that_fail_at_once_do_not_make_healthy_workers_look_slow(cluster: FakeCluster) -> None:  # noqa: F811
+    """A healthy worker was avoided, and then the broken one could not be: at most a third are."""
+    broken, healthy, _ = (cluster.register(number) for number in range(3))
+    cluster.tick()
+    for task in range(500):
+        attempt, token = AttemptId(JOB, MAP, task, 0), Token(task + 1)
+        if task % 10 < 9:
+            cluster.leader.reported(broken, [Failed(attempt, token, EndCause.STORAGE, "bad disk")], 0, cluster.now)
+        else:
+            cluster.leader.reported(healthy, [MapDone(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
+    assert not cluster.leader.health.is_avoided(healthy)
