@@ -20,8 +20,10 @@ from jobrunner.master.commands import (
     BeginClient,
     EndClient,
     EndSession,
+    PutAndSubmit,
     RegisterSession,
     StopMaster,
+    Submit,
     decode_entry,
     encode_entry,
 )
@@ -108,6 +110,10 @@ class Front:
 
     async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
         leader = self._master.leading_now()
+        if isinstance(command, PutAndSubmit) and command.job.job in self._master.world.control.newest:
+            # A repeated request runs a job again that is forgotten by then, as limits.jobs_kept_max says. The history
+            # cannot judge two lives of one id. Without blobs the request is refused then: see the client's _put_again.
+            command = Submit(command.job)
         try:
             pending = self._master.enter(self._master.world.guard.protect(command))
         finally:  # As in the real one, they go their own way also if the log has no room for the command.
