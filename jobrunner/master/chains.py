@@ -13,7 +13,7 @@ longer worth a place at the same worker.
 from jobrunner.master.commands import TINY_JOBS_LEVEL, Placement
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Needs
-from jobrunner.protocol.worker import FOLLOWERS_MAX
+from jobrunner.protocol.worker import FOLLOWERS_MAX, OLD_FOLLOWERS_MAX
 
 # So many reduces may wait for each other at one worker, and one more if no other worker has a free slot. If there are
 # more, each needs a free slot there.
@@ -24,7 +24,7 @@ def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: boo
     """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
     tasks = [spec.tasks for spec in job.stages]
     few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
-    reduces_max = min(max(few, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else _FEW_REDUCES
+    reduces_max = min(max(few, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else OLD_FOLLOWERS_MAX
     return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == Needs()
 
 

@@ -17,7 +17,17 @@ from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Ended, Forget, HeldAttempt, Instruct, Instruction, Start, Stop, WorkerHeartbeat
+from jobrunner.protocol.worker import (
+    OLD_FOLLOWERS_MAX,
+    Ended,
+    Forget,
+    HeldAttempt,
+    Instruct,
+    Instruction,
+    Start,
+    Stop,
+    WorkerHeartbeat,
+)
 
 Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
@@ -97,7 +107,8 @@ class WorkerReconciler(msgspec.Struct):
     def _is_overlooked(self, state: MasterState, running: AssignedAttempt) -> bool:
         """Return whether a follower has input and a slot, but waits. Workers of older versions begin only three."""
         has_slot = running.token not in state.assigned.waiting.get(running.session, ())
-        return running.token - running.after > 3 and has_slot and self.waited.get(running.token, 0) >= STUCK_BEATS
+        is_far = running.token - running.after > OLD_FOLLOWERS_MAX
+        return is_far and has_slot and self.waited.get(running.token, 0) >= STUCK_BEATS
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
         """Return the next instruction, or None if the worker knows everything.

@@ -81,7 +81,7 @@ class LeastLoaded:
     Several of these, with other depths, may look at one WorkerRoom.
     """
 
-    def __init__(self, room: WorkerRoom, depth: int, runs_short: Callable[[SessionId], bool] = lambda id: True) -> None:
+    def __init__(self, room: WorkerRoom, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
         """Attempts wait only at workers for which `runs_short` is true: elsewhere no slot may be free for hours."""
         self._room, self._depth, self._runs_short = room, depth, runs_short
         slots_of = room.slots_of

@@ -19,6 +19,8 @@ from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.urls import is_local, local_path, scheme_of, server_of, shown_url
 
 _COPY_BYTES = 1 << 20
+_SFTP = ("sftp", "ssh")
+FILE_SERVERS = ("ftp", *_SFTP)
 
 # These loggers print tracebacks of errors that are raised anyway.
 _SILENCED_LOGGERS = ("adlfs", "aiobotocore", "botocore", "fsspec", "gcsfs", "s3fs")
@@ -29,7 +31,7 @@ _LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "pyarrow.fs", "abfs": "adlfs"
 
 def is_file_server(url: str) -> bool:
     """Return True for FTP and SFTP. Their filesystems have one connection, which threads must not share."""
-    return scheme_of(url) in ("ftp", "sftp", "ssh")
+    return scheme_of(url) in FILE_SERVERS
 
 
 def use_config_dir(directory: str) -> None:
@@ -57,7 +59,7 @@ def open_filesystem(url: str) -> tuple[Any, str]:
     if logging.getLogger(_HEADER_LOGGER).level == logging.NOTSET:
         logging.getLogger(_HEADER_LOGGER).setLevel(logging.WARNING)
     try:
-        is_sftp = scheme_of(url) in ("sftp", "ssh")
+        is_sftp = scheme_of(url) in _SFTP
         filesystem, path = _open_sftp(url) if is_sftp else url_to_fs(url, use_listings_cache=False)
     except ImportError as error:
         raise SpecError(f"{shown_url(url)}: {_how_to_install(scheme_of(url), error)}", url=shown_url(url)) from error

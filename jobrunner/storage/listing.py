@@ -20,7 +20,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import is_file_server, open_filesystem, stat_info
+from jobrunner.storage.filesystem import FILE_SERVERS, is_file_server, open_filesystem, stat_info
 from jobrunner.storage.urls import (
     canonical_url,
     is_local,
@@ -35,7 +35,7 @@ from jobrunner.storage.urls import (
 _SUCCESS = "_SUCCESS"
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # At once, for one listing.
-_ON_SERVERS = ("hdfs", "webhdfs", "ftp", "sftp", "ssh")  # fsspec lists paths of these stores without their server.
+_ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec lists paths of these stores without their server.
 
 
 class Listing(msgspec.Struct, frozen=True):
