@@ -32,6 +32,21 @@ def name_in_errors(path: str | None) -> Iterator[None]:
         raise
 
 
+def make_directories(path: str | os.PathLike[str], *, levels: int) -> None:
+    """Make the missing ones of the last `levels` directories of `path`. Raises FileNotFoundError if more are missing.
+
+    os.makedirs would bring back a cluster's or a worker's directory that somebody has deleted.
+    """
+    with contextlib.suppress(FileExistsError):
+        try:
+            os.mkdir(path, 0o700)
+        except FileNotFoundError:
+            if levels <= 1:
+                raise
+            make_directories(os.path.dirname(path), levels=levels - 1)
+            os.mkdir(path, 0o700)
+
+
 def start_of(offset: int, size: int) -> int:
     """Return where a read begins in `size` bytes. A negative offset counts from the end."""
     return max(0, size + offset) if offset < 0 else min(offset, size)

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.shuffle.batch_rows import BareRows, encode_column, join_rows, table_pieces
@@ -186,7 +187,7 @@ class MapOutputWriter:
 
     def _spill(self) -> None:
         """Write held rows to a file in the scratch directory, as one sorted run for each reducer."""
-        self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directories(self._scratch, levels=2)  # <job>/<slot>
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
             held, self._held, self._held_bytes = join_rows(self._held), [], 0
@@ -257,7 +258,7 @@ class MapOutputWriter:
         self, counters: Callable[[], dict[str, int]], input_digest: int, extra_partition: Run | None
     ) -> BlockSummary:
         path = Path(self._path)
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         held = join_rows(self._held) if self._held else make_rows(KeyBuffer().take(), ValueBuffer(None).take())
         self._held = []
         # The digest does not depend on the order of rows. A few rows are digested at once, not once for each reducer.
@@ -320,7 +321,7 @@ def write_block(
     first = next(batches, None)
     if first is None:
         return NO_ROWS
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
     digested = _DigestedBatches(chain((first,), batches))
     with PartitionFile(path.with_suffix(".tmp")) as file:
         rows = write_partition(file, digested, plan)

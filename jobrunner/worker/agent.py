@@ -341,6 +341,7 @@ class Agent:
             for idle in self._idle_owners()[:-_IDLE_MAX]:
                 self._end_slots(idle)
         log = AttemptLog(
+            self.config.cluster_dir,
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
             bytes_max=plan.attempt.log_bytes_max,
             tail_bytes_max=plan.attempt.tail_bytes_max,
@@ -391,6 +392,7 @@ class Agent:
 
     def _log(self, start: Start, limits: AttemptPlan) -> AttemptLog:
         return AttemptLog(
+            self.config.cluster_dir,
             log_directory(self.config.cluster_dir, start.attempt),
             bytes_max=limits.log_bytes_max,
             tail_bytes_max=limits.tail_bytes_max,

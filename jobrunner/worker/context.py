@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId, TaskId
 
 PROGRESS_S = 0.2  # Between two messages to the agent at least.
@@ -87,7 +88,7 @@ class Task:
     @property
     def scratch_directory(self) -> str:
         """A directory on the worker's disk for this attempt alone, deleted when the attempt ends."""
-        os.makedirs(self.scratch, mode=0o700, exist_ok=True)
+        make_directories(self.scratch, levels=3)  # <job>/<slot>/user
         return self.scratch
 
     def file(self, name: str) -> str:

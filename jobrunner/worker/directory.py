@@ -24,7 +24,7 @@ import msgspec
 
 from jobrunner.commit.paths import staging_paths
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.files import write_atomically
+from jobrunner.files import make_directories, write_atomically
 from jobrunner.ids import DirectoryId, Hash, JobId
 from jobrunner.own_directory import check_own_directory
 from jobrunner.planner.plan import JobPlan, blob_hash
@@ -144,7 +144,7 @@ def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.S
     if len(data) <= OUTPUTS_BYTES_MAX:
         return Outputs(data=data)
     folder = directory.below("answers", job)
-    os.makedirs(folder, mode=0o700, exist_ok=True)
+    make_directories(folder, levels=1)
     path = os.path.join(folder, name)
     write_atomically(path, data, sync_file=False, sync_name=False)
     return Outputs(path)
@@ -211,7 +211,7 @@ def delete_leftovers(directory: Directory) -> None:
     """
     for folder in ("answers", "blobs", "scratch", "trash"):
         shutil.rmtree(directory.below(folder), ignore_errors=True)
-        os.makedirs(directory.below(folder), mode=0o700, exist_ok=True)
+        make_directories(directory.below(folder), levels=1)
 
 
 # --- the settings of a worker process --------------------------------------------------------------------------------

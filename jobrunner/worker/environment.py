@@ -23,6 +23,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.errors import TaskError
+from jobrunner.files import make_directories
 from jobrunner.planner.code_bundle import Requirements
 
 _KEPT = 10  # Environments. The one that was unused for longest is deleted first.
@@ -61,10 +62,12 @@ def enter_environment(requirements: Requirements, worker_directory: str) -> None
 def _home(worker_directory: str) -> Path:
     """Return the directory of all environments: in the user's cache, or else in the worker's directory."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    with contextlib.suppress(OSError):
+        os.makedirs(cache, exist_ok=True)
     for parent in (cache, worker_directory):
         home = Path(parent, "jobrunner", "environments")
         with contextlib.suppress(OSError):
-            home.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directories(home, levels=2)
             if os.access(home, os.W_OK):
                 return home
     raise TaskError(f"requirements: neither {cache} nor {worker_directory} can be written")

@@ -11,9 +11,10 @@ directories, and delete those of the oldest jobs.
 import os
 import shutil
 from collections import deque
+from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from jobrunner.files import start_of, write_atomically
+from jobrunner.files import make_directories, start_of, write_atomically
 from jobrunner.ids import AttemptId, JobId
 
 STREAMS = ("stdout", "stderr", "traceback")
@@ -40,7 +41,8 @@ class Tail:
 class StreamLog:
     """The file of one stream of an attempt. It has at most `bytes_max` bytes and the last line."""
 
-    def __init__(self, path: str, bytes_max: int, tail: Tail) -> None:
+    def __init__(self, cluster_dir: str, path: str, bytes_max: int, tail: Tail) -> None:
+        self._cluster_dir = cluster_dir
         self._path = path
         self._room = bytes_max
         self._dropped = 0
@@ -55,7 +57,7 @@ class StreamLog:
         self._room -= len(kept)
         if kept:
             if self._file is None:
-                os.makedirs(os.path.dirname(self._path), mode=0o700, exist_ok=True)
+                _make_below(self._cluster_dir, os.path.dirname(self._path))
                 self._file = open(self._path, "ab", buffering=0)  # noqa: SIM115
             self._file.write(kept)
 
@@ -71,25 +73,30 @@ class StreamLog:
 class AttemptLog:
     """The log of one attempt, or of the import of a job's modules."""
 
-    def __init__(self, directory: str, *, bytes_max: int, tail_bytes_max: int) -> None:
+    def __init__(self, cluster_dir: str, directory: str, *, bytes_max: int, tail_bytes_max: int) -> None:
+        self._cluster_dir = cluster_dir
         self.directory = directory
         self.tail = Tail(tail_bytes_max)
-        self.stdout = StreamLog(os.path.join(directory, "stdout"), bytes_max, self.tail)
-        self.stderr = StreamLog(os.path.join(directory, "stderr"), bytes_max, self.tail)
+        self.stdout = StreamLog(cluster_dir, os.path.join(directory, "stdout"), bytes_max, self.tail)
+        self.stderr = StreamLog(cluster_dir, os.path.join(directory, "stderr"), bytes_max, self.tail)
 
     def tail_only(self) -> "AttemptLog":
         """Return a log that only keeps the end, in memory."""
-        return AttemptLog(self.directory, bytes_max=0, tail_bytes_max=self.tail.bytes_max)
+        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0, tail_bytes_max=self.tail.bytes_max)
 
     def traceback(self, text: str) -> None:
         """Write the user's traceback beside the streams. Raises OSError."""
-        os.makedirs(self.directory, mode=0o700, exist_ok=True)
+        _make_below(self._cluster_dir, self.directory)
         with open(os.path.join(self.directory, "traceback"), "w", encoding="utf-8", errors="backslashreplace") as file:
             file.write(text)
 
     def close(self) -> None:
         self.stdout.close()
         self.stderr.close()
+
+
+def _make_below(cluster_dir: str, directory: str) -> None:
+    make_directories(directory, levels=len(Path(directory).relative_to(cluster_dir).parts))
 
 
 def log_directory(cluster_dir: str, attempt: AttemptId) -> str:
@@ -146,7 +153,7 @@ def replay_file(cluster_dir: str, job: JobId, name: str) -> str:
 
 def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str) -> None:
     """Keep the job's plan and code, which are in these files. Raises OSError."""
-    os.makedirs(os.path.join(cluster_dir, "jobs", job), mode=0o700, exist_ok=True)
+    _make_below(cluster_dir, os.path.join(cluster_dir, "jobs", job))
     for name, blob in (("code", code), ("plan", plan)):
         kept = replay_file(cluster_dir, job, name)
         try:

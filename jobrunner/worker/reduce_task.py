@@ -7,7 +7,6 @@
 All input is fetched before user code runs, so lost map output is noticed early and wastes no user time.
 """
 
-import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any, BinaryIO, cast
 from jobrunner.commit.committer import AttemptFiles, committer_for
 from jobrunner.commit.paths import BAD_RECORDS, part_name
 from jobrunner.failpoints import failpoint
+from jobrunner.files import make_directories
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -99,7 +99,7 @@ def run_reduce(
     stopwatch.begin("fetch")
     scratch = Path(run.scratch)
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
-    os.makedirs(scratch, mode=0o700, exist_ok=True)
+    make_directories(scratch, levels=2)
     try:
         if is_bad_records_task(plan, run):
             return reduce_bad_records(run, plan, scratch, task.progress, on_fetched)
@@ -125,7 +125,7 @@ def run_merge(
     attempt, token, scratch = run.start.attempt, run.start.token, Path(run.scratch)
     task = Task(attempt, plan.params, str(scratch / "user"), on_progress=progress)
     assert isinstance(code.reduce, BuiltinReducer)
-    os.makedirs(scratch, mode=0o700, exist_ok=True)
+    make_directories(scratch, levels=2)
     stopwatch.begin("fetch")
     try:
         fetched = fetch_input(run, plan, scratch, task.progress)

@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
+from jobrunner.files import make_directories
 from jobrunner.planner.code_bundle import SideFile
 from jobrunner.worker.context import set_files
 
@@ -64,7 +65,8 @@ def _change_to(directory: str, files: Sequence[SideFile]) -> None:
 def _write_files(files: Sequence[SideFile], directory: str) -> None:
     for file in files:
         path = os.path.join(directory, file.name)
-        os.makedirs(os.path.dirname(path), exist_ok=True)
+        if levels := file.name.count("/"):
+            make_directories(os.path.dirname(path), levels=levels)
         if file.archive:
             _unpack(file, path)
             continue

@@ -23,7 +23,7 @@ from jobrunner.errors import JobrunnerError
 from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Ended, Failed, MapDone, OutputDone
-from jobrunner.shuffle.blocks import read_index
+from jobrunner.shuffle.blocks import block_path, read_index
 from jobrunner.shuffle.columns import plain_columns
 from jobrunner.shuffle.fetch import LostOutput
 from jobrunner.shuffle.reduce import reduce_rows
@@ -195,7 +195,8 @@ def warm_up(directory: str) -> None:
         fetch_bytes_max=1 << 20, fetch_retries_max=1, fetch_timeout_ms=1_000, compression="none",
     )  # fmt: skip
     with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk does not matter.
-        path, attempt, token = Path(name, "0.jrb"), AttemptId(JobId(""), StageName("map"), 0, 0), Token(1)
+        attempt, token = AttemptId(JobId("warm-up"), StageName("map"), 0, 0), Token(1)
+        path = block_path(Path(name), attempt, token)
         writer = MapOutputWriter(name, path, attempt, token, 1, plan, Sum())
         writer.add((f"word{number % 700}", 1) for number in range(2_000))
         writer.finish()

@@ -41,7 +41,7 @@ def test_a_slot_rehearses_where_what_is_left_is_deleted(tmp_path: Path, monkeypa
     left = []
 
     def look(rows: Any) -> Any:
-        left.extend(tmp_path.glob("*/*.jrb"))
+        left.extend(tmp_path.rglob("*.jrb"))
         return plain_columns(rows)
 
     monkeypatch.setattr(slot, "plain_columns", look)
@@ -54,7 +54,7 @@ def test_a_slot_rehearses_where_what_is_left_is_deleted(tmp_path: Path, monkeypa
 
 def test_a_log_keeps_its_first_bytes_and_counts_the_rest(tmp_path: Path) -> None:
     """The cause of a failure is often at the start, the size of the flood is worth knowing."""
-    log = AttemptLog(str(tmp_path / "log"), bytes_max=10, tail_bytes_max=8)
+    log = AttemptLog(str(tmp_path), str(tmp_path / "log"), bytes_max=10, tail_bytes_max=8)
     log.stdout.write(b"0123456")
     log.stdout.write(b"789abc")
     log.stderr.write(b"XY")
@@ -66,13 +66,13 @@ def test_a_log_keeps_its_first_bytes_and_counts_the_rest(tmp_path: Path) -> None
 
 def test_an_attempt_that_writes_nothing_leaves_no_file(tmp_path: Path) -> None:
     """A million tasks would leave two million empty files."""
-    AttemptLog(str(tmp_path / "log"), bytes_max=10, tail_bytes_max=8).close()
+    AttemptLog(str(tmp_path), str(tmp_path / "log"), bytes_max=10, tail_bytes_max=8).close()
     assert not (tmp_path / "log").exists()
 
 
 def test_a_log_is_read_in_pieces(tmp_path: Path) -> None:
     """Following a log asks again from where it was."""
-    log = AttemptLog(log_directory(str(tmp_path), ATTEMPT), bytes_max=100, tail_bytes_max=8)
+    log = AttemptLog(str(tmp_path), log_directory(str(tmp_path), ATTEMPT), bytes_max=100, tail_bytes_max=8)
     log.stdout.write(b"abcdef")
     assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=2, bytes_max=3) == (b"cde", 2, 6)
     assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=-2, bytes_max=3) == (b"ef", 4, 6)
