@@ -78,11 +78,8 @@ class HeavyHitters:
 
 def _sample_rows(rows: int, size: int) -> Any:
     """Choose `size` of `rows` rows: one in each of `size` equal steps, at a varying position in the step."""
-    steps = np.arange(size, dtype=np.uint64)
-    width = rows // size
-    return (steps * np.uint64(width) + (steps * np.uint64(2_654_435_761) >> np.uint64(7)) % np.uint64(width)).astype(
-        np.int64
-    )
+    steps = np.arange(size, dtype=np.int64)
+    return steps * rows // size + (steps * 2_654_435_761 >> 7) % (rows // size)
 
 
 def _shown(key: Any) -> str:

@@ -106,3 +106,11 @@ def test_a_part_without_rows_leaves_no_file(tmp_path: Path) -> None:
     summary = write_block(tmp_path / "none.jrb", iter(()), PLAN, attempt, Token(3), 5)
     assert (summary.bytes, summary.digest) == (0, 0)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_heavy_key_at_the_end_of_the_rows_is_found() -> None:
+    """Steps that are rounded down reach only the first 512 of 1,000 rows."""
+    heavy = HeavyHitters()
+    heavy.add(encode_keys([*range(600), *["last"] * 400]))
+    first = heavy.heaviest()[0]
+    assert first.key == "'last'" and abs(first.rows - 400) < 5
