@@ -12,6 +12,7 @@ import stat
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import islice
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -150,7 +151,12 @@ class PosixDisk:
         self.mkdir(path)
 
     def make_parents(self, path: str) -> None:
-        make_parents(self, path)
+        make_parents(self, path, self.list_two)
+
+    def list_two(self, path: str) -> list[str]:
+        """Return up to two of the names in a directory, which may have millions."""
+        with os.scandir(path) as entries:
+            return [entry.name for entry in islice(entries, 2)]
 
     def rename(self, source: str, target: str) -> None:
         os.rename(source, target)
@@ -208,18 +214,18 @@ def is_directory(status: os.stat_result | None) -> bool:
     return status is not None and stat.S_ISDIR(status.st_mode)
 
 
-def make_parents(disk: Disk, path: str) -> None:
+def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -> None:
     """Make `path` and the missing directories above it. Sync each new name before anything is made below it.
 
     An existing directory that is empty, or holds only such a directory, may have a name that is not durable yet: its
-    maker may sync it later, or never. So this syncs such names too.
+    maker may sync it later, or never. So this syncs such names too. `list_some` may stop after two names.
     """
     missing = []
     while disk.stat(path) is None:
         missing.append(path)
         path = os.path.dirname(path)
     below: list[str] = []
-    while path != os.path.dirname(path) and _holds_only(disk, path, below):
+    while path != os.path.dirname(path) and _holds_only(list_some, path, below):
         path, below = os.path.dirname(path), [os.path.basename(path)]
         _sync_if_allowed(disk, path)
     for path in reversed(missing):
@@ -227,9 +233,9 @@ def make_parents(disk: Disk, path: str) -> None:
         _sync_if_allowed(disk, os.path.dirname(path))
 
 
-def _holds_only(disk: Disk, path: str, names: list[str]) -> bool:
+def _holds_only(list_some: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
     try:
-        return disk.list(path) == names
+        return list_some(path) == names
     except PermissionError:
         return False
 

@@ -124,7 +124,7 @@ class CommitDisk:
     claim = mkdir
 
     def make_parents(self, path: str) -> None:
-        make_parents(self, path)
+        make_parents(self, path, self.list)
 
     def rename(self, source: str, target: str) -> None:
         self._count()

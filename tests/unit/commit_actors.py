@@ -96,6 +96,10 @@ class SteppedDisk(PosixDisk):
         self._actor.pass_gate(f"read {path}")
         return super().read(path)
 
+    def list_two(self, path: str) -> list[str]:
+        self._actor.pass_gate(f"list {path}")
+        return super().list_two(path)
+
     def list(self, path: str) -> list[str]:
         self._actor.pass_gate(f"list {path}")
         return super().list(path)

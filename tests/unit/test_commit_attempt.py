@@ -154,3 +154,13 @@ def test_a_large_file_is_whole_though_it_was_synced_in_between(tmp_path: Path) -
     sink.sync()
     sink.close()
     assert (tmp_path / "file").read_bytes() == piece * 9
+
+
+def test_set_up_does_not_read_all_names_beside_the_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each job would take longer with each earlier output."""
+    for number in range(10):
+        (tmp_path / f"day-{number}").mkdir()
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "listdir")
+        PosixDisk().make_parents(str(tmp_path / "new"))
+    assert (tmp_path / "new").is_dir() and len(PosixDisk().list_two(str(tmp_path))) == 2
