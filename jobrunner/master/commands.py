@@ -21,6 +21,7 @@ from jobrunner.spec.settings import NoticeEvent
 LEVEL = 2
 LOCATIONS_LEVEL = 2  # From this level on, a job may have `StageSpec.locations`.
 TINY_JOBS_LEVEL = 2  # From this level on, there is PutAndSubmit, and an attempt may have more than three followers.
+LATE_KILL_LEVEL = 2  # From this level on, a job that is killed while committing ends as killed, not as failed.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):

@@ -5,12 +5,13 @@
     │              │                   │ PUBLISH_REFUSED       ▲
     │              │                   ▼                       │ PUBLISHED_AFTER_ALL
     │              │               RETRACTING ─────────────────┘
-    │              │                   │ WITHDRAWN
+    │              │                   │ WITHDRAWN, WITHDRAWN_AFTER_KILL
     └──────────────┴───────────────────┴──► FAILED | KILLED ──────────────────────► FAILED_CLEAN | KILLED_CLEAN
        SET_UP_REFUSED, FAIL, KILL
 
 COMMIT is the point of no return. Before COMMIT nothing is published. After it, FAIL and KILL are refused. So the order
-of the log decides which came first.
+of the log decides which came first. Only a publication that waits for a lock is given up for a kill: it counts as
+refused, and the retraction decides between KILLED and COMMITTED.
 
 In COMMITTED, FAILED and KILLED the job has ended, and those who wait for it are told. The job keeps its output path
 until it is cleaned up, so that the next job at this path finds nothing of the old one.
@@ -50,6 +51,7 @@ class JobEvent(StrEnum):
     PUBLISHED = "published"  # The output has its final name, and is synced.
     PUBLISH_REFUSED = "publish_refused"  # Foreign files at the output path, no permission, or a disk that stays full.
     WITHDRAWN = "withdrawn"  # The retraction found nothing published, and nothing can be published any more.
+    WITHDRAWN_AFTER_KILL = "withdrawn_after_kill"  # The same, if a kill has caused the retraction.
     PUBLISHED_AFTER_ALL = "published_after_all"  # The retraction found a _SUCCESS of this job.
     FAIL = "fail"  # A task has no try left, or a rule of the job was broken.
     KILL = "kill"  # A person asked for it.
@@ -71,6 +73,7 @@ TRANSITIONS: dict[tuple[JobPhase, JobEvent], JobPhase] = {
     (JobPhase.COMMITTING, JobEvent.PUBLISHED): JobPhase.COMMITTED,
     (JobPhase.COMMITTING, JobEvent.PUBLISH_REFUSED): JobPhase.RETRACTING,
     (JobPhase.RETRACTING, JobEvent.WITHDRAWN): JobPhase.FAILED,
+    (JobPhase.RETRACTING, JobEvent.WITHDRAWN_AFTER_KILL): JobPhase.KILLED,
     (JobPhase.RETRACTING, JobEvent.PUBLISHED_AFTER_ALL): JobPhase.COMMITTED,
     (JobPhase.COMMITTED, JobEvent.CLEANED_UP): JobPhase.COMMITTED_CLEAN,
     (JobPhase.FAILED, JobEvent.CLEANED_UP): JobPhase.FAILED_CLEAN,
@@ -79,7 +82,7 @@ TRANSITIONS: dict[tuple[JobPhase, JobEvent], JobPhase] = {
 
 _CLEAN = frozenset({JobPhase.COMMITTED_CLEAN, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN})
 _ENDED = _CLEAN | {JobPhase.COMMITTED, JobPhase.FAILED, JobPhase.KILLED}
-_MAY_HAVE_PUBLISHED = frozenset({JobPhase.COMMITTED, JobPhase.FAILED, JobPhase.COMMITTED_CLEAN, JobPhase.FAILED_CLEAN})
+_RETRACTED = (JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLISHED_AFTER_ALL)
 
 
 def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
@@ -91,11 +94,10 @@ def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
     # CommitJob may be proposed twice, by an old and a new leader, or right behind a KILL or FAIL.
     pairs |= {(phase, JobEvent.COMMIT) for phase in _ENDED | {JobPhase.COMMITTING, JobPhase.RETRACTING}}
     # A second publisher reports late. During a retraction only the retraction decides, and it sees what was published.
-    for phase in _MAY_HAVE_PUBLISHED | {JobPhase.RETRACTING}:
+    for phase in _ENDED | {JobPhase.RETRACTING}:
         pairs |= {(phase, JobEvent.PUBLISHED), (phase, JobEvent.PUBLISH_REFUSED)}
     # A second retraction reports late.
-    for phase in _MAY_HAVE_PUBLISHED:
-        pairs |= {(phase, JobEvent.WITHDRAWN), (phase, JobEvent.PUBLISHED_AFTER_ALL)}
+    pairs |= {(phase, event) for phase in _ENDED for event in _RETRACTED}
     # A job that has ended can be killed without effect. Late failures have no effect either.
     for phase in _ENDED:
         pairs |= {(phase, JobEvent.FAIL), (phase, JobEvent.KILL)}

@@ -31,6 +31,7 @@ from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.spec.file_counts import BAD_RECORDS
 
 CAUSE_CHARS_MAX = 500
+KILL_ERROR = "killed"  # The kind of the JobError that tells why a job was killed.
 
 
 class SavedStoryLog(msgspec.Struct, frozen=True, array_like=True):

@@ -50,7 +50,7 @@ from jobrunner.master.commands import (
 )
 from jobrunner.master.guard_locks import add_lock, doubt_locks, record_guard, stop_publication
 from jobrunner.master.job_lifecycle import JobEvent, JobPhase
-from jobrunner.master.jobs import JobRecord
+from jobrunner.master.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage, TaskState
 from jobrunner.protocol.client import JobError, JobState, SubmitJob
@@ -204,7 +204,7 @@ def _kill(state: MasterState, command: Kill) -> Result:
     if job.ended or (job.state == JobState.COMMITTING and not waits):
         return job.state
     if job.error is None:
-        job.error = JobError("killed", command.reason or "killed by an operator")
+        job.error = JobError(KILL_ERROR, command.reason or "killed by an operator")
     if waits:
         stop_publication(state, job, "the job was killed")
     state.move_job(job, JobEvent.PUBLISH_REFUSED if waits else JobEvent.KILL)

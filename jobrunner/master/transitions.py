@@ -8,9 +8,9 @@
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master import lost_output
-from jobrunner.master.commands import Placement
+from jobrunner.master.commands import LATE_KILL_LEVEL, Placement
 from jobrunner.master.job_lifecycle import JobEvent, JobPhase
-from jobrunner.master.jobs import JobRecord
+from jobrunner.master.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.resources import grow_memory, size_at, task_needs
 from jobrunner.master.schemas import explain_misfit, reopen_narrow_tables, widen_schema
 from jobrunner.master.skew import PartitionSizes
@@ -55,7 +55,7 @@ def assign(
 def commit(state: MasterState, job: JobRecord) -> bool:
     """Decide to publish the output, if every partition is sealed and the job has its lock, or needs none.
 
-    From then on the job cannot be killed.
+    From then on the job can be killed only while it lacks its lock.
 
     Return False if there was nothing to decide.
     """
@@ -245,6 +245,9 @@ def _end_commit_task(
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=reporter, digest=0, bytes=0)
     if item.outcome == "refused" and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
+    is_killed = job.error is not None and job.error.kind == KILL_ERROR
+    if event == JobEvent.WITHDRAWN and is_killed and state.level >= LATE_KILL_LEVEL:
+        event = JobEvent.WITHDRAWN_AFTER_KILL
     state.move_job(job, event)
     return Verdict.ACCEPTED
 

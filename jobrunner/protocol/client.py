@@ -204,6 +204,11 @@ class JobStatus(Message, frozen=True):
     left_ms: tuple[int, int] | None = None  # The job will probably run for a time in this range. None: unknown.
     lock: GuardLockStatus | None = None  # None: the job has no guard, or has released its lock.
 
+    @property
+    def commit_lacks_lock(self) -> bool:
+        """Return whether the job is committing without its lock. It is not too late to kill such a job."""
+        return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
+
 
 class GetJob(Message, frozen=True):
     """Ask for the status of a job. Here and below, any master answers a request with `stale`, maybe with old data."""

@@ -167,7 +167,7 @@ async def kill_job(source: Source, asked: KillBody, caller: Caller) -> JobView:
     check_owner(caller, (await ask(source, GetJob(id), JobStatus)).user)
     reason = f"killed by {caller.user or 'an operator'}" + (f": {asked.reason}" if asked.reason else "")
     status = await ask(source, KillJob(id, reason), JobStatus)
-    if status.state is JobState.COMMITTING:
+    if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
     return job_view(status)
 

@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from jobrunner.locks.table import PackedWinners
-from jobrunner.master.commands import AnyCommand, CommandEntry, DropAttempts, EndAttempts, EndSession
+from jobrunner.master.commands import LATE_KILL_LEVEL, AnyCommand, CommandEntry, DropAttempts, EndAttempts, EndSession
 from jobrunner.master.invariants import check_state
 from jobrunner.master.job_lifecycle import JobPhase, is_cleaned_up
 from jobrunner.master.jobs import JobRecord
@@ -204,7 +204,7 @@ class ControlHistory:
             self._check_charges(job)
             before = self.newest.get(id)
             if before != job.phase:
-                self._check_step(job, before)
+                self._check_step(job, state.level)
                 self.newest[id] = job.phase
         for id in [id for id in self.newest if id not in state.jobs and id not in self.forgotten]:
             if not is_cleaned_up(self.newest[id]):
@@ -292,7 +292,7 @@ class ControlHistory:
                 if faults > len(self._charges.get(task, ())):
                     raise Broken(f"{task}: {faults} faults are charged, {len(self._charges.get(task, ()))} happened")
 
-    def _check_step(self, job: JobRecord, before: JobPhase | None) -> None:
+    def _check_step(self, job: JobRecord, level: int) -> None:
         """A job's commit went a step."""
         id, published = job.submit.job, self._world.outputs.published
         if job.phase in _COMMITTED:
@@ -309,17 +309,19 @@ class ControlHistory:
             if id in published:
                 raise Broken(f"{id} is {job.phase}, and its output is published")
             if job.phase is JobPhase.FAILED:
-                self._check_failure(job)
+                self._check_failure(job, level)
+            if job.phase is JobPhase.KILLED and (job.error is None or job.error.kind != "killed"):
+                raise Broken(f"{id} is killed, and its error is {job.error}")
         if job.ended and job.state != self._ends.setdefault(id, job.state):
             raise Broken(f"{id} ended {self._ends[id]}, and now is {job.state}")
 
-    def _check_failure(self, job: JobRecord) -> None:
+    def _check_failure(self, job: JobRecord, level: int) -> None:
         """A job fails only for what was done to it."""
         assert job.error is not None
         kind, id = job.error.kind, job.submit.job
         allowed = {
             "commit_refused": True,
-            "killed": bool(job.submit.guard),  # While its publication waited for the lock: a retraction ends it.
+            "killed": bool(job.submit.guard) and level < LATE_KILL_LEVEL,  # Its publication waited for the lock.
             "not_deterministic": self._world.job(id).fickle,
             "corrupt": id in self._damaged,
         }

@@ -122,7 +122,7 @@ class FakeMasters:
             case GetJob(job=job):
                 return self._advance(job)
             case KillJob(job=job):
-                if self._job(job).state not in ENDED:
+                if self._job(job).state not in (*ENDED, JobState.COMMITTING):
                     self.jobs[job] = status_of(JobState.KILLED, version=99, job=job)
                 return self._job(job)
             case FindJobs(prefix=prefix):

@@ -17,7 +17,7 @@ from jobrunner.cli.connect import ClusterAddress
 from jobrunner.errors import Denied, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.plan import decode_plan
-from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
+from jobrunner.protocol.client import GuardLockStatus, JobState, KillJob, ListJobs, SubmitJob
 
 WORDCOUNT = (
     "from jobrunner import Job, Sum\ndef words(line):\n    return [(line, 1)]\njob = Job(map=words, reduce=Sum())\n"
@@ -117,6 +117,13 @@ def test_kill_of_an_ended_job_is_no_error(masters: FakeMasters) -> None:
     assert "committed" in invoke("kill", JOB)[1]
     masters.jobs[JOB] = status_of(JobState.RUNNING)
     assert invoke("kill", JOB) == ("", "")
+
+
+@pytest.mark.parametrize(("lock", "says"), [("held", "too late"), ("waiting", "will end as killed")])
+def test_kill_of_a_committing_job_is_too_late_only_with_the_lock(masters: FakeMasters, lock: str, says: str) -> None:
+    """The user would wait for output that never comes."""
+    masters.jobs[JOB] = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=GuardLockStatus("", "", lock, 0))
+    assert says in invoke("kill", JOB)[1]
 
 
 def test_an_unknown_job_is_wrong_use(masters: FakeMasters) -> None:

@@ -11,10 +11,12 @@ from jobrunner.guards.keeper import GuardKeeper, GuardReport
 from jobrunner.guards.session import GuardError, GuardSessionEnded
 from jobrunner.guards.table import GuardAnswer, GuardLock, GuardState
 from jobrunner.ids import JobId, job_id_from_number
-from jobrunner.master.commands import EndAttempts, Kill, RecordGuard
+from jobrunner.master.commands import EndAttempts, Kill, RaiseLevel, RecordGuard
 from jobrunner.master.job_lifecycle import JobPhase
 from jobrunner.master.reasons import wait_reason
 from jobrunner.master.snapshot import decode_state, encode_state
+from jobrunner.master.views import job_status
+from jobrunner.protocol.client import JobError
 from jobrunner.protocol.worker import CommitTaskDone
 
 GUARD = "etcd://host:2379/jobs"
@@ -163,14 +165,33 @@ def test_a_job_that_waits_for_a_lock_can_be_killed(guarded: FakeCluster) -> None
     assert phase(guarded) == JobPhase.KILLED
 
 
-def test_a_kill_while_the_publication_waits_finds_out_whether_it_happened(guarded: FakeCluster) -> None:
+@pytest.mark.parametrize(
+    ("level", "outcome", "end"),
+    [
+        (2, "withdrawn", JobPhase.KILLED_CLEAN),
+        (2, "published", JobPhase.COMMITTED_CLEAN),
+        (1, "withdrawn", JobPhase.FAILED_CLEAN),  # As on masters of older versions.
+    ],
+)
+def test_a_kill_while_the_publication_waits_finds_out_whether_it_happened(
+    guarded: FakeCluster, level: int, outcome: str, end: JobPhase
+) -> None:
+    """Scripts repeat a job that has failed, but not one that was killed. The stopped publisher reports too late."""
+    guarded.propose(RaiseLevel(level))
     publishing(guarded)
+    (publisher,) = guarded.running("publish")
     say(guarded, GuardState.WAITING, "host-7")
     guarded.propose(Kill(JOB, "enough"))
     assert phase(guarded) == JobPhase.RETRACTING
+    assert job_status(guarded.state, guarded.state.jobs[JOB]).commit_lacks_lock
+    guarded.tick()
+    guarded.tick()
+    (retractor,) = guarded.running("retract")
+    for (session, start), said in ((retractor, outcome), (publisher, "refused")):
+        guarded.propose(EndAttempts(session, [CommitTaskDone(start.attempt, start.token, said)]))
     guarded.end()
-    error = guarded.state.jobs[JOB].error
-    assert phase(guarded) == JobPhase.FAILED_CLEAN and error is not None and error.message == "enough"
+    assert phase(guarded) == end
+    assert guarded.state.jobs[JOB].error == (None if outcome == "published" else JobError("killed", "enough"))
 
 
 def test_a_guard_that_refuses_fails_a_job_only_before_it_has_begun(guarded: FakeCluster) -> None:

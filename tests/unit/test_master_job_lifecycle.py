@@ -42,11 +42,12 @@ def test_every_pair_moves_is_ignored_is_refused_or_is_impossible(state: JobPhase
 def test_the_impossible_pairs_are_these() -> None:
     """Listed one by one: an entry that becomes possible must be thought about, not swallowed."""
     impossible = {pair for pair in ALL_PAIRS if pair not in TRANSITIONS and pair not in IGNORED and pair not in REFUSED}
-    late = {JobEvent.PUBLISHED, JobEvent.PUBLISH_REFUSED, JobEvent.WITHDRAWN, JobEvent.PUBLISHED_AFTER_ALL}
-    undecided = {JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.KILLED, JobPhase.KILLED_CLEAN}
+    retracted = {JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLISHED_AFTER_ALL}
+    late = {JobEvent.PUBLISHED, JobEvent.PUBLISH_REFUSED, *retracted}
+    undecided = {JobPhase.QUEUED, JobPhase.RUNNING}
     expected = {(state, event) for state in undecided for event in late}
     expected |= {(state, JobEvent.CLEANED_UP) for state in JobPhase if not is_ended(state)}
-    expected |= {(JobPhase.COMMITTING, JobEvent.WITHDRAWN), (JobPhase.COMMITTING, JobEvent.PUBLISHED_AFTER_ALL)}
+    expected |= {(JobPhase.COMMITTING, event) for event in retracted}
     expected |= {(JobPhase.QUEUED, JobEvent.COMMIT)}
     assert impossible == expected
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
@@ -14,7 +15,7 @@ from web_fakes import FakeSource
 
 from jobrunner.ids import JobId
 from jobrunner.protocol.changes import Changes, JobChange
-from jobrunner.protocol.client import JobState, KillJob
+from jobrunner.protocol.client import GuardLockStatus, JobState, KillJob
 from jobrunner.web.app import BUSY_MAX, App
 from jobrunner.web.events import events_of
 from jobrunner.web.guard import Caller, WebRole
@@ -113,6 +114,14 @@ def test_a_submitter_kills_only_jobs_of_his_own() -> None:
         source = with_job()
         assert ask(path, source, method="POST", role=WebRole.SUBMIT, user=user)[0] == status
         assert (KillJob(JOB, f"killed by {user}") in source.masters.told) == (status == 200)
+
+
+def test_a_kill_of_a_committing_job_is_refused_only_with_the_lock() -> None:
+    """The answer was an error, and the job was killed all the same."""
+    for lock, status in (("held", 409), ("waiting", 200)):
+        job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=GuardLockStatus("", "", lock, 0))
+        source = FakeSource(FakeMasters(jobs={JOB: job}))
+        assert ask(f"/api/v1/jobs/{JOB}/kill", source, method="POST", role=WebRole.OPERATE)[0] == status
 
 
 def test_a_body_is_checked_like_a_query() -> None:
