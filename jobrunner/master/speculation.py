@@ -17,7 +17,7 @@ from statistics import median
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.master.commands import Placement
 from jobrunner.master.fair_share import SharingRules
-from jobrunner.master.job_lifecycle import JobPhase
+from jobrunner.master.job_lifecycle import NEEDS_LOCK, JobPhase
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.scheduler import FailureTracker
 from jobrunner.master.state import MasterState
@@ -105,6 +105,8 @@ class StragglerFinder:
             job = state.jobs[task.job]
             if task.stage in job.stages and job.stages[task.stage].is_pinned:
                 continue  # The idle slots are on hosts that may not see the input.
+            if job.lacks_lock and running.kind in NEEDS_LOCK:
+                continue
             budget = budgets.setdefault(task.job, _budget_left(state, room, rules, job))
             failed = failures.of(task.job, task.stage, task.partition)
             excluded = {running.session, *(failed.sessions if failed is not None else ())}

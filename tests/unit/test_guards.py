@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 import pytest
+from test_master_speculation import run_slowly
 from test_master_state import JOB, FakeCluster, cluster  # noqa: F401
 
 from jobrunner.errors import SpecError
@@ -148,6 +149,17 @@ def test_a_publication_is_stopped_if_somebody_else_has_the_lock_and_begins_again
     say(guarded, GuardState.HELD)
     guarded.end()
     assert phase(guarded) == JobPhase.COMMITTED_CLEAN
+
+
+def test_a_slow_publication_gets_no_second_attempt_while_its_lock_is_in_doubt(guarded: FakeCluster) -> None:
+    """No publication may begin without the lock."""
+    guarded.register(7)
+    publishing(guarded)
+    ((slow, _),) = guarded.running("publish")
+    for state, attempts in ((GuardState.IN_DOUBT, 1), (GuardState.HELD, 2)):
+        say(guarded, state)
+        run_slowly(guarded, slow, 60_000)
+        assert len(guarded.running("publish")) == attempts
 
 
 def test_a_publication_that_ended_before_it_was_stopped_counts(guarded: FakeCluster) -> None:
