@@ -117,6 +117,7 @@ class Claimant(msgspec.Struct, eq=False):
     used: float  # Lately. Of a job, the number of hexadecimal digits of its seconds.
     job: OpenJob | None = None
     heap: list[tuple[Turn, "Claimant"]] = []  # Those who share its slots.
+    reserved: int = 0  # The part of a queue's `slots_max` that is kept for tasks that wait.
 
     @property
     def turn(self) -> Turn:
@@ -128,6 +129,31 @@ def _assigned_slots(job: JobRecord) -> int:
     if job.submit.needs == NO_NEEDS:
         return job.running_count
     return sum(one.size.slots for stage in job.stages.values() for one in stage.attempts())
+
+
+def slots_left(*, used: float, limit: float) -> float:
+    """Return the slots that one more task of a job or queue may take.
+
+    A task that runs alone may pass the limit. Otherwise a task that is wider than the limit would never run.
+    """
+    return limit - used if used else inf
+
+
+class SlotLimits:
+    """Keeps jobs and queues within their limits, for attempts that do not go by a FairOrder."""
+
+    def __init__(self, counts: SlotCounts, rules: SharingRules, slots: int) -> None:
+        self._counts, self._rules, self._slots = counts, rules, slots
+        self.given = SlotCounts()  # Slots that are not in the state yet.
+
+    def allows(self, job: JobRecord, slots: int) -> bool:
+        """Return whether the job may start an attempt of so many slots."""
+        submit = job.submit
+        of_queue = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
+        if slots > slots_left(used=of_queue, limit=self._rules.slots_max(submit.queue, self._slots)):
+            return False
+        given = self.given.jobs.get(submit.job, 0)
+        return not submit.slots_max or slots <= slots_left(used=_assigned_slots(job) + given, limit=submit.slots_max)
 
 
 class FairOrder:
@@ -228,6 +254,12 @@ class FairOrder:
         queue = self._heap[0][1]
         return queue.slots_max < inf or queue.heap[0][1].heap[0][1].slots_max < inf
 
+    @property
+    def queue_slots_left(self) -> float:
+        """The slots that the first job's queue allows for one more task."""
+        queue = self._heap[0][1]
+        return slots_left(used=queue.slots + queue.reserved, limit=queue.slots_max)
+
     def give(self, slots: float = 1) -> None:
         """Give slots to the first job."""
         queue = self._heap[0][1]
@@ -242,17 +274,21 @@ class FairOrder:
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)
             claimant.slots += slots
-            if claimant.slots >= claimant.slots_max or not (claimant.heap or claimant.job):
+            if claimant.slots + claimant.reserved >= claimant.slots_max or not (claimant.heap or claimant.job):
                 heappop(heap)
             else:
                 heapreplace(heap, (claimant.turn, claimant))
 
-    def dismiss(self) -> None:
-        """Leave out the first job from now on, because it needs no more slots or can use none."""
+    def dismiss(self, reserved: int = 0) -> None:
+        """Leave out the first job from now on, because it needs no more slots or can use none.
+
+        The other jobs of its queue must stay `reserved` slots below the queue's limit.
+        """
         queue = self._heap[0][1]
         user = queue.heap[0][1]
         heappop(user.heap)
         if not user.heap:
             heappop(queue.heap)
-            if not queue.heap:
-                heappop(self._heap)
+        queue.reserved += reserved
+        if not queue.heap or queue.slots + queue.reserved >= queue.slots_max:
+            heappop(self._heap)

@@ -10,7 +10,6 @@ Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
 
 from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
-from math import inf
 
 from jobrunner.ids import JobId, SessionId
 from jobrunner.master.jobs import JobRecord
@@ -92,14 +91,15 @@ class HostDirectory:
 
 
 class NearbyMaps:
-    """Gives out the maps of one job in one tick. `placed` are maps that have got a worker in this tick already."""
+    """Gives out the maps of one job in one tick."""
 
     def __init__(
         self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerRoom, fitting: FittingWorkers,
-        failures: Failures, placed: set[int],
+        failures: Failures,
     ) -> None:  # fmt: skip
         self._state, self._job, self._hosts, self._room, self._fitting = state, job, hosts, room, fitting
-        self._failures, self._placed = failures, placed
+        self._failures = failures
+        self._placed: set[int] = set()
         stage = self._stage = job.first_stage
         self._locations = state.blobs.locations(stage.spec.locations)
         self._local = hosts.maps_by_worker(job, self._locations)
@@ -198,8 +198,8 @@ class NearbyMaps:
             return None if chosen is None else (partition, chosen, 1)
         if not pinned and (found := fitting.take(needs, slots_max, avoided.__contains__)):
             return partition, *found
-        if slots_max == inf and not self._has_held:
+        if not self._has_held:
             task = HeldWorker(self._job.submit.job, self._stage.spec.name, partition)
-            fitting.hold(task, needs, near if pinned else None)
+            fitting.hold(task, needs, slots_max, near if pinned else None)
             self._has_held = True
         return None

@@ -18,7 +18,7 @@ from math import inf
 
 from jobrunner.ids import JobId, SessionId, Token
 from jobrunner.master.commands import DropAttempts
-from jobrunner.master.fair_share import PRIORITY_WEIGHTS, ShareMemory
+from jobrunner.master.fair_share import PRIORITY_WEIGHTS, ShareMemory, slots_left
 from jobrunner.master.job_lifecycle import JobPhase
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.resources import needs_more, slots_for, task_needs
@@ -136,8 +136,7 @@ class VictimSearch:
 
     def _may_have(self, job: JobRecord, more: int) -> bool:
         """Return whether a job may have more slots. Its first task may always run."""
-        slots = self._slots[_paths_of(job)[-1]]
-        return not slots or slots + more <= (job.submit.slots_max or inf)
+        return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
 
     def _is_queue_full(self, job: JobRecord) -> bool:
         return self._slots[job.submit.queue,] >= self._memory.rules.slots_max(job.submit.queue, self._room.slots)
@@ -215,20 +214,27 @@ class VictimSearch:
                 given[session] += one.size.slots
                 victims = chosen.setdefault(session, [])
                 victims.append(one)
-                if self._is_enough(victims, slots=slots, gpus=needs.gpus):
-                    return self._only_needed(victims, slots=slots, gpus=needs.gpus)
+                if self._is_enough(job, victims, slots=slots, gpus=needs.gpus):
+                    return self._only_needed(job, victims, slots=slots, gpus=needs.gpus)
         return []
 
-    def _only_needed(self, victims: list[AssignedAttempt], *, slots: int, gpus: int) -> list[AssignedAttempt]:
+    def _only_needed(
+        self, job: JobRecord, victims: list[AssignedAttempt], *, slots: int, gpus: int
+    ) -> list[AssignedAttempt]:
         """Spare the attempts that are not in the way. The last one always is."""
         for one in reversed(victims[:-1]):
             others = [other for other in victims if other is not one]
-            if self._is_enough(others, slots=slots, gpus=gpus):
+            if self._is_enough(job, others, slots=slots, gpus=gpus):
                 victims = others
         return victims
 
-    def _is_enough(self, victims: list[AssignedAttempt], *, slots: int, gpus: int) -> bool:
-        """Return whether the worker of these attempts has so many free slots and GPUs without them."""
+    def _is_enough(self, job: JobRecord, victims: list[AssignedAttempt], *, slots: int, gpus: int) -> bool:
+        """Return whether a task of the job fits its queue's limit and the worker of these attempts without them."""
+        queue = job.submit.queue
+        freed = sum(one.size.slots for one in victims if self._state.jobs[one.attempt.job].submit.queue == queue)
+        limit = self._memory.rules.slots_max(queue, self._room.slots)
+        if slots > slots_left(used=self._slots[queue,] - freed, limit=limit):
+            return False
         assigned, session = self._state.assigned, victims[0].session
         ending = [*victims, *(assigned.by_token[token] for token in assigned.waiting.get(session, ()))]
         all_slots, capacity = assigned.shape_of(session)

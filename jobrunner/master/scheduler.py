@@ -25,7 +25,7 @@ import msgspec
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName
 from jobrunner.master.chains import followers_of, is_tiny
 from jobrunner.master.commands import Placement
-from jobrunner.master.fair_share import FairOrder, ShareMemory
+from jobrunner.master.fair_share import FairOrder, ShareMemory, SlotLimits, slots_left
 from jobrunner.master.job_watch import JobWatch, OpenJob
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.locality import InputLocator
@@ -154,7 +154,6 @@ class Placer:
         self._places: dict[int, LeastLoaded] = {}  # By depth.
         self._fitting = FittingWorkers(state, room)
         self._sized: dict[JobId, bool] = {}  # Answers of `_needs_more`.
-        self._served: set[tuple[JobId, StageName, int]] = set()  # Tasks that got the worker that was held for them.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._nearby: dict[JobId, NearbyMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
@@ -192,9 +191,8 @@ class Placer:
 
     def _place_tasks(self) -> None:
         """Give free slots to jobs by their turn. Then let short attempts wait at workers, also by turn."""
-        for task, session in self._fitting.serve_held() if self._room.held else ():
-            self.placements.append(Placement(task.job, task.stage, task.partition, session))
-            self._served.add((task.job, task.stage, task.partition))
+        if self._room.held and self._serve_held():
+            return  # The next tick goes on, when these slots count for turns and limits.
         jobs = [*{**self._watch.open, **self._opened}.values()]
         full = not (self._room.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
         if full and not any(self._attempts_ahead(one.job, one.stages[0]) for one in jobs):
@@ -210,9 +208,7 @@ class Placer:
                 order.dismiss()
                 continue
             if self._needs_more(job):
-                most = submit_max - first.slots if (submit_max := job.submit.slots_max) and first.slots else inf
-                slots = self._place_sized(job, tasks, most)
-                order.give(slots) if slots else order.dismiss()
+                self._serve_sized(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
             depth = 0 if order.is_capped else self._attempts_ahead(job, tasks.stage)
             if order.is_decided and may_wait and not order.is_capped:
@@ -233,6 +229,27 @@ class Placer:
             else:
                 order.dismiss()
 
+    def _serve_held(self) -> bool:
+        """Place the tasks that fit now at the workers that are held for them. Return whether there were any."""
+        served = self._fitting.serve_held(SlotLimits(self._state.assigned.slots, self._memory.rules, self._room.slots))
+        self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
+        return bool(served)
+
+    def _serve_sized(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
+        """Give the turn to a job whose tasks need several slots or GPUs.
+
+        A task that waits for its queue's limit, or for a held worker, keeps its part of this limit. Otherwise narrower
+        tasks of the queue would take each slot that the limit allows.
+        """
+        if slots := self._place_sized(job, tasks, min(job_slots_left, order.queue_slots_left)):
+            order.give(slots)
+        elif order.is_capped:
+            width = self._fitting.wanted.get(job.submit.job, 0)
+            waits = order.queue_slots_left < width <= job_slots_left or self._room.is_held_for(job.submit.job)
+            order.dismiss(reserved=width if waits else 0)
+        else:
+            order.dismiss()
+
     def _needs_more(self, job: JobRecord) -> bool:
         """Return whether the job's tasks may need several slots or GPUs."""
         known = self._sized.get(job.submit.job)
@@ -243,17 +260,14 @@ class Placer:
     def _place_sized(self, job: JobRecord, tasks: OpenTasks, most: float) -> int:
         """Place the next task of a job whose tasks need several slots or GPUs. Return its slots, or 0 if none fits now.
 
-        The task may take at most `most` slots. If there is no such limit, a worker is held for the first that does not
-        fit.
+        The task may take at most `most` slots. A worker is held for the first task that does not fit.
         """
         if tasks.stage is not None and tasks.stage.spec.locations:
             return self._place_map(job, tasks, None, most)
-        id, holds = job.submit.job, most < inf
+        id, holds = job.submit.job, False
         while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
             assert tasks.stage is not None
             name = tasks.stage.spec.name
-            if (id, name, partition) in self._served:
-                continue
             needs, failed = self._fitting.needs_of(job, tasks.stage, partition), self._failures.of(id, name, partition)
             avoids = partial(self._should_wait, failed) if failed is not None else _refuses_none
             taken = self._fitting.take(needs, most, avoids)
@@ -263,7 +277,7 @@ class Placer:
                 self.placements.append(Placement(id, name, partition, taken[0]))
                 return taken[1]
             if not holds:
-                self._fitting.hold(HeldWorker(id, name, partition), needs)
+                self._fitting.hold(HeldWorker(id, name, partition), needs, most)
                 holds = True
             if needs == job.submit.needs:
                 return 0  # No other task needs less.
@@ -331,8 +345,7 @@ class Placer:
             from jobrunner.master.nearby_maps import NearbyMaps  # A cluster on one host never needs it.
 
             hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
-            served = {task[2] for task in self._served if task[:2] == (id, name)}
-            maps = self._nearby[id] = NearbyMaps(self._state, job, hosts, self._room, self._fitting, failures, served)
+            maps = self._nearby[id] = NearbyMaps(self._state, job, hosts, self._room, self._fitting, failures)
         taken = maps.take(places, most)
         if maps.is_exhausted:
             tasks.leave_stage()

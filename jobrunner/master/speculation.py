@@ -16,9 +16,10 @@ from statistics import median
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.master.commands import Placement
-from jobrunner.master.fair_share import SharingRules
-from jobrunner.master.job_lifecycle import NEEDS_LOCK, JobPhase
+from jobrunner.master.fair_share import SharingRules, SlotLimits
+from jobrunner.master.job_lifecycle import NEEDS_LOCK
 from jobrunner.master.jobs import JobRecord
+from jobrunner.master.resources import slots_for, task_needs
 from jobrunner.master.scheduler import FailureTracker
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskState
@@ -92,6 +93,7 @@ class StragglerFinder:
     ) -> list[Placement]:
         """Place second attempts of the slowest tasks, as far as there are idle slots."""
         free = dict(sorted(room.free_slots().items(), key=lambda item: (-item[1], item[0])))
+        limits = SlotLimits(state.assigned.slots, rules, room.slots)
         budgets: dict[JobId, int] = {}
         placements: list[Placement] = []
         for token in sorted(self._slow, key=lambda token: (-self._slow[token], token)):
@@ -107,12 +109,18 @@ class StragglerFinder:
                 continue  # The idle slots are on hosts that may not see the input.
             if job.lacks_lock and running.kind in NEEDS_LOCK:
                 continue
-            budget = budgets.setdefault(task.job, _budget_left(state, room, rules, job))
+            budget = budgets.setdefault(task.job, _budget_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
             excluded = {running.session, *(failed.sessions if failed is not None else ())}
             chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
             if chosen is None or budget <= 0:
                 continue
+            if running.kind not in COMMIT_KINDS:
+                needs = task_needs(job, job.stages[task.stage], task.partition, state.assigned.shapes)
+                slots = slots_for(needs, state.assigned.shape_of(chosen))
+                if not limits.allows(job, slots):
+                    continue
+                limits.given.add(job.submit, slots)
             budgets[task.job] -= 1
             free[chosen] -= running.size.slots
             if not free[chosen]:
@@ -156,12 +164,6 @@ def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
     return max(1.0, maps.sizes.bytes.get(partition, 0) * stage.spec.tasks / max(1, maps.sizes.total_bytes))
 
 
-def _budget_left(state: MasterState, room: WorkerRoom, rules: SharingRules, job: JobRecord) -> int:
-    """Return how many second attempts a job may start now. It must not have more slots than it and its queue may."""
-    submit, slots = job.submit, state.assigned.slots
-    left = submit.extras_max - sum(stage.extras_started for stage in job.stages.values())
-    if job.phase != JobPhase.RUNNING:  # Commit tasks need no slot.
-        return left
-    queue_max = int(min(room.slots, rules.slots_max(submit.queue, room.slots)))
-    job_max = submit.slots_max or room.slots
-    return min(left, queue_max - slots.queues.get(submit.queue, 0), job_max - job.running_count)
+def _budget_left(job: JobRecord) -> int:
+    """Return how many more second attempts a job may start."""
+    return job.submit.extras_max - sum(stage.extras_started for stage in job.stages.values())

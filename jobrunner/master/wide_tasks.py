@@ -4,6 +4,7 @@
 - If it fits nowhere now, one worker is held for it: this worker gets nothing else until the task fits. Otherwise, short
   tasks of others would take each slot that becomes free, and the task would wait for ever.
 - Only a part of the workers is held at once, and one for each job. So the other jobs go on.
+- No worker is held for a task that would pass the limit of its job or queue.
 
 Only this leader knows which workers are held. The next one holds others: no harm.
 """
@@ -11,7 +12,8 @@ Only this leader knows which workers are held. The next one holds others: no har
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
-from jobrunner.ids import SessionId
+from jobrunner.ids import JobId, SessionId
+from jobrunner.master.fair_share import SlotLimits
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.resources import WorkerShape, slots_for, task_needs
 from jobrunner.master.state import MasterState
@@ -30,6 +32,7 @@ class FittingWorkers:
         self._state, self._room = state, room
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._gpus: dict[SessionId, int] = {}  # That were given out in this tick.
+        self.wanted: dict[JobId, int] = {}  # The most slots that a job's waiting task takes at any worker.
 
     def needs_of(self, job: JobRecord, stage: Stage, partition: int) -> Needs:
         return task_needs(job, stage, partition, self._state.assigned.shapes)
@@ -99,13 +102,17 @@ class FittingWorkers:
 
     # --- held workers ------------------------------------------------------------------------------------------------
 
-    def hold(self, task: HeldWorker, needs: Needs, among: Iterable[SessionId] | None = None) -> None:
+    def hold(self, task: HeldWorker, needs: Needs, slots_max: float, among: Iterable[SessionId] | None = None) -> None:
         """Hold the worker where the task will probably fit first, unless its job has one or too many are held."""
         held, assigned = self._room.held, self._state.assigned
+        widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
+        self.wanted[task.job] = max(widths.values(), default=0)
         most = max(1, len(self._room.slots_of) // _HELD_PART)
-        if len(held) >= most or any(other.job == task.job for other in held.values()):
+        if len(held) >= most or self._room.is_held_for(task.job):
             return
-        fitting = {shape for shape in assigned.shapes if slots_for(needs, shape)}
+        fitting = {shape for shape, slots in widths.items() if 0 < slots <= slots_max}
+        if not fitting:
+            return
         among = self._room.slots_of if among is None else among
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
         chosen = min(
@@ -120,17 +127,18 @@ class FittingWorkers:
         if chosen is not None:
             held[chosen] = task
 
-    def serve_held(self) -> list[tuple[HeldWorker, SessionId]]:
-        """Return the tasks that fit now at the workers that are held for them. Free workers whose task is gone."""
+    def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
+        """Return the tasks that fit now at the workers that are held for them. Free workers whose task cannot run."""
         placed = []
         for id, task in list(self._room.held.items()):
             needs = self._open_needs(task)
             slots = slots_for(needs, self._state.assigned.shape_of(id)) if needs is not None else 0
-            if needs is None or not slots:
+            if needs is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._room.held[id]
             elif slots <= self._room.slots_of[id] - self._room.attempts(id) and needs.gpus <= self._free_gpus(id):
                 del self._room.held[id]
                 self._give(id, slots, needs.gpus)
+                limits.given.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))
         return placed
 

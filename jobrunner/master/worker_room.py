@@ -70,6 +70,9 @@ class WorkerRoom:
         """Return the number of free slots of each worker that has some and is not held."""
         return {id: self.slots_of[id] - used for id, used in self.free.items() if id not in self.held}
 
+    def is_held_for(self, job: JobId) -> bool:
+        return any(task.job == job for task in self.held.values())
+
     def attempts(self, id: SessionId) -> int:
         used = self.free.get(id)
         return self.full[id] if used is None else used
