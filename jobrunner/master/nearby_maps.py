@@ -18,7 +18,7 @@ from jobrunner.master.resources import slots_for
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage, TaskState
 from jobrunner.master.wide_tasks import FittingWorkers
-from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom
+from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.spec.plan_values import DataHost
 
@@ -186,10 +186,8 @@ class NearbyMaps:
             pinned = None
         hosts = [pinned] if pinned else self._locations.of(partition)
         near = [id for host in hosts for id in self._hosts.workers_on(host) if id in room.slots_of]
-        avoided = self._failures.get(partition, set())
-        others = (id for id in (near if pinned else room.slots_of) if id not in avoided)
-        if avoided and not any(slots_for(needs, self._state.assigned.shape_of(id)) for id in others):
-            avoided = set()
+        able = (id for id in (near if pinned else room.slots_of) if slots_for(needs, self._state.assigned.shape_of(id)))
+        avoided = workers_to_avoid(self._failures.get(partition, set()), among=able)
         for id in near:
             if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):
                 return partition, id, slots

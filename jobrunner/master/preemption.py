@@ -25,7 +25,7 @@ from jobrunner.master.resources import needs_more, slots_for, task_needs
 from jobrunner.master.scheduler import FailureTracker
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import AssignedAttempt
-from jobrunner.master.worker_room import HeldWorker, WorkerRoom
+from jobrunner.master.worker_room import HeldWorker, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.values import EndCause, Needs
 
 _Path = tuple[str, ...]  # A queue, then a user, then a job. The empty path is the cluster.
@@ -166,7 +166,7 @@ class VictimSearch:
         stage = job.open_stages()[0]
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
-        avoided = failed.sessions if failed is not None and not self._room.slots_of.keys() <= failed.sessions else set()
+        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._room.slots_of)
         if not needs_more(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)

@@ -14,7 +14,6 @@ Only this leader knows on which workers a task has failed. The next one may try 
 """
 
 from collections.abc import Callable, Container
-from functools import partial
 from heapq import heapify, heapreplace
 from itertools import islice
 from math import inf
@@ -32,8 +31,8 @@ from jobrunner.master.locality import InputLocator
 from jobrunner.master.resources import needs_more
 from jobrunner.master.state import MasterState, line_of
 from jobrunner.master.tasks import Stage
-from jobrunner.master.wide_tasks import FittingWorkers
-from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom
+from jobrunner.master.wide_tasks import FittingWorkers, Refuses
+from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import TaskKind
 
@@ -269,7 +268,7 @@ class Placer:
             assert tasks.stage is not None
             name = tasks.stage.spec.name
             needs, failed = self._fitting.needs_of(job, tasks.stage, partition), self._failures.of(id, name, partition)
-            avoids = partial(self._should_wait, failed) if failed is not None else _refuses_none
+            avoids = self._refuses(failed) if failed is not None else _refuses_none
             taken = self._fitting.take(needs, most, avoids)
             if taken is None and failed is not None:  # No other worker may be large enough.
                 taken = self._fitting.take(needs, most, _refuses_none)
@@ -325,7 +324,7 @@ class Placer:
         while places and (partition := tasks.next(wanted)) is not None:
             assert tasks.stage is not None
             failed = self._failures.of(id, tasks.stage.spec.name, partition) if failing else None
-            refuses = partial(self._should_wait, failed) if failed is not None else None
+            refuses = self._refuses(failed) if failed is not None else None
             nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.reads else None
             session = places.take(refuses, first=nearest)
             if session is not None:
@@ -355,12 +354,8 @@ class Placer:
         self.placements.append(Placement(id, name, partition, session))
         return slots
 
-    def _should_wait(self, failed: TaskFailures, id: SessionId) -> bool:
-        """Return whether a task that has failed on some workers must not run at worker `id`.
-
-        It may run there if it has failed on all workers.
-        """
-        return id in failed.sessions and any(other not in failed.sessions for other in self._room.slots_of)
+    def _refuses(self, failed: TaskFailures) -> Refuses:
+        return workers_to_avoid(failed.sessions, among=self._room.slots_of).__contains__
 
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@ Short attempts are assigned ahead: they wait at a worker, so that its slots need
 how many of them may wait for each slot. With depth 0, an attempt is only assigned to a free slot.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
 import msgspec
@@ -25,6 +25,11 @@ def refill_at(slots: int, depth: int) -> int:
     Then half of those that waited have begun. So one entry of the log can assign many.
     """
     return slots - 1 + ahead_at(slots, depth) // 2
+
+
+def workers_to_avoid(failed: set[SessionId], *, among: Iterable[SessionId]) -> set[SessionId]:
+    """Return the workers where a task must not run: those where it has `failed`, unless no other one is left."""
+    return failed if failed and not all(id in failed for id in among) else set()
 
 
 class HeldWorker(msgspec.Struct, frozen=True):
