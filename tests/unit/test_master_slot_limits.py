@@ -42,7 +42,7 @@ def test_a_task_that_fits_no_worker_does_not_hold_up_its_queue() -> None:
 def test_a_task_at_a_held_worker_counts_at_once(limit: dict[str, object]) -> None:
     """The job got more slots in the same tick, as if it had none."""
     cluster = PreemptingCluster(8, 8, preempt_s=0)
-    other = cluster.begin("ann")
+    other = cluster.begin("ann", maps=15)
     wide = cluster.begin("bob", needs=Needs(3_000), **limit)  # type: ignore[arg-type]
     cluster.propose(Kill(other, ""))
     cluster.settle()
