@@ -130,9 +130,10 @@ class AssignmentIndex:
         self.by_session[session][running.token] = running
         self.by_token[running.token] = running
         self.changed[session] = None
-        if running.kind == TaskKind.SETUP:
-            self.set_ups[submit.job] = None
-        if running.kind not in COMMIT_KINDS and not self.follows(running):
+        if running.kind in COMMIT_KINDS:
+            if running.kind == TaskKind.SETUP:
+                self.set_ups[submit.job] = None
+        elif not self.follows(running):
             self._take_slots(running, submit)
 
     def _take_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
@@ -141,7 +142,7 @@ class AssignmentIndex:
         if running.size.gpus:
             self.gpus[session] = self.gpus.get(session, 0) + running.size.gpus
         if slots > self._free[session] or self.waiting.get(session):
-            waiting = self.waiting.setdefault(session, OrderedDict())
+            waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
             waiting[running.token] = submit
             if running.after:  # It comes next, as the attempt before it had its turn.
                 waiting.move_to_end(running.token, last=False)
@@ -166,13 +167,25 @@ class AssignmentIndex:
             self.tasks[session] -= slots
             if running.size.gpus:
                 _decrease(self.gpus, session, running.size.gpus)
-            if not waiting or waiting.pop(running.token, None) is None:
+            had_slots = not waiting or waiting.pop(running.token, None) is None
+            if had_slots and not (waiting and self._pass_on(waiting, submit, slots)):
                 self._free[session] += slots
                 self.slots.remove(submit, slots)
-        while waiting and (slots := self.by_token[next(iter(waiting))].size.slots) <= self._free[session]:
+        while waiting and (free := self._free[session]):
+            slots = self.by_token[next(iter(waiting))].size.slots
+            if slots > free:
+                break
             _, heir = waiting.popitem(last=False)
             self._free[session] -= slots
             self.slots.add(heir, slots)
+
+    def _pass_on(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
+        """Give slots to the next attempt if it has the same job and size: then no count changes. Else return False."""
+        token = next(iter(waiting))
+        if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
+            return False
+        del waiting[token]
+        return True
 
     def shape_of(self, session: SessionId) -> WorkerShape:
         return self._shape_of[session]

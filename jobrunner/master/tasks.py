@@ -148,7 +148,9 @@ class Stage(msgspec.Struct):
 
     def attempts_of(self, partition: int) -> list[AssignedAttempt]:
         """Return the running attempts of a task: none, one or two."""
-        return [tasks[partition] for tasks in (self.running, self.extra) if partition in tasks]
+        if partition in self.extra:
+            return [self.running[partition], self.extra[partition]]
+        return [self.running[partition]] if partition in self.running else []
 
     def next_open(self, count: int, held: Container[int] = ()) -> list[int]:
         """Return up to `count` open tasks that are not in `held`, reopened tasks first."""
