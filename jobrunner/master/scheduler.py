@@ -211,7 +211,7 @@ class Placer:
                 continue
             depth = 0 if order.is_capped else self._attempts_ahead(job, tasks.stage)
             if order.is_decided and may_wait and not order.is_capped:
-                self._place_many(job, tasks, depth, self._places_of(depth).count())
+                self._place_rest(job, tasks, depth)
                 return
             if self._place(job, tasks, 0):
                 order.give()
@@ -282,6 +282,18 @@ class Placer:
                 return 0  # No other task needs less.
             tasks.passed += 1
         return 0
+
+    def _place_rest(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
+        """Give all room that is left to one job.
+
+        If this takes several entries of the log, each entry fills a few workers. Otherwise every worker would need a
+        message after every entry. Tasks that are too few to fill all workers are spread evenly.
+        """
+        assert tasks.stage is not None
+        places = self._places_of(depth)
+        count = places.count()
+        places.fills = self._max < count <= tasks.stage.open_count
+        self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
         """Place tasks as long as there is room for them. Return their number."""

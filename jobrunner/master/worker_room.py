@@ -92,6 +92,7 @@ class LeastLoaded:
     def __init__(self, room: WorkerRoom, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
         """Attempts wait only at workers for which `runs_short` is true: elsewhere no slot may be free for hours."""
         self._room, self._depth, self._runs_short = room, depth, runs_short
+        self.fills = False  # When no slot is free, one worker gets all that may wait there before the next gets any.
         slots_of = room.slots_of
         self._heap = [(used - slots_of[id], id) for id, used in room.free.items()]
         if depth:
@@ -141,10 +142,12 @@ class LeastLoaded:
             else:
                 chosen = id
                 room.update(id, slots, used + 1)
-                if over + 1 < most:
-                    heapreplace(heap, (over + 1, id))
-                else:
+                if over + 1 >= most:
                     heappop(heap)
+                elif self.fills and over >= 0:
+                    heap[0] = over + 1, id  # It stays on top until it is popped.
+                else:
+                    heapreplace(heap, (over + 1, id))
         for entry in passed:
             heappush(heap, entry)
         return chosen

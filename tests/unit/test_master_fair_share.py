@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from test_master_state import JOB, MAP, FakeCluster
@@ -313,3 +314,19 @@ def test_a_job_keeps_its_slot_when_its_maps_are_done_and_its_reduces_begin() -> 
     for command in (report, *(one.command for one in cluster.leader.follow_ups(cluster.state, report, cluster.now))):
         cluster.propose(command)
     assert cluster.slots_of(JOB, *others) == [1, 0, 0]
+
+
+@pytest.mark.parametrize(("maps", "counts"), [(100, [9, 9, 1, 1]), (21, [5, 5, 5, 5])])
+def test_a_full_entry_of_short_tasks_goes_to_few_workers(maps: int, counts: list[int]) -> None:
+    """Each worker of a large cluster got a message for each task. The last tasks of a stage are still spread evenly."""
+    cluster = SharedCluster()
+    limits = LeaderLimits(ttl_s=1e9, queue_max=8, jobs_kept_max=1, placements_max=17)
+    cluster.leader = Controller(Epoch(cluster.epoch), cluster.now, limits)
+    workers = [cluster.register(name, 1) for name in range(4)]
+    job = cluster.add(1, maps)
+    cluster.settle()
+    cluster.end_one(job, run_us=1_000)
+    proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
+    for proposal in proposals:
+        cluster.propose(proposal.command)
+    assert [cluster.state.assigned.tasks[id] for id in workers] == counts
