@@ -167,6 +167,7 @@ class JobHandle:
         """Kill the job and return its status. Raises UnknownJob.
 
         A job that has ended, or whose output is already being published, stays as it is. That is no error.
+        A publication that waits for its guard's lock is given up: the job ends as killed, unless it was published.
         """
         try:
             return self._connection.call(KillJob(self.id, reason), JobStatus)
