@@ -79,6 +79,7 @@ class ShareMemory:
         self.waits_since: dict[Hashable, float] = {}
         self.aged_at: dict[Hashable, float] = {}  # When one of a queue or user last came first because of its age.
         self.spared_jobs: set[Hashable] = set()  # Their oldest attempt is not preempted, so that they do not starve.
+        self.reserved: dict[Hashable, int] = {}  # `Claimant.reserved` of each queue in the latest FairOrder.
 
     def factor(self, now: float) -> float:
         """Return what a second of now weighs in `used`."""
@@ -197,7 +198,7 @@ class FairOrder:
         self._heap = [(queue.turn, queue) for queue in queues.values() if queue.slots < queue.slots_max]
         self._order(_ROOT, self._heap)
         if not once:
-            memory.waits_since = self._waits_since
+            memory.waits_since, memory.reserved = self._waits_since, {}
 
     def _queue(self, name: str, number: int) -> Claimant:
         rule = self._memory.rules.of(name)
@@ -289,6 +290,8 @@ class FairOrder:
         heappop(user.heap)
         if not user.heap:
             heappop(queue.heap)
-        queue.reserved += reserved
+        if reserved:
+            queue.reserved += reserved
+            self._memory.reserved[queue.key] = queue.reserved
         if not queue.heap or queue.slots + queue.reserved >= queue.slots_max:
             heappop(self._heap)

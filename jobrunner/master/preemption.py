@@ -139,7 +139,10 @@ class VictimSearch:
         return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
 
     def _is_queue_full(self, job: JobRecord) -> bool:
-        return self._slots[job.submit.queue,] >= self._memory.rules.slots_max(job.submit.queue, self._room.slots)
+        """Return whether the queue's limit leaves no slot for the job. A part of it may be kept for wide tasks."""
+        queue = job.submit.queue
+        reserved = 0 if needs_more(job, self._state.assigned.shapes) else self._memory.reserved.get(queue, 0)
+        return self._slots[queue,] + reserved >= self._memory.rules.slots_max(queue, self._room.slots)
 
     def _furthest_first(self, parent: _Path) -> list[_Path]:
         if parent not in self._ranked:

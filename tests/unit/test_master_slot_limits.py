@@ -68,6 +68,16 @@ def test_a_second_attempt_does_not_pass_the_limit(width: int, slots: int) -> Non
     assert cluster.slots_of(job) == [slots]
 
 
+def test_nothing_is_preempted_for_slots_that_are_kept_for_a_wide_task() -> None:
+    """The narrow job could not use the slots, so the other queue got them back, and lost them again every second."""
+    cluster = PreemptingCluster(8, 8)
+    narrow, other = cluster.begin("ann", queue="web"), cluster.begin("cy")
+    cluster.begin("bob", queue="web", needs=Needs(4_000))
+    cluster.end_one(narrow)
+    cluster.wait(60)
+    assert cluster.preempted(other) == [0]
+
+
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
 
 
