@@ -94,6 +94,10 @@ class ShareMemory:
         for key in (submit.job, (submit.queue, submit.user), submit.queue):
             self.used[key] = self.used.get(key, 0.0) + seconds * factor
 
+    def is_overdue(self, job: JobId, now: float) -> bool:
+        """Return whether a job has waited for `aging_s` without any slot."""
+        return self.waits_since.get(job, inf) <= now - self.rules.aging_s
+
     def keep_only(self, jobs: Mapping[JobId, JobRecord]) -> None:
         """Forget all other jobs, and their users and queues."""
         submits = [job.submit for job in jobs.values()]

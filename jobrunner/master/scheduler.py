@@ -151,7 +151,7 @@ class Placer:
         self._attempts_ahead, self._now = attempts_ahead, now
         self._max = placements_max
         self._places: dict[int, LeastLoaded] = {}  # By depth.
-        self._fitting = FittingWorkers(state, room)
+        self._fitting = FittingWorkers(state, room, lambda job: memory.is_overdue(job, now))
         self._sized: dict[JobId, bool] = {}  # Answers of `_needs_more`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._nearby: dict[JobId, NearbyMaps] = {}

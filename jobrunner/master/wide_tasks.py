@@ -4,6 +4,7 @@
 - If it fits nowhere now, one worker is held for it: this worker gets nothing else until the task fits. Otherwise, short
   tasks of others would take each slot that becomes free, and the task would wait for ever.
 - Only a part of the workers is held at once, and one for each job. So the other jobs go on.
+- An overdue job, which has long had no slot, ignores what is held for jobs that are not overdue. So it does not starve.
 - No worker is held for a task that would pass the limit of its job or queue.
 
 Only this leader knows which workers are held. The next one holds others: no harm.
@@ -28,8 +29,8 @@ Refuses = Callable[[SessionId], bool]
 class FittingWorkers:
     """Gives out places for the tasks of one tick. Workers of one shape are in one heap, those with free slots first."""
 
-    def __init__(self, state: MasterState, room: WorkerRoom) -> None:
-        self._state, self._room = state, room
+    def __init__(self, state: MasterState, room: WorkerRoom, is_overdue: Callable[[JobId], bool]) -> None:
+        self._state, self._room, self._is_overdue = state, room, is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._gpus: dict[SessionId, int] = {}  # That were given out in this tick.
         self.wanted: dict[JobId, int] = {}  # The most slots that a job's waiting task takes at any worker.
@@ -107,6 +108,8 @@ class FittingWorkers:
         held, assigned = self._room.held, self._state.assigned
         widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
         self.wanted[task.job] = max(widths.values(), default=0)
+        if self._is_overdue(task.job):
+            held = {id: other for id, other in held.items() if self._is_overdue(other.job)}
         most = max(1, len(self._room.slots_of) // _HELD_PART)
         if len(held) >= most or self._room.is_held_for(task.job):
             return
@@ -125,7 +128,7 @@ class FittingWorkers:
             default=None,
         )
         if chosen is not None:
-            held[chosen] = task
+            self._room.held[chosen] = task
 
     def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
         """Return the tasks that fit now at the workers that are held for them. Free workers whose task cannot run."""

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from test_master_preemption import PreemptingCluster
 from test_master_speculation import run_slowly
 
+from jobrunner.ids import JobId
 from jobrunner.master.commands import Kill
-from jobrunner.protocol.values import Needs
+from jobrunner.protocol.values import Capacity, Needs
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3), (5, 5)])
@@ -76,6 +77,27 @@ def test_nothing_is_preempted_for_slots_that_are_kept_for_a_wide_task() -> None:
     cluster.end_one(narrow)
     cluster.wait(60)
     assert cluster.preempted(other) == [0]
+
+
+def gets_a_slot(cluster: PreemptingCluster, job: JobId) -> bool:
+    """Return whether a job gets a slot within an hour, in which the oldest attempt ends every minute."""
+    for _ in range(60):
+        cluster.finish(*min(cluster.running("map"), key=lambda one: one[1].token))
+        cluster.now += 60
+        cluster.settle()
+        if cluster.slots_of(job) != [0]:
+            return True
+    return False
+
+
+@pytest.mark.parametrize("slots_max", [0, 4])
+def test_a_wide_task_does_not_starve_while_another_job_always_holds_a_worker(slots_max: int) -> None:
+    """A job that waits for GPUs stays below its share. So it was always the first to hold a worker."""
+    cluster = PreemptingCluster(2, preempt_s=0)
+    cluster.register(1, 8, capacity=Capacity(8_000))
+    cluster.begin("ann", queue="etl", needs=Needs(gpus=1), slots_max=slots_max)
+    cluster.begin("bob")
+    assert gets_a_slot(cluster, cluster.begin("cy", needs=Needs(3_000)))
 
 
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
