@@ -15,7 +15,7 @@ from jobrunner.ids import SessionId, StageName
 from jobrunner.master.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.reconciler import WorkerReconciler
-from jobrunner.master.resources import NO_NEEDS, describe_workers, needs_more, slots_for
+from jobrunner.master.resources import NO_NEEDS, describe_workers, fits_any, needs_more
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage
 from jobrunner.protocol.client import GuardLockStatus, JobAhead, JobStatus
@@ -63,7 +63,7 @@ def wait_reason(
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
     needs, shapes = job.submit.needs, state.assigned.shapes
-    if needs != NO_NEEDS and not any(slots_for(needs, shape) for shape in shapes):
+    if not fits_any(needs, shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
     room = f"room for {needs} at one worker" if needs != NO_NEEDS and needs_more(job, shapes) else ""
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):

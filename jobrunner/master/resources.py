@@ -39,6 +39,11 @@ def _share(needed: int, available: int, slots: int) -> int:
     return -(-needed * slots // available) if available else 0
 
 
+def fits_any(needs: Needs, shapes: Iterable[WorkerShape]) -> bool:
+    """Return whether a worker of one of these shapes is large enough for a task."""
+    return needs == NO_NEEDS or any(slots_for(needs, shape) for shape in shapes)
+
+
 def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether some task of the job may need more than one slot, or a GPU. `shapes` are those of live workers."""
     needs = job.submit.needs

@@ -28,7 +28,7 @@ from jobrunner.master.fair_share import FairOrder, ShareMemory, SlotLimits, slot
 from jobrunner.master.job_watch import JobWatch, OpenJob
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.locality import InputLocator
-from jobrunner.master.resources import needs_more
+from jobrunner.master.resources import fits_any, needs_more
 from jobrunner.master.state import MasterState, line_of
 from jobrunner.master.tasks import Stage
 from jobrunner.master.wide_tasks import FittingWorkers, Refuses
@@ -196,6 +196,8 @@ class Placer:
         full = not (self._room.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
         if full and not any(self._attempts_ahead(one.job, one.stages[0]) for one in jobs):
             return  # All slots run long attempts.
+        # A job that fits no worker would always have waited longest. Then no other one would come first by its age.
+        jobs = [one for one in jobs if fits_any(one.job.submit.needs, self._state.assigned.shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._room.slots, now=self._now)
         may_wait = True  # Attempts may wait at a worker.
         while (first := order.first()) is not None and len(self.placements) < self._max:

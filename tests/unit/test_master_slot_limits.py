@@ -10,7 +10,7 @@ from test_master_speculation import run_slowly
 
 from jobrunner.ids import JobId
 from jobrunner.master.commands import Kill
-from jobrunner.protocol.values import Capacity, Needs
+from jobrunner.protocol.values import Capacity, Needs, Priority
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3), (5, 5)])
@@ -98,6 +98,14 @@ def test_a_wide_task_does_not_starve_while_another_job_always_holds_a_worker(slo
     cluster.begin("ann", queue="etl", needs=Needs(gpus=1), slots_max=slots_max)
     cluster.begin("bob")
     assert gets_a_slot(cluster, cluster.begin("cy", needs=Needs(3_000)))
+
+
+def test_a_job_that_fits_no_worker_does_not_keep_others_from_aging() -> None:
+    """It had always waited longest, so nobody else ever came first by age."""
+    cluster = PreemptingCluster(2, preempt_s=0)
+    cluster.begin("ann", needs=Needs(9_000))
+    cluster.begin("ann", priority=Priority.HIGH)
+    assert gets_a_slot(cluster, cluster.begin("ann"))
 
 
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
