@@ -108,6 +108,16 @@ def test_a_job_that_fits_no_worker_does_not_keep_others_from_aging() -> None:
     assert gets_a_slot(cluster, cluster.begin("ann"))
 
 
+def test_a_narrow_job_behind_a_wide_task_takes_no_slots_from_its_own_queue() -> None:
+    """The slots went to another queue, from which the victim took them back, again and again."""
+    cluster = PreemptingCluster(8, 8, 4)
+    jobs = [cluster.begin("ann", queue="web", needs=Needs(2_000)), cluster.begin("cy")]
+    cluster.begin("bob", queue="web", needs=Needs(4_000))
+    cluster.begin("bob", queue="web")
+    cluster.wait(60)
+    assert cluster.preempted(*jobs) == [0, 0]
+
+
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
 
 
