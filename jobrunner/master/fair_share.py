@@ -79,7 +79,7 @@ class ShareMemory:
         self.waits_since: dict[Hashable, float] = {}
         self.aged_at: dict[Hashable, float] = {}  # When one of a queue or user last came first because of its age.
         self.spared_jobs: set[Hashable] = set()  # Their oldest attempt is not preempted, so that they do not starve.
-        self.reserved: dict[Hashable, int] = {}  # `Claimant.reserved` of each queue in the latest FairOrder.
+        self.reserved: dict[Hashable, int] = {}  # In the latest FairOrder: by each queue, and before a job's turn.
 
     def factor(self, now: float) -> float:
         """Return what a second of now weighs in `used`."""
@@ -93,6 +93,10 @@ class ShareMemory:
             self._began, factor = now, 1.0
         for key in (submit.job, (submit.queue, submit.user), submit.queue):
             self.used[key] = self.used.get(key, 0.0) + seconds * factor
+
+    def reserved_before(self, submit: SubmitJob) -> int:
+        """Return the slots that a job's queue keeps for wide tasks whose turn comes before that of the job."""
+        return self.reserved.get(submit.job, self.reserved.get(submit.queue, 0))
 
     def is_overdue(self, job: JobId, now: float) -> bool:
         """Return whether a job has waited for `aging_s` without any slot."""
@@ -291,10 +295,11 @@ class FairOrder:
         """
         queue = self._heap[0][1]
         user = queue.heap[0][1]
-        heappop(user.heap)
+        _, job = heappop(user.heap)
         if not user.heap:
             heappop(queue.heap)
-        if reserved:
+        if queue.slots_max < inf:
+            self._memory.reserved[job.key] = queue.reserved
             queue.reserved += reserved
             self._memory.reserved[queue.key] = queue.reserved
         if not queue.heap or queue.slots + queue.reserved >= queue.slots_max:

@@ -132,18 +132,13 @@ class VictimSearch:
         if job.first_stage.is_pinned and not job.first_stage.complete:
             return False  # The slots might be on hosts where the job cannot use them.
         wants = self._open[job.submit.job] > 0 or bool(self._ahead.get(job.submit.job))
-        return wants and self._may_have(job, 1) and not self._is_behind_wide_task(job) and any(self._rivals(job))
-
-    def _is_behind_wide_task(self, job: JobRecord) -> bool:
-        """Return whether a job would get no free slot, because its queue keeps the rest of its limit for others."""
-        queue = job.submit.queue
-        reserved = self._memory.reserved.get(queue)
-        if not reserved or needs_more(job, self._state.assigned.shapes):  # Then a worker is held for the job.
-            return False
-        return self._slots[queue,] + reserved >= self._memory.rules.slots_max(queue, self._room.slots)
+        return wants and self._may_have(job, 1) and any(self._rivals(job))
 
     def _may_have(self, job: JobRecord, more: int) -> bool:
-        """Return whether a job may have more slots. Its first task may always run."""
+        """Return whether a job may have more slots: not those that its queue keeps for wide tasks before it."""
+        queue, reserved = job.submit.queue, self._memory.reserved_before(job.submit)
+        if reserved and self._slots[queue,] + reserved + more > self._memory.rules.slots_max(queue, self._room.slots):
+            return False
         return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
 
     def _is_queue_full(self, job: JobRecord) -> bool:

@@ -118,6 +118,17 @@ def test_a_narrow_job_behind_a_wide_task_takes_no_slots_from_its_own_queue() -> 
     assert cluster.preempted(*jobs) == [0, 0]
 
 
+def test_a_wide_task_does_not_preempt_its_way_past_a_wider_one() -> None:
+    """It took what its queue kept for the wider one, lost it to a narrow job, and took it again."""
+    cluster = PreemptingCluster(8, 8, 8)
+    jobs = [cluster.begin("ann", queue="web", needs=Needs(2_000)), cluster.begin("cy")]
+    cluster.begin("bob", queue="web", needs=Needs(4_000))
+    cluster.begin("bob", queue="web")
+    cluster.end_one(jobs[0])
+    cluster.wait(60)
+    assert cluster.preempted(*jobs) == [0, 0]
+
+
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
 
 
