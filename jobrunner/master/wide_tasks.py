@@ -6,6 +6,7 @@
 - Only a part of the workers is held at once, and one for each job. So the other jobs go on.
 - An overdue job, which has long had no slot, ignores what is held for jobs that are not overdue. So it does not starve.
 - No worker is held for a task that would pass the limit of its job or queue.
+- No worker is held for GPUs that the same job uses: the attempt that ends frees all that the next one needs.
 
 Only this leader knows which workers are held. The next one holds others: no harm.
 """
@@ -117,6 +118,8 @@ class FittingWorkers:
         if not fitting:
             return
         among = self._room.slots_of if among is None else among
+        if needs.gpus:
+            among = [id for id in among if needs.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)]
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
         chosen = min(
             candidates,
@@ -129,6 +132,11 @@ class FittingWorkers:
         )
         if chosen is not None:
             self._room.held[chosen] = task
+
+    def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
+        """Return whether a job has GPUs of a worker, or may have got some in this tick."""
+        attempts = self._state.assigned.by_session[id].values() if id in self._state.assigned.gpus else ()
+        return id in self._gpus or any(one.size.gpus and one.attempt.job == job for one in attempts)
 
     def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
         """Return the tasks that fit now at the workers that are held for them. Free workers whose task cannot run."""

@@ -90,12 +90,12 @@ def gets_a_slot(cluster: PreemptingCluster, job: JobId) -> bool:
     return False
 
 
-@pytest.mark.parametrize("slots_max", [0, 4])
-def test_a_wide_task_does_not_starve_while_another_job_always_holds_a_worker(slots_max: int) -> None:
+def test_a_wide_task_does_not_starve_while_other_jobs_always_hold_a_worker() -> None:
     """A job that waits for GPUs stays below its share. So it was always the first to hold a worker."""
     cluster = PreemptingCluster(2, preempt_s=0)
     cluster.register(1, 8, capacity=Capacity(8_000))
-    cluster.begin("ann", queue="etl", needs=Needs(gpus=1), slots_max=slots_max)
+    for _ in range(2):
+        cluster.begin("ann", queue="etl", needs=Needs(gpus=1))
     cluster.begin("bob")
     assert gets_a_slot(cluster, cluster.begin("cy", needs=Needs(3_000)))
 
@@ -127,6 +127,17 @@ def test_a_wide_task_does_not_preempt_its_way_past_a_wider_one() -> None:
     cluster.end_one(jobs[0])
     cluster.wait(60)
     assert cluster.preempted(*jobs) == [0, 0]
+
+
+@pytest.mark.parametrize("slots_max", [0, 4])
+def test_no_worker_is_held_for_gpus_that_the_same_job_uses(slots_max: int) -> None:
+    """Seven of eight slots stood idle. The attempt that ends frees all that the next one needs."""
+    cluster = PreemptingCluster(8, preempt_s=0)
+    jobs = [cluster.begin("ann", needs=Needs(gpus=1), slots_max=slots_max), cluster.begin("bob")]
+    for _ in range(2):
+        assert cluster.slots_of(*jobs) == [1, 7]
+        cluster.end_one(jobs[0])
+        cluster.settle()
 
 
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
