@@ -65,7 +65,7 @@ def wait_reason(
     needs, shapes = job.submit.needs, state.assigned.shapes
     if not fits_any(needs, shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
-    room = f"room for {needs} at one worker" if needs != NO_NEEDS and needs_more(job, shapes) else ""
+    room = _room_for(job) if needs != NO_NEEDS and needs_more(job, shapes) else ""
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.first_stage.is_pinned:
             from jobrunner.master.located_maps import awaited_host  # Few jobs are pinned.
@@ -154,6 +154,11 @@ def _wants_slots(job: JobRecord) -> bool:
 
 def _slot_of(job: JobRecord) -> str:
     return "a slot" if job.submit.queue == DEFAULT_QUEUE else f"a slot of queue {job.submit.queue}"
+
+
+def _room_for(job: JobRecord) -> str:
+    queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
+    return f"room for {job.submit.needs} {queue}at one worker"
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:

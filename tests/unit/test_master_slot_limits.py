@@ -10,6 +10,7 @@ from test_master_speculation import run_slowly
 
 from jobrunner.ids import JobId
 from jobrunner.master.commands import Kill
+from jobrunner.master.reasons import waiting_for
 from jobrunner.protocol.values import Capacity, Needs, Priority
 
 
@@ -155,3 +156,11 @@ def test_a_queue_keeps_its_limit_and_every_task_runs(jobs: list[tuple[str, int]]
             cluster.finish(*one)
         cluster.settle()
     assert all(cluster.state.jobs[id].all_sealed() for id in ids)
+
+
+def test_a_wide_task_that_waits_beside_free_slots_names_its_queue() -> None:
+    """Workers have room, so the user would not know what is missing."""
+    cluster = PreemptingCluster(8, 8, preempt_s=0)
+    cluster.begin("ann", queue="web")
+    wide = cluster.state.jobs[cluster.begin("bob", queue="web", needs=Needs(2_000))]
+    assert waiting_for(cluster.state, wide) == "room for 2 cpus in queue web and at one worker"
