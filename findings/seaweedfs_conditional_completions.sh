@@ -4,6 +4,7 @@
 # One after the other, the second gets 412, as on S3. At once, both succeed in about a quarter of the rounds, and the
 # later one replaces what the earlier one wrote. PutObject and CopyObject with the same header never do so. So a lock, or
 # the file that says "complete", must be made by PutObject there, whatever a test of one after the other has shown.
+# SeaweedFS 4.18 of conda-forge let one completion win in every round that was tried, so this takes 4.48 from PyPI.
 # Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any request does other than written here.
 set -euo pipefail
 here=$(mktemp -d); trap 'kill "$server" 2> /dev/null || true; wait; rm -rf "$here"' EXIT; server=; cd "$here"

@@ -78,7 +78,7 @@ def completes(path: str) -> Matches:
 
 
 def test_of_two_clusters_that_publish_at_once_one_wins(store: ObjectStore, seaweed_server: StoreServer) -> None:
-    """SeaweedFS answers two conditional completions at once with 200 each: both jobs would say that they committed."""
+    """SeaweedFS 4.48 answers two conditional completions at once with 200 each: both jobs would report a commit."""
     other = store_at(seaweed_server.endpoint)
     for number in range(ROUNDS):
         path = f"test/at-once/{number}/out"
@@ -194,7 +194,7 @@ def test_a_server_that_refuses_conditions_is_told_and_used(slow: tuple[ObjectSto
 
 
 def test_the_probe_lets_two_publishers_meet_at_the_lock(slow: tuple[ObjectStore, Proxy]) -> None:
-    """SeaweedFS accepts two completions at once, which no two clusters ever send: only the holder of the lock does."""
+    """SeaweedFS 4.48 accepts two completions at once. Clusters never send two: only the holder of the lock sends."""
     store, proxy = slow
     both_sent = threading.Barrier(2, timeout=60)
     sent: list[str] = []
