@@ -177,8 +177,11 @@ def stat_info(info: dict[str, Any], url: str) -> InputFile:
     moment = next((info[name] for name in _MTIMES if info.get(name) is not None), None)
     if moment is None and "modificationTime" in info:  # WebHDFS counts milliseconds.
         moment = info["modificationTime"] / 1000
+    mtime_ns = _mtime_ns(moment)
+    if "LastModified" in info and mtime_ns > 0:  # A listing of S3 may tell milliseconds, but HEAD tells whole seconds.
+        mtime_ns -= mtime_ns % 1_000_000_000
     size = info.get("size")
-    return InputFile(url, UNSIZED if size is None else int(size), _mtime_ns(moment), str(etag).strip('"'))
+    return InputFile(url, UNSIZED if size is None else int(size), mtime_ns, str(etag).strip('"'))
 
 
 _MTIMES = ("mtime", "LastModified", "last_modified", "updated", "created")

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import InputFile, Piece
+from jobrunner.storage.filesystem import stat_info
 from jobrunner.storage.text_reader import BadInput, InputChanged, LineReader
 
 
@@ -97,6 +98,15 @@ def test_a_line_that_is_too_long_is_named(tmp_path: Path, block: int, before: by
         with pytest.raises(BadInput, match=r"line_bytes_max = 63") as caught:
             list(reader(path, limit=63))
     assert caught.value.fields == {"url": str(path), "offset": len(before)}
+
+
+def test_an_object_on_s3_has_one_version_in_a_listing_and_in_its_head() -> None:
+    """rclone lists milliseconds, and HEAD tells whole seconds: every job would fail because its input "has changed"."""
+
+    def version(time: str) -> InputFile:
+        return stat_info({"size": 2, "ETag": "e", "LastModified": f"2026-01-01T{time}Z"}, "s3://bucket/a")
+
+    assert version("06:14:09.822") == version("06:14:09") != version("06:14:10")
 
 
 def test_a_file_that_changed_is_told_by_name(tmp_path: Path) -> None:
