@@ -141,7 +141,8 @@ class S3Store:
             uploads += [Staged(f"{bucket}/{one['Key']}", one["UploadId"]) for one in page.get("Uploads") or ()]
             if not page.get("IsTruncated"):  # The filter protects other uploads if a server ignores the prefix.
                 return [upload for upload in uploads if upload.target.startswith(f"{bucket}/{key}/")]
-            more = {"KeyMarker": page["NextKeyMarker"], "UploadIdMarker": page["NextUploadIdMarker"]}
+            # SeaweedFS sends no key.
+            more = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
 
     def _page(self, bucket: str, prefix: str, more: dict[str, str]) -> dict[str, Any]:
         call = self._filesystem._call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, **more)

@@ -1,6 +1,7 @@
 """Every store does what publishing rests on: real servers, fakes, and what fsspec makes of its own memory."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -8,7 +9,7 @@ from jobrunner.commit.store_checks import check_store_output
 from jobrunner.errors import CommitRefused, SpecError
 from jobrunner.ids import job_id_from_number
 from jobrunner.storage.capabilities import open_store, probe
-from jobrunner.storage.filesystem import open_input, stat_input
+from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
 from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.object_store import GenericStore, ManifestStore, ObjectStore
 from tests.stores.fakes import FakeStore
@@ -176,6 +177,24 @@ def test_inputs_are_listed_read_by_ranges_and_compared(
     assert stat_input("s3://test/in/b.txt").etag != listed[1].etag
     with pytest.raises(SpecError, match=r"s3://test/nowhere.*No such file"):
         list_inputs(["s3://test/nowhere", "s3://test/in"])
+
+
+def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """SeaweedFS names the next page by an upload id alone, without a key."""
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, path = open_store("s3://test/pages")
+    reserved = [store.reserve(f"{path}/{number}", "", {}) for number in range(5)]
+    filesystem = open_filesystem("s3://test/pages")[0]
+    call, pages = filesystem._call_s3, []
+
+    def with_small_pages(method: str, **arguments: Any) -> Any:
+        pages.append(method)
+        return call(method, MaxUploads=2, **arguments)
+
+    monkeypatch.setattr(filesystem, "_call_s3", with_small_pages)
+    assert sorted(upload.source for upload in store.uploads(path)) == sorted(reserved)
+    assert len(pages) >= 3
 
 
 def test_what_is_wrong_with_an_output_is_one_line(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
