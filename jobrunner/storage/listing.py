@@ -10,6 +10,7 @@ that are missing or cannot be read.
 
 import glob
 import os
+import re
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -209,7 +210,8 @@ def _remote(text: str) -> tuple[list[InputFile], list[str]]:
         filesystem, path = open_filesystem(url)
         roots = [path]
         if glob.has_magic(path) and not filesystem.exists(path):
-            roots = sorted(match for match in filesystem.glob(path) if _wanted(match, path))
+            pattern = _without_directory_prefix(filesystem, path) if scheme_of(url) == "s3" else path
+            roots = sorted(match for match in filesystem.glob(pattern) if _wanted(match, path))
             if not roots:
                 return [], [f"{shown}: nothing matches"]
         entries = sorted(_list_below(filesystem, roots, on_file_server=is_file_server(url)).items())
@@ -227,6 +229,22 @@ def _remote(text: str) -> tuple[list[InputFile], list[str]]:
     if scheme_of(url) in _ON_SERVERS:
         return [stat_info(info, server_of(url) + name) for name, info in entries], []
     return [stat_info(info, filesystem.unstrip_protocol(name)) for name, info in entries], []
+
+
+def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
+    """Return an equal pattern whose text before the first wildcard is no directory: in/log[s]* for in/logs*.
+
+    s3fs lists the keys that begin with this text. If a page ends inside such a directory, some servers leave out all
+    keys after the directory: findings/seaweedfs_listings_lose_keys.sh.
+    """
+    prefix = re.split(r"[*?\[]", pattern)[0]
+    rest = pattern.removeprefix(prefix)
+    try:
+        while "/" in prefix and prefix[-1] not in "/!" and filesystem.isdir(prefix):  # In brackets, ! means "not".
+            prefix, rest = prefix[:-1], f"[{prefix[-1]}]{rest}"
+    except PermissionError:  # The user's rights may cover the prefix, but no shorter one.
+        return pattern
+    return prefix + rest
 
 
 def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:

@@ -197,6 +197,20 @@ def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatc
     assert len(pages) >= 3
 
 
+def test_a_glob_finds_what_follows_a_large_directory(
+    seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SeaweedFS 4.18 ends the listing of the prefix `logs` with logs/: the job would commit without logs2/."""
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, path = open_store("s3://test/large")
+    wanted = ["logs/a.csv", "logs2/a.csv"]
+    for name in [*wanted, "log/a.csv", *(f"logs/{number}" for number in range(1000))]:
+        store.put(f"{path}/{name}", b"")
+    listed = list_inputs([f"s3://{path}/logs*/**/*.csv"]).files
+    assert [file.url for file in listed] == [f"s3://{path}/{name}" for name in wanted]
+
+
 def test_what_is_wrong_with_an_output_is_one_line(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Before anything starts, with no password and no traceback in it."""
     for variable, value in seaweed_server.env.items():
