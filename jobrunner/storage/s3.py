@@ -142,7 +142,10 @@ class S3Store:
             if not page.get("IsTruncated"):  # The filter protects other uploads if a server ignores the prefix.
                 return [upload for upload in uploads if upload.target.startswith(f"{bucket}/{key}/")]
             # SeaweedFS sends no key.
-            more = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
+            markers = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
+            if markers == more:
+                raise OSError(errno.EPROTO, "the server repeats a page of its uploads", prefix)
+            more = markers
 
     def _page(self, bucket: str, prefix: str, more: dict[str, str]) -> dict[str, Any]:
         call = self._filesystem._call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, **more)

@@ -196,6 +196,13 @@ def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatc
     assert sorted(upload.source for upload in store.uploads(path)) == sorted(reserved)
     assert len(pages) >= 3
 
+    def without_marker(method: str, **arguments: Any) -> Any:
+        return call(method, MaxUploads=2, Bucket=arguments["Bucket"], Prefix=arguments["Prefix"])
+
+    monkeypatch.setattr(filesystem, "_call_s3", without_marker)
+    with pytest.raises(OSError, match="repeats a page"):
+        store.uploads(path)
+
 
 def test_a_glob_finds_what_follows_a_large_directory(
     seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
