@@ -57,6 +57,7 @@ class World:
 
     async def record(self, notice: Notice, problem: str) -> None:
         if self.log_errors:
+            self.leads = not isinstance(self.log_errors[0], NotLeader)
             raise self.log_errors.pop(0)
         self.problems.append(problem)
         self.outbox.record(notice.job, notice.sink, notice.event, problem)
@@ -194,13 +195,12 @@ def test_who_no_longer_leads_leaves_the_notice_to_the_next_leader() -> None:
         world.log_errors = [NotLeader("replaced", leader="")]
         async with sending(world, oncall=SinkSection()):
             world.outbox.add(JOB, "failed", 2_800)
-            await world.until(lambda: not world.log_errors)
-            world.leads = False
+            await world.until(lambda: not world.leads)
         assert list(world.outbox.pending) == [JOB]
         world.leads = True
         async with sending(world, oncall=SinkSection()):
             await world.until(lambda: not world.outbox.pending)
-        assert len({headers["webhook-id"] for headers, _ in world.got}) == 1
+        assert [headers["webhook-id"] for headers, _ in world.got] == [f"{JOB}-failed"] * 2
 
     asyncio.run(scene())
 
