@@ -8,6 +8,7 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.errors import TaskError
+from jobrunner.files import make_directories
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import MapOutputs
 from jobrunner.shuffle.columns import plain_columns
@@ -128,8 +129,9 @@ def _pair_batches(pairs: list[tuple[Any, Any]]) -> Iterator[Any]:
 def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, scratch: Path, progress: Callable[[], None]) -> FetchedRuns:
     """Fetch the outputs of other attempts that this one reads: its own partition of each, or the share in its Start.
 
-    Raises LostOutput, Denied, OSError.
+    Makes the directory `scratch` if it is missing. Raises LostOutput, Denied, OSError.
     """
+    make_directories(scratch, levels=2)  # <job>/<slot>
     outputs = msgspec.msgpack.decode(run.outputs.read(), type=MapOutputs)
     share = run.start.share
     fetched = fetch_runs(

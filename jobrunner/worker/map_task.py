@@ -18,7 +18,6 @@ from jobrunner.commit.committer import committer_for
 from jobrunner.commit.paths import part_name
 from jobrunner.errors import JobrunnerError
 from jobrunner.failpoints import failpoint
-from jobrunner.files import make_directories
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -85,7 +84,6 @@ def _open_input(
     if not run.start.reads:
         return Split(plan, plan.splits[run.start.attempt.partition], task, bad), 0
     scratch = Path(run.scratch)
-    make_directories(scratch, levels=2)
     fetched = fetch_input(run, plan, scratch, task.progress)
     on_fetched()
     stopwatch.switch("map")

@@ -15,7 +15,6 @@ from typing import Any, BinaryIO, cast
 from jobrunner.commit.committer import AttemptFiles, committer_for
 from jobrunner.commit.paths import BAD_RECORDS, part_name
 from jobrunner.failpoints import failpoint
-from jobrunner.files import make_directories
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -99,7 +98,6 @@ def run_reduce(
     stopwatch.begin("fetch")
     scratch = Path(run.scratch)
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
-    make_directories(scratch, levels=2)
     try:
         if is_bad_records_task(plan, run):
             return reduce_bad_records(run, plan, scratch, task.progress, on_fetched)
@@ -125,7 +123,6 @@ def run_merge(
     attempt, token, scratch = run.start.attempt, run.start.token, Path(run.scratch)
     task = Task(attempt, plan.params, str(scratch / "user"), on_progress=progress)
     assert isinstance(code.reduce, BuiltinReducer)
-    make_directories(scratch, levels=2)
     stopwatch.begin("fetch")
     try:
         fetched = fetch_input(run, plan, scratch, task.progress)
