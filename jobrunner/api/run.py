@@ -113,12 +113,12 @@ def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: in
     needs = built.submit.needs
     if needs == Needs():
         return
-    from jobrunner.master.resources import describe_workers, slots_for
+    from jobrunner.master.resources import describe_workers, fits_any
     from jobrunner.worker.capacity import worker_capacity
 
     sizes = [worker_capacity(settings, slots=slots, number=number, workers=workers)[0] for number in range(workers)]
     shapes = [(slots, size) for size in sizes]
-    if not any(slots_for(needs, shape) for shape in shapes):
+    if not fits_any(needs, shapes):
         raise SpecError(f"cpus, memory, gpus: found {needs} for each task, but {describe_workers(shapes)}")
 
 

@@ -137,12 +137,15 @@ class VictimSearch:
     def _may_have(self, job: JobRecord, more: int) -> bool:
         """Return whether a job may have more slots: not those that its queue keeps for wide tasks before it."""
         queue, reserved = job.submit.queue, self._memory.reserved_before(job.submit)
-        if reserved and self._slots[queue,] + reserved + more > self._memory.rules.slots_max(queue, self._room.slots):
+        if reserved and self._slots[queue,] + reserved + more > self._queue_slots_max(job):
             return False
         return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
 
+    def _queue_slots_max(self, job: JobRecord) -> float:
+        return self._memory.rules.slots_max(job.submit.queue, self._room.slots)
+
     def _is_queue_full(self, job: JobRecord) -> bool:
-        return self._slots[job.submit.queue,] >= self._memory.rules.slots_max(job.submit.queue, self._room.slots)
+        return self._slots[job.submit.queue,] >= self._queue_slots_max(job)
 
     def _furthest_first(self, parent: _Path) -> list[_Path]:
         if parent not in self._ranked:
@@ -235,8 +238,7 @@ class VictimSearch:
         """Return whether a task of the job fits its queue's limit and the worker of these attempts without them."""
         queue = job.submit.queue
         freed = sum(one.size.slots for one in victims if self._state.jobs[one.attempt.job].submit.queue == queue)
-        limit = self._memory.rules.slots_max(queue, self._room.slots)
-        if slots > slots_left(used=self._slots[queue,] - freed, limit=limit):
+        if slots > slots_left(used=self._slots[queue,] - freed, limit=self._queue_slots_max(job)):
             return False
         assigned, session = self._state.assigned, victims[0].session
         ending = [*victims, *(assigned.by_token[token] for token in assigned.waiting.get(session, ()))]

@@ -18,7 +18,7 @@ from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.reasons import guard_lock_status, wait_reason, waiting_for
 from jobrunner.master.reconciler import WorkerReconciler
-from jobrunner.master.resources import NO_NEEDS, describe_workers, slots_for
+from jobrunner.master.resources import NO_NEEDS, describe_workers, fits_any
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import AssignedAttempt, Stage, TaskState
 from jobrunner.master.time_left import time_left
@@ -299,7 +299,7 @@ def misfit(state: MasterState, needs: Needs) -> str:
     if needs == NO_NEEDS or not state.assigned.shapes:
         return ""
     shapes = {**state.assigned.shapes, **{(one.slots, one.capacity): 0 for one in state.sessions.lost.values()}}
-    if any(slots_for(needs, shape) for shape in shapes):
+    if fits_any(needs, shapes):
         return ""
     return f"each task needs {needs}, but {describe_workers(shapes)}"
 
