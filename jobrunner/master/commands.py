@@ -18,10 +18,11 @@ from jobrunner.spec.settings import NoticeEvent
 
 # The highest log level that this version writes and understands. A change needs a new level if older versions would not
 # know a command, or would apply it differently. The leader uses a new level once every master understands it.
-LEVEL = 2
+LEVEL = 3
 LOCATIONS_LEVEL = 2  # From this level on, a job may have `StageSpec.locations`.
 TINY_JOBS_LEVEL = 2  # From this level on, there is PutAndSubmit, and an attempt may have more than three followers.
 LATE_KILL_LEVEL = 2  # From this level on, a job that is killed while committing ends as killed, not as failed.
+HOSTS_LEVEL = 3  # From this level on, the masters track what each host can access, and limit every retry.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
