@@ -262,14 +262,17 @@ def create_cluster_dir(
     addresses: Sequence[str] = (),
     begin: Callable[[ClusterDir], None] = lambda made: None,
 ) -> ClusterDir:
-    """Make the files of a new cluster in `path`, which must be empty or not exist. Start nothing. Raises SpecError.
+    """Make the files of a new cluster in `path`, which may hold only its certificates. Start nothing. Raises SpecError.
 
     `addresses`: host:port of each master. Without them, free ports on `cluster.host`. `begin`: called before
     cluster.json is written. If it fails, the directory is no cluster directory.
     """
+    own = ["lock", SETTINGS_FILE, TOKEN_FILE]
+    if (certificates := Path(settings.cluster.tls_ca).parent).parent == path.absolute():
+        own.append(certificates.name)
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        foreign = [entry.name for entry in path.iterdir() if entry.name not in ("lock", SETTINGS_FILE, TOKEN_FILE)]
+        foreign = [entry.name for entry in path.iterdir() if entry.name not in own]
     except OSError as error:
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
     if foreign:
