@@ -30,9 +30,6 @@ REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/e2e/test_pages.py run
 NOT_RUN = {  # Commands that begin like this, and why. tests/unit/test_documentation.py checks their files and options.
     "python3 -m venv .venv-test": "the test command itself",
     "pip install '.[": "the tests' own environment has these extras",
-    "jobrunner master --config": "runs until it is stopped: tests/e2e/test_units.py runs it as it is in conf/",
-    "jobrunner worker --config": "the same",
-    "jobrunner submit examples/wordcount.py s3://": "needs the machines a, b and c",
     "sudo ": "changes this machine",
     "kubectl ": "needs Kubernetes",
 }
@@ -51,7 +48,8 @@ def commands(text: str) -> list[str]:
 
 
 def is_run(command: str) -> bool:
-    return not command.startswith(tuple(NOT_RUN))
+    """tests/hosts runs the commands for /etc/jobrunner, on hosts that each have their own."""
+    return not command.startswith(tuple(NOT_RUN)) and "/etc/jobrunner" not in command
 
 
 class Shell:

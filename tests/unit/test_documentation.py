@@ -68,7 +68,7 @@ def own_commands() -> list[Any]:
         for _, some in groupby(lexer, lambda word: set(word) <= set(";&|)")):
             words = list(some)
             at = next((at for at, word in enumerate(words) if os.path.basename(word) == "jobrunner"), None)
-            if at is not None:
+            if at is not None and words[0] not in ("sudo", "tar"):  # These name the user or the directory.
                 own = words[at + 1 : words.index("--") if "--" in words else None]  # Behind -- is another's.
                 found[f"{page.name}: {' '.join(own)}"] = own
     return [pytest.param(own, id=name) for name, own in found.items()]

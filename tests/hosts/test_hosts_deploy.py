@@ -1,0 +1,45 @@
+"""The cluster of docs/deploy.md works, and survives the loss of a host."""
+
+from jobrunner.testing.local import wait_until
+from tests.crash.cluster import read_counts
+from tests.hosts.deployment import Deploy, page_block, write_text
+from tests.hosts.namespaces import SHARED
+
+# The last file blocks its map until the test creates the file `go`, so the job cannot end before the fault.
+HELD_JOB = f"""
+import os, time
+from jobrunner import Job, Sum
+
+def words(line):
+    while line == "HOLD" and not os.path.exists("{SHARED}/go"):
+        time.sleep(0.05)
+    return [(word, 1) for word in line.split()]
+
+job = Job(map=words, reduce=Sum())
+"""
+
+
+def test_word_count_is_right_after_the_leaders_host_loses_power(deploy: Deploy) -> None:
+    cluster = deploy(masters="abc", workers="abcd", settings={"input.split_files_max": 5})
+    counts = write_text(cluster.shared / "books")
+    (cluster.shared / "hold.txt").write_text("HOLD\n")
+    (cluster.shared / "held.py").write_text(HELD_JOB)
+    job = cluster.submit(
+        f"{SHARED}/held.py", f"{SHARED}/books", f"{SHARED}/hold.txt", "--output", f"{SHARED}/out", "--reducers", "3"
+    )
+    wait_until(lambda: cluster.status(job)["stages"][0]["done"] >= 6, timeout_s=150, what="finished maps")
+
+    leader = cluster.leader()
+    leader.power_off()
+    (cluster.shared / "go").touch()
+
+    assert cluster.wait(job)["state"] == "committed"
+    assert read_counts(cluster.shared / "out") == {**counts, "HOLD": counts.get("HOLD", 0) + 1}
+
+    # After a reboot the host takes part again: without its master, there would be no majority now.
+    leader.power_on()
+    next(cluster[name] for name in "abc" if name != leader.name).kill("master")
+    cluster.wait_for_workers("abcd")
+    job = cluster.client.run(page_block("As a user")).stdout.split()[-1]
+    assert cluster.wait(job)["state"] == "committed"
+    assert read_counts(cluster.shared / "counts") == counts
