@@ -8,6 +8,7 @@ from pathlib import Path
 
 from jobrunner.errors import SpecError
 from jobrunner.protocol.values import HostInfo
+from jobrunner.rpc.address import ip_of
 from jobrunner.spec.settings import Settings, WebSection
 
 _CONTAINER = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -53,7 +54,9 @@ def machine_bytes() -> int:
 
 
 def is_loopback(host: str) -> bool:
-    return host.strip("[]") in ("localhost", "::1") or host.startswith("127.")
+    """Return whether `host` means loopback on every machine. No name is looked up."""
+    ip = ip_of(host)
+    return ip.is_loopback if ip else host.lower() == "localhost"
 
 
 def pages_address(section: WebSection) -> tuple[str, int] | None:

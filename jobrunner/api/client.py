@@ -443,6 +443,8 @@ def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
         host, _, port = address.rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
             raise SpecError(f"cluster address: found {address!r}, allowed: host:port,host:port,...")
+        if ":" in host and not host.startswith("["):
+            raise SpecError(f"cluster address: found {address!r}, allowed: an IPv6 address in brackets, as [::1]:7100")
     if not addresses:
         raise SpecError(f"cluster address: found {text!r}, allowed: host:port,host:port,...")
     return addresses

@@ -171,14 +171,14 @@ def init(
     """
     from jobrunner.api.client import parse_addresses
     from jobrunner.cluster.directory import create_cluster_dir
-    from jobrunner.host import default_slots
 
     parsed = parse_addresses(addresses)
     if len(set(parsed)) < len(parsed):
         raise SpecError(f"--address: found {', '.join(addresses)}, allowed: another address for each master")
     settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
-    per_worker = default_slots(settings, slots=slots)
-    made = create_cluster_dir(directory, settings, workers=0, slots=per_worker, addresses=parsed)
+    if slots is not None and slots < 1:
+        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
+    made = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
     print(f"cluster {made.cluster_id}: copy {directory} to its machines, and start its daemons there", file=sys.stderr)
 
 
@@ -201,6 +201,16 @@ def certificates(
     print(f'[cluster]\ntls_ca = "{made.ca}"\ntls_cert = "{made.cert}"\ntls_key = "{made.key}"')
 
 
+BindOpt = Annotated[
+    str | None,
+    typer.Option(
+        "--bind",
+        metavar="ADDRESS[:PORT]",
+        help="Address to listen on, such as 0.0.0.0 or :: for all interfaces.  [default: the advertised address]",
+    ),
+]
+
+
 def master(
     config: Annotated[
         Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
@@ -214,6 +224,7 @@ def master(
         bool,
         typer.Option("--join", help="If the master has no log here, join the group that runs."),
     ] = False,
+    bind: BindOpt = None,
 ) -> None:
     """Run one master in the foreground, for systemd and the like.
 
@@ -224,12 +235,13 @@ def master(
     Examples:
       jobrunner master --config /var/lib/jr/cluster.toml --id 0 --init
       jobrunner master --config /var/lib/jr/cluster.toml --id 3 --join      add a master to a running cluster
+      jobrunner master --config /var/lib/jr/cluster.toml --id 0 --init --bind 0.0.0.0      behind NAT
     """
     if init and join:
         raise SpecError("--init and --join: found both, allowed: one of them")
     from jobrunner.cluster.daemons import run_master
 
-    raise typer.Exit(run_master(config if init else _daemon_config(config), slot, init=init, join=join))
+    raise typer.Exit(run_master(config if init else _daemon_config(config), slot, init=init, join=join, bind=bind))
 
 
 def worker(
@@ -237,25 +249,40 @@ def worker(
         Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
     ],
     number: Annotated[
-        int | None, typer.Option("--id", metavar="N", help="Number of the worker.  [default: the next free one]")
+        int | None,
+        typer.Option("--id", metavar="N", help="Use DIR/worker-N.  [default: a directory that no worker uses]"),
     ] = None,
     host: Annotated[
         str | None,
         typer.Option(
-            "--host", metavar="HOST", help="Where other machines reach this worker.  [default: the first master's host]"
+            "--host",
+            metavar="HOST[:PORT]",
+            help="Advertised address, at which other machines reach this worker.  [default: this machine's address on "
+            "the route to the masters]",
         ),
+    ] = None,
+    port: Annotated[
+        int | None, typer.Option("--port", metavar="N", help="Port to listen on.  [default: any free port]")
+    ] = None,
+    bind: BindOpt = None,
+    slots: Annotated[
+        int | None, typer.Option("--slots", metavar="N", help="Attempts at once.  [default: this machine's CPUs]")
     ] = None,
 ) -> None:
     """Run one worker in the foreground, for systemd and the like.
 
+    The options override the environment, such as JOBRUNNER_WORKER__PORT, which overrides [worker] in cluster.toml.
+
     \b
     Examples:
-      jobrunner worker --config /var/lib/jr/cluster.toml --id 3
-      jobrunner worker --config /var/lib/jr/cluster.toml --host 10.0.0.7      on a machine of its own
+      jobrunner worker --config /var/lib/jr/cluster.toml
+      jobrunner worker --config /var/lib/jr/cluster.toml --host node7 --port 7200      behind a firewall
+      jobrunner worker --config /var/lib/jr/cluster.toml --host gateway:17200 --bind 0.0.0.0 --port 7200      behind NAT
     """
     from jobrunner.cluster.daemons import run_worker
 
-    raise typer.Exit(run_worker(_daemon_config(config), number, host))
+    options = {"host": host, "port": port, "bind": bind, "slots": slots}
+    raise typer.Exit(run_worker(_daemon_config(config), number, options))
 
 
 def _daemon_config(path: Path) -> Path:

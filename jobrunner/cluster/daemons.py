@@ -1,20 +1,22 @@
 """Runs one master or one worker in the foreground until SIGTERM, as systemd, Kubernetes and `cluster up` start it."""
 
+import contextlib
+import fcntl
 import gc
+import itertools
 import logging
 import os
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
-from socket import socket
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from jobrunner.cluster.addresses import BindAddress, master_address, worker_address
 from jobrunner.cluster.directory import (
     CLUSTER_FILE,
     ClusterDir,
-    check_hosts,
     create_cluster_dir,
     locked,
     make_directory,
@@ -23,11 +25,12 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.gc_pause import gc_paused
-from jobrunner.host import default_slots, pages_address
+from jobrunner.host import pages_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
 from jobrunner.raft.store import MEMBER_FILE
 from jobrunner.rpc.aiohttp_import import import_aiohttp
+from jobrunner.spec.load import override_section
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import read_settings
 
@@ -40,14 +43,6 @@ T = TypeVar("T")
 _LOCK_S = 10.0  # Several daemons of one directory may start at the same time.
 START_AGAIN = 75  # Exit status that asks the supervisor to start the worker again.
 SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop delays the thread that writes the log.
-
-
-class BindAddress(msgspec.Struct, frozen=True):
-    """The address on which a daemon listens: the socket `listening` if there is one, else host and port."""
-
-    host: str
-    port: int
-    listening: socket | None = None
 
 
 def start_logging() -> None:
@@ -84,7 +79,7 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
     gc.freeze()  # Garbage collections skip the imported modules. Otherwise they would pause the master for longer.
     directory.recall_member(slot)
     config = _master_config(directory, slot)
-    serving = serve_master(config, address.listening, address.host, address.port, handle_sigint=handle_sigint)
+    serving = serve_master(config, None, address.host, address.port, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
     try:
         status = run_loop(run_in_own_directory(serving, file, config.member))
@@ -115,7 +110,13 @@ def _master_config(directory: ClusterDir, slot: int) -> "MasterConfig":
 
 
 def serve_worker_of(
-    directory: ClusterDir, number: int, address: BindAddress, fork_server: "ForkServerHandle", *, handle_sigint: bool
+    directory: ClusterDir,
+    number: int,
+    settings: Settings,
+    address: BindAddress,
+    fork_server: "ForkServerHandle",
+    *,
+    handle_sigint: bool,
 ) -> int:
     """Run worker `number` of a cluster directory in this process, with a fork server that was started before.
 
@@ -131,10 +132,10 @@ def serve_worker_of(
     raise_descriptor_limit()  # Only for this process. User code runs in forks of the fork server, with the old limit.
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
-    settings, file = directory.settings(), directory.file
+    slots, file = directory.worker_slots(settings), directory.file
     capacity, gpus = worker_capacity(
         settings,
-        slots=file.slots,
+        slots=slots,
         number=number,
         workers=max(1, len(file.workers)),
         has_reservation=file.ray is not None,
@@ -147,12 +148,13 @@ def serve_worker_of(
         directory=str(worker_directory),
         cluster_dir=str(directory.path),
         name=number,
-        slots=file.slots,
+        slots=slots,
         capacity=capacity,
         gpus=gpus,
-        listening=address.listening,
         host=address.host,
         port=address.port,
+        advertised_host=address.advertised_host,
+        advertised_port=address.advertised_port,
         ignore_interrupt=not handle_sigint,
     )
     status = run_worker_process(config, fork_server)
@@ -181,23 +183,25 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
     return True
 
 
-def run_master(config: Path, slot: int, *, init: bool, join: bool) -> int:
-    """Do what `jobrunner master --config DIR/cluster.toml --id N [--init | --join]` does."""
+def run_master(config: Path, slot: int, *, init: bool, join: bool, bind: str | None = None) -> int:
+    """Do what `jobrunner master --config DIR/cluster.toml --id N [--init | --join] [--bind ADDRESS]` does."""
     start_logging()
     path = config.parent
     if init and not (path / CLUSTER_FILE).exists():
         with locked(path, wait_s=_LOCK_S):
             if not (path / CLUSTER_FILE).exists():
                 settings = read_settings(config) if config.exists() else Settings()
-                create_cluster_dir(path, settings, workers=0, slots=default_slots(settings))
-    if (init or join) and not _make_member(path, slot, join=join):
+                create_cluster_dir(path, settings, workers=0, slots=0)
+    environ = {name: value for name, value in os.environ.items() if name == "JOBRUNNER_CLUSTER__BIND"}
+    settings = override_section(ClusterDir.read(path).settings(), "cluster", {"bind": bind}, environ)
+    if (init or join) and not _make_member(path, slot, settings, join=join):
         return 0
     directory = ClusterDir.read(path)
-    address = BindAddress(*directory.master(slot).bound)
+    address = master_address(directory.master(slot), settings)
     return run_logged(lambda: serve_master_of(directory, slot, address, handle_sigint=True))
 
 
-def _make_member(path: Path, slot: int, *, join: bool) -> bool:
+def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bool:
     """Make the member directory of a master that a person or a supervisor starts, if it is missing.
 
     A master that has lost its disk must not vote as its old self, because it has forgotten its votes. So ask the other
@@ -220,8 +224,8 @@ def _make_member(path: Path, slot: int, *, join: bool) -> bool:
         from jobrunner.master.testimony import wait_admission
         from jobrunner.raft.admission import Admission
 
-    host, port = directory.master(slot).bound
-    admission = run_loop(wait_admission(_master_config(directory, slot), None, host, port))
+    address = master_address(directory.master(slot), settings)
+    admission = run_loop(wait_admission(_master_config(directory, slot), None, address.host, address.port))
     with locked(path, wait_s=_LOCK_S):
         directory = ClusterDir.read(path)
         if admission is Admission.JOIN:
@@ -245,49 +249,79 @@ def _is_unused(directory: ClusterDir, slot: int) -> bool:
     return is_unused(str(directory.path / f"master-{slot}"), raft_settings(directory.settings()))
 
 
-def run_worker(config: Path, number: int | None, host: str | None = None) -> int:
-    """Do what `jobrunner worker --config DIR/cluster.toml [--id N] [--host HOST]` does.
+def run_worker(config: Path, number: int | None, options: Mapping[str, str | int | None]) -> int:
+    """Do what `jobrunner worker --config DIR/cluster.toml [--id N] [--host HOST] ...` does.
 
-    `number` None: the next free one. `host`: where others reach the worker. None: the first master's host, which is
-    right on one machine.
+    `number` None: that of a directory which no worker uses. `options`: settings of [worker] from the command line.
     """
-    path = config.parent
-    directory = ClusterDir.read(path)
+    directory = ClusterDir.read(config.parent)
+    if number is not None and number < 0:
+        raise SpecError(f"--id: found {number}, allowed: 0 and above")
     if os.environ.get("PYTHONHASHSEED") != str(directory.file.hash_seed):
-        _restart_worker(directory, config, number, host)
+        _restart_worker(directory, config, number, options)
     start_logging()
     from jobrunner.worker.forkserver import start_fork_server
 
-    port, given_host = 0, host
-    if host is None:
-        host = directory.file.masters[0].bound[0]
-    check_hosts([host], directory.settings())
-    if number is None:
-        number = _next_number(directory)
-    elif 0 <= number < len(directory.file.workers):
-        port = directory.file.workers[number].port
-    elif number < 0:
-        raise SpecError(f"--id: found {number}, allowed: 0 and above")
-    chosen, address = number, BindAddress(host, port)
+    settings = _worker_settings(directory, number, options)
+    address = worker_address(directory, settings)
     fork_server = start_fork_server()
-    status = run_logged(lambda: serve_worker_of(directory, chosen, address, fork_server, handle_sigint=True))
+    chosen = _claim_number(directory, number)  # After the fork, so that no child holds the claim.
+    status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
     if status == START_AGAIN:
-        _restart_worker(directory, config, chosen, given_host)
+        _restart_worker(directory, config, chosen, options)
     return status
 
 
-def _restart_worker(directory: ClusterDir, config: Path, number: int | None, host: str | None) -> None:
+def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping[str, str | int | None]) -> Settings:
+    """Return the cluster's settings, with [worker] as this machine's command line and environment override it."""
+    settings, environ = directory.settings(), dict(os.environ)
+    if number is not None and number < len(directory.file.workers):
+        # `cluster up` has chosen this worker's address, and has written its environment into cluster.toml.
+        host, port = directory.file.workers[number].bound
+        settings, environ = override_section(settings, "worker", {"host": host, "port": port}, {}), {}
+    return override_section(settings, "worker", options, environ)
+
+
+def _restart_worker(
+    directory: ClusterDir, config: Path, number: int | None, options: Mapping[str, str | int | None]
+) -> None:
     """Replace this process by a new one for the same worker, with the cluster's PYTHONHASHSEED."""
     argv = [sys.executable, "-m", "jobrunner", "worker", "--config", str(config)]
-    argv += ["--id", str(number)] if number is not None else []
-    argv += ["--host", host] if host is not None else []
+    for name, value in {"id": number, **options}.items():
+        argv += [f"--{name}", str(value)] if value is not None else []
     os.execve(sys.executable, argv, {**os.environ, "PYTHONHASHSEED": str(directory.file.hash_seed)})
 
 
-def _next_number(directory: ClusterDir) -> int:
-    taken = {daemon.id for daemon in directory.file.workers}
-    taken |= {int(p.name.removeprefix("worker-")) for p in directory.path.glob("worker-*") if p.name[7:].isdigit()}
-    return max(taken, default=-1) + 1
+def _claim_number(directory: ClusterDir, wanted: int | None) -> int:
+    """Return the number of a worker's directory, which no other worker gets until this process ends.
+
+    Unless a number is `wanted`, a directory with map output comes first, so that the output is reused or deleted.
+    """
+    if wanted is not None:
+        _claim(directory, wanted)  # If it is in use, the agent says so.
+        return wanted
+    first = len(directory.file.workers)  # The lower numbers belong to `cluster up`.
+    names = {path.parent.parent.name.removeprefix("worker-") for path in directory.path.glob("worker-*/blocks/*")}
+    with_output = sorted(int(name) for name in names if name.isdecimal() and int(name) >= first)
+    return next(number for number in itertools.chain(with_output, itertools.count(first)) if _claim(directory, number))
+
+
+def _claim(directory: ClusterDir, number: int) -> bool:
+    """Lock worker-`number` and return True, unless another worker or another cluster has it. Raises SpecError."""
+    from jobrunner.worker.directory import is_available
+
+    path = directory.path / f"worker-{number}"
+    try:
+        path.mkdir(mode=0o700, exist_ok=True)
+        claim = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if is_available(str(path), directory.cluster_id):
+                return True
+    except OSError as error:
+        raise SpecError(f"cannot use {path} as a worker's directory: {error.strerror}") from None
+    os.close(claim)
+    return False
 
 
 def run_logged(run: Callable[[], int]) -> int:

@@ -22,11 +22,12 @@ import msgspec
 
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.files import write_atomically
-from jobrunner.host import is_loopback, pages_address, process_alive, process_started
+from jobrunner.host import default_slots, is_loopback, pages_address, process_alive, process_started
 from jobrunner.ids import MemberId
 from jobrunner.raft.messages import Member
 from jobrunner.raft.snapshot import Snapshot
 from jobrunner.raft.store import FOUNDING_FILE, MEMBER_FILE, init_store, read_identity
+from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml, read_settings
@@ -64,8 +65,7 @@ class Daemon(msgspec.Struct):
     @property
     def bound(self) -> tuple[str, int]:
         """Host and port that the daemon binds."""
-        host, _, port = (self.listen or self.address).rpartition(":")
-        return host, int(port)
+        return split_address(self.listen or self.address)
 
     @property
     def port(self) -> int:
@@ -94,7 +94,7 @@ class ClusterFile(msgspec.Struct):
     hash_seed: int  # PYTHONHASHSEED of all workers: a task that runs again must give the same output.
     masters: list[Daemon]
     workers: list[Daemon]
-    slots: int  # Of each worker.
+    slots: int  # Of each worker, unless `worker.slots` is set. 0: each worker counts its own machine's CPUs.
     ray: RayClusterRef | None = None  # None: the cluster runs without Ray.
 
 
@@ -147,6 +147,12 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
     def settings(self) -> Settings:
         return read_settings(self.path / SETTINGS_FILE)
+
+    def worker_slots(self, settings: Settings) -> int:
+        """Return the slots of a worker that runs on this machine with `settings`."""
+        if self.file.ray is not None and self.file.slots:  # Ray has reserved so many CPUs.
+            return self.file.slots
+        return default_slots(settings, workers=len(self.file.workers), slots=settings.worker.slots or self.file.slots)
 
     def write(self) -> None:
         write_private(self.path / CLUSTER_FILE, msgspec.json.format(msgspec.json.encode(self.file)) + b"\n")
@@ -265,7 +271,8 @@ def create_cluster_dir(
     """Make the files of a new cluster in `path`, which may hold only its certificates. Start nothing. Raises SpecError.
 
     `addresses`: host:port of each master. Without them, free ports on `cluster.host`. `begin`: called before
-    cluster.json is written. If it fails, the directory is no cluster directory.
+    cluster.json is written. If it fails, the directory is no cluster directory. `slots`: of each worker, in place of
+    `worker.slots`. With 0, each worker decides when it starts.
     """
     own = ["lock", SETTINGS_FILE, TOKEN_FILE]
     if (certificates := Path(settings.cluster.tls_ca).parent).parent == path.absolute():
@@ -277,12 +284,12 @@ def create_cluster_dir(
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
     if foreign:
         raise SpecError(f"{path} is not empty and not a cluster directory (it holds {foreign[0]!r}): choose another")
-    host = settings.cluster.host
+    host = canonical_host(settings.cluster.host)
     pages_address(settings.web)
     check_hosts([host, *(address.rpartition(":")[0] for address in addresses)], settings)
     ports = free_ports(host, workers if addresses else settings.cluster.masters + workers)
     if not addresses:
-        addresses = [f"{host}:{ports.pop()}" for _ in range(settings.cluster.masters)]
+        addresses = [join_address(host, ports.pop()) for _ in range(settings.cluster.masters)]
     masters = [
         Daemon(n, address, _argv("master", path, n), member=uuid.uuid4().hex) for n, address in enumerate(addresses)
     ]
@@ -292,6 +299,8 @@ def create_cluster_dir(
     for port in ports:
         add_worker(directory, port=port)
     write_private(path / TOKEN_FILE, directory.token.encode() + b"\n")
+    if slots and settings.worker.slots:
+        settings = msgspec.structs.replace(settings, worker=msgspec.structs.replace(settings.worker, slots=slots))
     write_private(path / SETTINGS_FILE, dump_toml(settings).encode())
     begin(directory)
     directory.write()
@@ -373,6 +382,7 @@ def write_private(path: Path, data: bytes) -> None:
 def free_ports(host: str, count: int) -> list[int]:
     """Return ports on which nobody listens now. Raises SpecError if there are not enough."""
     ports: list[int] = []
+    host = canonical_host(host)
     for port in random.SystemRandom().sample(_PORTS, min(len(_PORTS), 200 + 20 * count)):
         if len(ports) == count:
             break

@@ -288,7 +288,8 @@ class _Supervisor:
             self._fork_server = None
 
     def _master(self, directory: "ClusterDir", slot: int) -> int:
-        from jobrunner.cluster.daemons import BindAddress, run_logged, serve_master_of
+        from jobrunner.cluster.addresses import BindAddress
+        from jobrunner.cluster.daemons import run_logged, serve_master_of
 
         if self._fork_server is not None:
             self._fork_server.close()
@@ -296,7 +297,8 @@ class _Supervisor:
         return run_logged(lambda: serve_master_of(directory, slot, address, handle_sigint=False))
 
     def _worker(self, directory: "ClusterDir", number: int) -> int:
-        from jobrunner.cluster.daemons import BindAddress, run_logged, serve_worker_of
+        from jobrunner.cluster.addresses import BindAddress
+        from jobrunner.cluster.daemons import run_logged, serve_worker_of
         from jobrunner.worker.forkserver import start_fork_server
 
         fork_server = self._fork_server
@@ -306,7 +308,9 @@ class _Supervisor:
             fork_server = start_fork_server(one_job=True)
         ready = fork_server
         address = BindAddress(*directory.file.workers[number].bound)
-        return run_logged(lambda: serve_worker_of(directory, number, address, ready, handle_sigint=False))
+        return run_logged(
+            lambda: serve_worker_of(directory, number, directory.settings(), address, ready, handle_sigint=False)
+        )
 
     # --- supervision -------------------------------------------------------------------------------------------------
 

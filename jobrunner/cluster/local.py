@@ -27,7 +27,7 @@ from jobrunner.cluster.directory import (
     locked,
 )
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
-from jobrunner.host import default_slots, process_started
+from jobrunner.host import process_started
 from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.client import MasterClient
@@ -52,8 +52,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
             cluster.check_original()
             _add_workers(cluster, workers)
         else:
-            per_worker = default_slots(settings, workers=workers, slots=slots)
-            cluster = create_cluster_dir(directory, settings, workers=workers, slots=per_worker)
+            cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
         cluster.settle()
         for daemon in cluster.file.masters:
             if not daemon.founded:
@@ -86,7 +85,7 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
     file, current = cluster.file, cluster.settings()
     masters = settings.cluster.masters if settings.cluster.masters != current.cluster.masters else None
     counts = [("masters", masters, len(file.masters)), ("workers", workers, len(file.workers))]
-    counts.append(("slots of each worker", slots or settings.worker.slots or None, file.slots))
+    counts.append(("slots of each worker", slots or settings.worker.slots or None, cluster.worker_slots(current)))
     lines = [f"{name}: stays {value}, not {asked}" for name, asked, value in counts if asked not in (None, value)]
     current_values, asked_values = msgspec.to_builtins(current), msgspec.to_builtins(settings)
     for section, keys in current_values.items():

@@ -46,11 +46,12 @@ from jobrunner.raft.driver import Driver
 from jobrunner.raft.messages import Member
 from jobrunner.raft.pending import complete_future
 from jobrunner.raft.store import Store
+from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Answer, Connection
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
 from jobrunner.rpc.peers import PeerLinks
 from jobrunner.rpc.people import LazyHandler
-from jobrunner.rpc.server import RpcServer, split_address
+from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.spec.sinks import events_of

@@ -26,9 +26,10 @@ from jobrunner.master.config import MasterConfig
 from jobrunner.raft.admission import Admission, Testimony, admit_new, check_not_outdated
 from jobrunner.raft.driver import Driver
 from jobrunner.raft.store import FOUNDING_FILE, Store
+from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
-from jobrunner.rpc.server import RpcServer, split_address
+from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.tls import certificates_of
 
 logger = logging.getLogger(__name__)

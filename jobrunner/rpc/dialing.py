@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import random
+import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -120,7 +121,8 @@ async def connect(
         if isinstance(error, TimeoutError):
             raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
         if isinstance(error, aiohttp.ClientError | OSError):
-            raise Unavailable(f"{address} cannot be reached: {_reason(error)}", address=address) from None
+            text = f"{address} cannot be reached: {_reason(error)}"
+            raise Unavailable(text, address=address, is_unresolved=_is_unresolved(error)) from None
         raise
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push, on_close)
@@ -197,8 +199,14 @@ async def fetch(session: HttpSession, address: str, path: str, *, bytes_max: int
     return b"".join(pieces)
 
 
+def _is_unresolved(error: Exception) -> bool:
+    return isinstance(getattr(error, "os_error", error), socket.gaierror)
+
+
 def _reason(error: Exception) -> str:
     """Return a readable reason. aiohttp's own text of a failed connection is about SSL settings."""
+    if isinstance(error, OSError) and _is_unresolved(error):
+        return f"cannot resolve its name: {error.strerror}"
     number = error.errno if isinstance(error, OSError) else None
     return os.strerror(number) if number else str(error)
 
@@ -262,7 +270,8 @@ class Dialer:
                 connection = await self._dial()
             except JobrunnerError as error:
                 if self.failure is None or str(error) != str(self.failure):
-                    logger.log(logging.WARNING if isinstance(error, Denied) else logging.DEBUG, "%s", error)
+                    level = logging.INFO if error.fields.get("is_unresolved") else logging.DEBUG
+                    logger.log(logging.WARNING if isinstance(error, Denied) else level, "%s", error)
                 self.failure = error
                 self._call_owner(self._on_failure)
             else:

@@ -11,6 +11,7 @@ Requests without the token are not logged, because a port scan must not fill the
 """
 
 import asyncio
+import errno
 import hmac
 import logging
 import socket as sockets
@@ -22,6 +23,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from jobrunner.clock import Clock
 from jobrunner.errors import SpecError, Unavailable
+from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.rpc.envelope import PROTOCOL, ROLES, Hello, Role, Turned, Welcome
 from jobrunner.rpc.listener import Listener, clients_max
@@ -69,7 +71,7 @@ class RpcServer:
         self._authorization = f"Bearer {cluster_token}".encode()
         self._settings = settings
         self._handler = handler
-        self._host_names = {*_LOOPBACK, settings.cluster.host, *host_names}
+        self._host_names = {*_LOOPBACK, *map(canonical_host, (settings.cluster.host, *host_names))}
         self._admit = admit
         self._clock = clock
         self._fast_path = fast_path
@@ -233,31 +235,23 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
     `shared`: other processes of this user may bind the same port. Then the system shares out the connections.
     """
     family = sockets.AF_INET6 if ":" in host else sockets.AF_INET
-    sock = sockets.socket(family, sockets.SOCK_STREAM)
+    sock = None
     try:
+        sock = sockets.socket(family, sockets.SOCK_STREAM)
+        if host == "::":  # All interfaces, with IPv4 too, whatever the system's default is.
+            sock.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
         sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)
         if shared:
             sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
         sock.bind((host, port))
     except (OSError, OverflowError) as error:
-        sock.close()
-        raise SpecError(f"cannot listen on {join_address(host, port)}: {error}", address=host, port=port) from None
+        if sock is not None:
+            sock.close()
+        text = f"cannot listen on {join_address(host, port)}: {error}"
+        if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
+            text += "; it is not an address of this machine (a master or worker behind NAT needs --bind 0.0.0.0)"
+        raise SpecError(text, address=host, port=port) from None
     return sock
-
-
-def join_address(host: str, port: int) -> str:
-    """Return "host:port", with brackets around an IPv6 host."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def split_address(text: str) -> tuple[str, int]:
-    """Return (host, port) from "host:port". The port is 0 if there is none."""
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        port = rest.removeprefix(":")
-    else:
-        host, _, port = text.partition(":")
-    return host.lower(), int(port) if port.isdecimal() else 0
 
 
 def _peer_address(request: web.Request) -> str:

@@ -4,6 +4,7 @@ An error names the key and where it was written. The pydantic models are built f
 pydantic is not imported, because the import would slow down tiny jobs.
 """
 
+import contextlib
 import functools
 import os
 import tomllib
@@ -15,7 +16,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.queues import merge_queues
-from jobrunner.spec.setting_keys import NAMED_TABLES, Key, describe_wrong_key, keys, sections
+from jobrunner.spec.setting_keys import NAMED_TABLES, Key, describe_wrong_key, keys, nearest, sections
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.sinks import merge_sinks
 
@@ -48,6 +49,32 @@ def load_settings(
     queues, notify = merge_queues(named["queues"], origin), merge_sinks(named["notify"], origin)
     settings = _validate(layers, origins) if any(layers) else Settings()
     return msgspec.structs.replace(settings, queues=queues, notify=notify) if queues or notify else settings
+
+
+def override_section(
+    settings: Settings, section: str, options: Mapping[str, str | int | None], environ: Mapping[str, str]
+) -> Settings:
+    """Return `settings` with one section changed by a daemon's `options` or else by `environ`. Raises SpecError.
+
+    An option that is None or empty is not given. Daemons do not import pydantic, so this checks the values itself.
+    """
+    origins: dict[str, str] = {}
+    values = _from_environment(environ, origins).get(section, {})
+    for name, value in options.items():
+        if value not in (None, ""):
+            values[name], origins[f"{section}.{name}"] = value, f"--{name}"
+    for name, value in values.items():
+        path = f"{section}.{name}"
+        key = keys().get(path)
+        if key is None:
+            raise SpecError(f"{path} ({origins[path]}): no such key{nearest(path, keys())}")
+        with contextlib.suppress(msgspec.ValidationError):
+            values[name] = msgspec.convert(value, key.kind, strict=False)
+            if key.allows(values[name]):
+                continue
+        raise SpecError(f"{path} ({origins[path]}): found {value!r}, allowed: {key.allowed}")
+    changed = msgspec.structs.replace(getattr(settings, section), **values)
+    return msgspec.structs.replace(settings, **{section: changed})
 
 
 def _from_flags(sets: Sequence[str], origins: dict[str, str]) -> _Layer:

@@ -29,6 +29,9 @@ class ClusterSection(Section, frozen=True):
     masters: Annotated[int, about("masters of the group; 3 survive the loss of one, 5 of two", ge=1, le=7)] = 3
     workers: Annotated[int, about("worker agents that `cluster up` starts", ge=0, le=1000)] = 2
     host: Annotated[str, about("address that daemons bind and announce; other than loopback needs TLS")] = "127.0.0.1"
+    bind: Annotated[
+        str, about("address or address:port on which a master listens, such as 0.0.0.0; empty: its advertised address")
+    ] = ""
     tls_ca: Annotated[str, about("file of the cluster's own authority; with the two below, TLS everywhere")] = ""
     tls_cert: Annotated[str, about("certificate file, signed by that authority; both ends show it")] = ""
     tls_key: Annotated[str, about("key file of that certificate")] = ""
@@ -250,6 +253,13 @@ class StorageSection(Section, frozen=True):
 
 
 class WorkerSection(Section, frozen=True):
+    host: Annotated[
+        str, about("host or host:port that `jobrunner worker` advertises; empty: its address on the route to a master")
+    ] = ""
+    port: Annotated[int, about("port of `jobrunner worker`, for firewalls; 0: any free port", ge=0, le=65_535)] = 0
+    bind: Annotated[
+        str, about("address or address:port on which a worker listens, such as 0.0.0.0; empty: its advertised address")
+    ] = ""
     slots: Annotated[int, about("attempts at once; 0 means the machine's processors divided by its workers", ge=0)] = 0
     memory_bytes: Annotated[
         int,

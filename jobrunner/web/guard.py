@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.errors import Denied
-from jobrunner.rpc.server import split_address
+from jobrunner.rpc.address import split_address
 from jobrunner.web.tokens import Grant, GrantKind, Signer
 from jobrunner.web.tokens import WebRole as WebRole  # Whoever checks callers needs it.
 

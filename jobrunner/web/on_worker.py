@@ -31,7 +31,7 @@ class PeopleOfWorker:
         guard = Guard(
             cluster_id=config.cluster_id,
             cluster_token=config.cluster_token,
-            host_names=[config.host, *config.settings.web.hosts.split(",")],
+            host_names=[config.host, config.advertised_host, *config.settings.web.hosts.split(",")],
             generation=self._generation,
         )
         self._door = Door(guard, self._answer, health=self._health, has_page=False)

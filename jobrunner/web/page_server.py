@@ -12,8 +12,9 @@ from aiohttp import web
 
 from jobrunner.errors import SpecError
 from jobrunner.host import pages_address
+from jobrunner.rpc.address import join_address
 from jobrunner.rpc.listener import Listener
-from jobrunner.rpc.server import bind, http_logger, join_address
+from jobrunner.rpc.server import bind, http_logger
 from jobrunner.spec.settings import WebSection
 from jobrunner.web.door import Door
 

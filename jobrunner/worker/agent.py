@@ -28,6 +28,7 @@ from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, Failed, Instruct, OutputDone, RegisterWorker, Start, Verdict
+from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.people import LazyHandler
@@ -105,7 +106,8 @@ class Agent:
         """Run until `stop` is called or something fatal happens. Return the exit status."""
         config = self.config
         delete_leftovers(self._directory)
-        self.address = await self._server.start(config.listening, config.host, config.port)
+        host, port = split_address(bound := await self._server.start(config.listening, config.host, config.port))
+        self.address = join_address(config.advertised_host or host, config.advertised_port or port)
         self._masters = MasterClient(
             config.masters, cluster_id=config.cluster_id, cluster_token=config.cluster_token, role="worker",
             identity=self._directory.uuid, name=f"worker-{config.name}", decode=self._decoder.decode,
@@ -117,7 +119,7 @@ class Agent:
         identity = self._directory.uuid, uuid.uuid4().hex, config.name, self.address, os.getpid()
         hello = RegisterWorker(*identity, this_host(), config.slots, config.capacity)
         self._session = MasterSession(self, self._core, self._masters, hello, self._settings, self._directory.check)
-        logger.info("worker-%d serves at %s, %d slots", config.name, self.address, config.slots)
+        logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
         self._spawn(self._session.run())
         self._spawn(self._tick())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))

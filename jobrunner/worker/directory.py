@@ -90,6 +90,18 @@ def open_directory(path: str, cluster_id: str) -> Directory:
     return Directory(path, directory_id, lock)
 
 
+def is_available(path: str, cluster_id: str) -> bool:
+    """Return whether the directory at `path` is new, or belongs to this cluster and is not in use. Raises OSError."""
+    try:
+        with open(os.path.join(path, IDENTITY_FILE), "rb") as stored:
+            fcntl.flock(stored, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return cluster_id.encode() in stored.read()
+    except FileNotFoundError:
+        return True
+    except BlockingIOError:
+        return False
+
+
 def adopt_directory(path: str, cluster_id: str) -> None:
     """Give the directory to a recovered cluster. It keeps its uuid and its block files.
 
@@ -232,5 +244,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
     gpus: tuple[str, ...] = ()  # Names, as in CUDA_VISIBLE_DEVICES.
     host: str = "127.0.0.1"
     port: int = 0
+    advertised_host: str = ""  # Where others reach the worker. Empty: the address on which it listens.
+    advertised_port: int = 0  # 0: the port on which it listens.
     listening: socket.socket | None = None
     ignore_interrupt: bool = False  # Ctrl-C is for the process that has started this worker, and stops it.

@@ -77,7 +77,7 @@ def make_server(
         role="worker",
         identity=identity,
         name=f"worker-{config.name}",
-        host_names=[config.host],
+        host_names=[config.host, config.advertised_host or config.host],
     )
 
     async def logs(request: web.Request) -> web.StreamResponse:

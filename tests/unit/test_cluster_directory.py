@@ -63,7 +63,8 @@ def test_a_directory_that_a_master_makes_follows_its_settings(tmp_path: Path, mo
     monkeypatch.setattr(daemons, "serve_master_of", lambda *_, **__: 0)
     (tmp_path / "cluster.toml").write_text("[cluster]\nmasters = 1\n[worker]\nslots = 37\n")
     assert daemons.run_master(tmp_path / "cluster.toml", 0, init=True, join=False) == 0
-    assert ClusterDir.read(tmp_path).file.slots == 37
+    made = ClusterDir.read(tmp_path)
+    assert made.worker_slots(made.settings()) == 37
 
 
 def test_masters_go_on_when_a_worker_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

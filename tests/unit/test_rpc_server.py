@@ -13,9 +13,10 @@ from aiohttp import web
 from rpc_fakes import CLUSTER, MEMBER, SETTINGS, TOKEN, Ask, Recorder, dial, outcome, run, serving, until
 
 from jobrunner.errors import Denied, Refused, SpecError, Unavailable
+from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.dialing import fetch, new_session
 from jobrunner.rpc.envelope import PROTOCOL, Hello, Push, Turned, Welcome
-from jobrunner.rpc.server import RpcServer, bind, join_address, split_address
+from jobrunner.rpc.server import RpcServer, bind
 from jobrunner.rpc.websocket import WebSocketStream
 
 GOOD = {"Authorization": f"Bearer {TOKEN}"}

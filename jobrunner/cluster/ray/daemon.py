@@ -41,6 +41,7 @@ from jobrunner.cluster.ray.node_files import LOCK_S, cluster_file, is_founded, r
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, StorageFailed
 from jobrunner.host import is_loopback
 from jobrunner.raft.store import MEMBER_FILE
+from jobrunner.rpc.address import join_address
 from jobrunner.worker.processes import die_with_parent
 
 logger = logging.getLogger(__name__)
@@ -245,7 +246,7 @@ class DaemonActor:
                     cluster = ClusterDir.read(self._home)
                     host = cluster.master(self._spec.number).bound[0]
                     host = host if is_loopback(host) else self._host
-                    daemon = new_member(cluster, self._spec.number, f"{host}:{free_ports(host, 1)[0]}")
+                    daemon = new_member(cluster, self._spec.number, join_address(host, free_ports(host, 1)[0]))
                 logger.warning("the directory of master %d is lost: it joins as member %s", daemon.id, daemon.member)
 
     def _recover_files(self) -> bool:

@@ -1,0 +1,174 @@
+"""Chooses where a daemon listens, and which address it advertises to the others.
+
+Without a bind address, a daemon listens on the address of its advertised host:
+
+    an IP address, or localhost              that address
+    a name with one address on this machine  that address
+    a name with several, or a loopback one   all interfaces. Debian maps a machine's own name to 127.0.1.1, while other
+                                             machines resolve it to an address that this one cannot look up.
+    a name with none                         wait, because DNS may be late or out of date at boot
+
+Every host other than a literal loopback address needs TLS, so a cluster without TLS listens on loopback only.
+"""
+
+import errno
+import logging
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+import msgspec
+
+from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts
+from jobrunner.errors import SpecError, Unavailable
+from jobrunner.host import is_loopback
+from jobrunner.rpc.address import ip_of, parse_host_port, split_address
+from jobrunner.spec.settings import Settings
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_RETRY_S = 0.5
+_REMIND_S = 10.0
+_WAIT_S_MAX = 600.0  # Then the daemon exits with status 3, after which supervisors restart it.
+
+
+class BindAddress(msgspec.Struct, frozen=True):
+    """The address on which a daemon listens. Port 0 lets the system choose."""
+
+    host: str
+    port: int
+    advertised_host: str = ""  # Of a worker. Empty: the address on which it listens.
+    advertised_port: int = 0  # Of a worker. 0: the port on which it listens.
+
+
+def master_address(master: Daemon, settings: Settings) -> BindAddress:
+    """Return where a master listens. Waits for DNS. Raises SpecError, Unavailable."""
+    bind, bind_port = parse_host_port(settings.cluster.bind, "--bind (cluster.bind)")
+    check_hosts([bind] if bind else [], settings)
+    host, port = master.bound
+    return BindAddress(_wait_for(lambda: _listening_host(bind or host)), bind_port or port)
+
+
+def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
+    """Return where a worker listens and what it advertises. Waits for DNS. Raises SpecError, Unavailable."""
+    section = settings.worker
+    host, host_port = parse_host_port(section.host, "--host (worker.host)")
+    bind, bind_port = parse_host_port(section.bind, "--bind (worker.bind)")
+    if _is_wildcard(host):
+        raise SpecError(
+            f"--host (worker.host): found {host}, allowed: an address at which other machines reach this worker; to "
+            f"listen on all interfaces, use --bind {host}"
+        )
+    masters = [split_address(address)[0] for address in directory.addresses]
+    check_hosts([host or masters[0], *([bind] if bind else [])], settings)
+    if not host:
+        host = bind if bind and not _is_wildcard(bind) else _wait_for(lambda: _own_host(masters))
+    if is_loopback(host) and not all(map(is_loopback, masters)):
+        logger.warning("this worker advertises %s: workers on other machines cannot fetch its map output", host)
+    listening = _wait_for(lambda: _listening_host(bind or host))
+    return BindAddress(listening, bind_port or section.port or host_port, host, host_port or section.port)
+
+
+def _is_wildcard(host: str) -> bool:
+    ip = ip_of(host)
+    return ip is not None and ip.is_unspecified
+
+
+def _listening_host(host: str) -> str:
+    """Return the IP address to bind for `host`. Raises Unavailable if a name has no address on this machine."""
+    if ip_of(host):
+        return host
+    if is_loopback(host):
+        return "127.0.0.1"
+    found = _resolve(host)
+    own = [address for address in found if _is_own(address)]
+    if not own:
+        raise Unavailable(
+            f"{host} resolves to {', '.join(found)}, which is not an address of this machine (behind NAT, add "
+            "--bind 0.0.0.0)"
+        )
+    if len(own) == 1 and not is_loopback(own[0]):
+        return own[0]
+    return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+
+
+def _own_host(masters: Sequence[str]) -> str:
+    """Return the host that a worker advertises by default: its address on the route to the masters.
+
+    Raises Unavailable if there is no route yet.
+    """
+    if all(map(is_loopback, masters)):
+        return masters[0]
+    problems, local_master = [], ""
+    for master in masters:
+        try:
+            sources = [source for address in _resolve(master) if (source := _source_address(address))]
+        except Unavailable as error:
+            problems.append(str(error))
+            continue
+        for source in sources:
+            if not is_loopback(source):
+                return source
+        if sources:
+            local_master = master
+        else:
+            problems.append(f"there is no route to {master}")
+    if local_master:  # That master runs on this machine, so its name leads the others here.
+        return local_master
+    raise Unavailable(f"cannot find the address of this worker without --host: {'; '.join(problems)}")
+
+
+def _resolve(host: str) -> list[str]:
+    """Return the IP addresses of `host`. Raises Unavailable: at boot, even "no such name" may be temporary."""
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except OSError as error:
+        raise Unavailable(f"cannot resolve {host}: {error.strerror}") from None
+    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+
+
+def _probe_socket(address: str) -> socket.socket:
+    return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
+
+
+def _is_own(address: str) -> bool:
+    try:
+        with _probe_socket(address) as probe:
+            probe.bind((address, 0))
+    except OSError as error:
+        return error.errno == errno.EADDRINUSE
+    return True
+
+
+def _source_address(destination: str) -> str:
+    """Return this machine's address on the route to `destination`, or "" without a route. No packet is sent."""
+    try:
+        with _probe_socket(destination) as probe:
+            probe.connect((destination, 1))
+            return str(probe.getsockname()[0])
+    except OSError:
+        return ""
+
+
+def _wait_for(look_up: Callable[[], T]) -> T:
+    """Retry `look_up` while it raises Unavailable, and log the reason. SIGTERM ends the process with status 0."""
+    deadline, remind_at = time.monotonic() + _WAIT_S_MAX, 0.0
+    handler = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    try:
+        while True:
+            try:
+                return look_up()
+            except Unavailable as error:
+                if time.monotonic() >= deadline:
+                    raise Unavailable(f"{error}; gave up after {_WAIT_S_MAX:g} s") from None
+                if time.monotonic() >= remind_at:
+                    remind_at = time.monotonic() + _REMIND_S
+                    logger.warning("%s; retrying", error)
+            time.sleep(_RETRY_S)
+    finally:
+        signal.signal(signal.SIGTERM, handler)

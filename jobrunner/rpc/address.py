@@ -1,0 +1,53 @@
+"""Network addresses as text: "host:port", with brackets around an IPv6 host."""
+
+import ipaddress
+import re
+
+from jobrunner.errors import SpecError
+
+_HOST_NAME = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
+_WITH_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>[0-9]{1,5}))?")
+
+
+def join_address(host: str, port: int) -> str:
+    """Return "host:port", with brackets around an IPv6 host."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def split_address(text: str) -> tuple[str, int]:
+    """Return (host, port) from "host:port". The port is 0 if there is none. The host is in its canonical form."""
+    if text.startswith("["):
+        host, _, rest = text[1:].partition("]")
+        port = rest.removeprefix(":")
+    else:
+        host, _, port = text.partition(":")
+    return canonical_host(host), int(port) if port.isdecimal() else 0
+
+
+def canonical_host(host: str) -> str:
+    """Return the one spelling of a host by which hosts are compared: lower case, IPv6 compressed, no brackets."""
+    host = host.strip("[]").lower()
+    return str(ip_of(host) or host) if ":" in host else host
+
+
+def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return the IP address that `host` spells, or None for a name."""
+    try:
+        return ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return None
+
+
+def parse_host_port(text: str, option: str) -> tuple[str, int]:
+    """Return (host, port) from a user's HOST or HOST:PORT, and ("", 0) for "". Raises SpecError naming `option`."""
+    if not text or ip_of(text):
+        return canonical_host(text), 0
+    if match := _WITH_PORT.fullmatch(text):
+        host, port = match["ipv6"] or match["host"], match["port"]
+        is_name = _HOST_NAME.fullmatch(host) and not host.replace(".", "").isdecimal()
+        if (ip_of(host) or is_name) and (port is None or 0 < int(port) < 65_536):
+            return canonical_host(host), int(port or 0)
+    raise SpecError(
+        f"{option}: found {text!r}, allowed: a host name or an IP address, optionally with a port, such as node7, "
+        "10.0.0.7:7200 or [fd00::7]:7200"
+    )
