@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from jobrunner.big_integers import BigIntegerEncoder
 from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId, MemberId
 from jobrunner.master.commands import AnyCommand, HashState, StopMaster
@@ -55,7 +56,7 @@ class _Block(NamedTuple):
     values: Callable[[int, int], object]  # Called with first and last: returns rows first to last - 1.
 
 
-_encoder = msgspec.msgpack.Encoder(enc_hook=lambda of: [getattr(of, name) for name in type(of).__slots__])
+_encoder = BigIntegerEncoder(enc_hook=lambda of: [getattr(of, name) for name in type(of).__slots__])
 
 
 def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cursor]:

@@ -106,7 +106,7 @@ class MasterServer:
         self._config = config
         self._clock = SystemClock()
         self._loop = asyncio.get_running_loop()
-        self._decoder = message_decoder()
+        self._decoder = message_decoder(strict=True)
         self._requests = Requests(self)
         self._fresh = store.log.last_index == 1
         self._joins = store.log.last_index == 0  # The directory is empty, so this master joins the group.

@@ -3,7 +3,7 @@
     bytes   magic 8 "JRSTATE\\0", version u16, level u16 (little-endian), then msgpack of `_State`
 
 Equal states have equal bytes on every master. `apply_entry` depends on the order of some dicts, so the order is saved
-too. Columns are little-endian bytes.
+too. Columns are little-endian bytes. Integers beyond 64 bits are text (see big_integers.py).
 
 Jobs that are cleaned up do not change any more. Their bytes are kept from one snapshot to the next.
 
@@ -19,6 +19,7 @@ from typing import Any, cast
 
 import msgspec
 
+from jobrunner.big_integers import BigIntegerEncoder
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.guards.table import GuardTable
 from jobrunner.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
@@ -149,9 +150,9 @@ class _State(_Part, frozen=True):
     guards: GuardTable = msgspec.field(default_factory=GuardTable)
 
 
-_encoder = msgspec.msgpack.Encoder()
-_state_decoder = msgspec.msgpack.Decoder(_State)
-_job_decoder = msgspec.msgpack.Decoder(_Job)
+_encoder = BigIntegerEncoder()
+_state_decoder = msgspec.msgpack.Decoder(_State, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_Job, strict=False)
 
 
 class SnapshotEncoder:
@@ -168,7 +169,7 @@ class SnapshotEncoder:
         """
         self._unchanging = {id: known for id, known in self._unchanging.items() if state.jobs.get(id) is known[0]}
         encoded = bytearray(_HEAD.pack(_MAGIC, VERSION, state.level))
-        _encoder.encode_into(self._state(state), encoded, len(encoded))
+        _encoder.append(self._state(state), encoded)
         return encoded
 
     def _state(self, state: MasterState) -> _State:

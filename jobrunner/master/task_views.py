@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from jobrunner import big_integers
 from jobrunner.errors import Refused, UnknownTask
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.locks.worker_sessions import WorkerSession
@@ -70,7 +71,7 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     size, cursor = 0, request.after
     limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
     for looked, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
-        size += len(msgspec.msgpack.encode(infos)) if infos else 0
+        size += len(big_integers.encode(infos)) if infos else 0
         if looked == LOOKED_MAX or len(page) >= limit or (page and size > bytes_max):
             return AttemptList(page, cursor, dropped)
         page += infos

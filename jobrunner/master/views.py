@@ -12,6 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
+from jobrunner import big_integers
 from jobrunner.errors import Refused, Unavailable, UnknownTask
 from jobrunner.ids import JobId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.worker_sessions import WorkerSession
@@ -57,7 +58,7 @@ def _page(rows: Iterable[_Row], bytes_max: int, limit: int = 0) -> tuple[list[_R
     page: list[_Row] = []
     size = 0
     for row in rows:
-        size += len(msgspec.msgpack.encode(row))
+        size += len(big_integers.encode(row))
         if page and (size > bytes_max or len(page) == limit):
             return page, True
         page.append(row)

@@ -35,6 +35,9 @@ MessageDecoder = msgspec.msgpack.Decoder[AnyMessage]
 
 
 @cache
-def message_decoder() -> "MessageDecoder":
-    """Return the decoder for all messages. It is made once, because that takes long."""
-    return msgspec.msgpack.Decoder(AnyMessage)
+def message_decoder(*, strict: bool = False) -> "MessageDecoder":
+    """Return the decoder for all messages. It is made once, because that takes long.
+
+    Replies may have integers beyond 64 bits (see big_integers.py). Masters decode with `strict`, which refuses them.
+    """
+    return msgspec.msgpack.Decoder(AnyMessage, strict=strict)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from jobrunner.big_integers import BigIntegerEncoder
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable, error_from_wire
 from jobrunner.rpc.envelope import DEADLINE_MS_MAX, Envelope, Failure, Push, Reply, Request
 
@@ -89,7 +90,7 @@ class Channel:
         self._unsent: set[int] = set()  # Calls that are still in the queue.
         self._requests = RequestTimeouts()  # The peer's requests without an answer.
         self._last_id = 0
-        self._encoder = msgspec.msgpack.Encoder()
+        self._encoder = BigIntegerEncoder()
         self._failure_encoder = msgspec.msgpack.Encoder(enc_hook=str)
         self._decoder = msgspec.msgpack.Decoder(list[Envelope])
 

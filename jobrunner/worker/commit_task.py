@@ -30,7 +30,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
         elif start.kind is TaskKind.PUBLISH:
-            committer.publish(msgspec.msgpack.decode(run.outputs.read(), type=Winners))
+            committer.publish(msgspec.msgpack.decode(run.outputs.read(), type=Winners, strict=False))
         elif start.kind is TaskKind.RETRACT:
             outcome = committer.retract()
         else:

@@ -20,7 +20,8 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.big_integers import MSGPACK_INTEGERS
+from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId, TaskId
 
@@ -123,12 +124,20 @@ class Task:
                 raise SpecError(
                     f"counter {name!r:.100}: at most {COUNTERS_MAX} counters, with names of {NAME_CHARS_MAX} characters"
                 )
+            if name != name.encode(errors="replace").decode():
+                raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8")
             known = self.counters[name] = Counter(name)
         return known
 
     def counted(self) -> dict[str, int]:
-        """Return the counters that are not 0, by name."""
-        return {name: counter.value for name, counter in sorted(self.counters.items()) if counter.value}
+        """Return the counters that are not 0, by name. Raises Fatal if one does not fit 64 bits."""
+        for name, one in self.counters.items():
+            if int(one.value) not in MSGPACK_INTEGERS:
+                raise Fatal(
+                    f"counter {name!r}: found a value of {int(one.value).bit_length()} bits in one task, "
+                    "allowed: -2**63 to 2**64 - 1; count in a larger unit"
+                )
+        return {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
 
 
 _current: Task | None = None

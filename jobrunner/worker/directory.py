@@ -22,6 +22,7 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner import big_integers
 from jobrunner.commit.paths import staging_paths
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.files import make_directories, write_atomically
@@ -152,7 +153,7 @@ def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
 
 def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> Outputs:
     """Encode MapOutputs or Winners for slots to read. Raises OSError."""
-    data = msgspec.msgpack.encode(outputs)
+    data = big_integers.encode(outputs)
     if len(data) <= OUTPUTS_BYTES_MAX:
         return Outputs(data=data)
     folder = directory.below("answers", job)

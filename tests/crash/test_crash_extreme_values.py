@@ -1,0 +1,96 @@
+"""Real masters survive extreme values, and start from a log that has some.
+
+`fixtures/counter-overflow` is the directory of a master of commit d6f242f. All three masters of that cluster ended with
+an OverflowError, because the counter `nanoseconds` of a job added up to more than 64 bits.
+"""
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from jobrunner.cluster.local import cluster_down
+from jobrunner.ids import MemberId
+from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.raft.interfaces import RaftSettings
+from jobrunner.raft.messages import Entry, EntryKind, Member
+from jobrunner.raft.ready import HardState, Save
+from jobrunner.raft.store import Store, init_store
+from jobrunner.testing.local import LocalCluster
+from tests.crash import counting_jobs
+from tests.crash.cluster import SETTINGS, cluster_for, committed_entries
+
+OLD_LOG = Path(__file__).parents[1] / "fixtures" / "counter-overflow"
+OLD_SUM = 12 * 1_798_200_000_000_000_000
+
+
+def install_old_log(cluster: LocalCluster) -> None:
+    """Give the old commands, byte for byte, to the masters of a stopped cluster, whose ports are different."""
+    old = [entry for entry in committed_entries(OLD_LOG) if entry.kind == EntryKind.DATA]
+    entries = tuple(Entry(index, one.term, one.kind, one.data) for index, one in enumerate(old, 2))
+    members = tuple(Member(MemberId(one.member), one.id, one.address) for one in cluster.masters)
+    for one in members:
+        path = str(cluster.directory / f"master-{one.slot}")
+        shutil.rmtree(path)
+        init_store(path, cluster_id=cluster.cluster.cluster_id, member=one.id, slot=one.slot, members=members)
+        store = Store.open(path, RaftSettings())
+        store.write(Save(HardState(entries[-1].term, None, entries[-1].index), entries))
+        store.sync()
+        store.close()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """A cluster that began with the old log, and takes snapshots and compares hashes often."""
+    settings = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
+    with cluster_for(tmp_path_factory.mktemp("extreme"), settings, workers=1) as cluster:
+        cluster_down(cluster.directory)
+        install_old_log(cluster)
+        cluster.reopen()
+        yield cluster
+
+
+def count(cluster: LocalCluster, directory: Path, *files: list[int]) -> JobStatus:
+    """Run a job with one task for each list of amounts."""
+    (directory / "in").mkdir(parents=True)
+    for number, amounts in enumerate(files):
+        (directory / "in" / f"{number}.txt").write_text("".join(f"{amount}\n" for amount in amounts))
+    handle = cluster.client.submit(counting_jobs.job, input=directory / "in", output=directory / "out")
+    return handle.ended(120, tidy=True)
+
+
+def assert_no_master_failed(cluster: LocalCluster) -> None:
+    assert [one.role for one in cluster.status().masters if one.role == "down"] == []
+    for log in cluster.directory.glob("master-*/master.log"):
+        assert "Traceback" not in log.read_text()
+
+
+def test_masters_start_from_a_log_with_an_overflowing_counter(cluster: LocalCluster) -> None:
+    old = cluster.client.job("j-01maqbfq4h5hrm82ekyrg4915j")
+    assert old.counters()["nanoseconds"] == OLD_SUM
+    assert_no_master_failed(cluster)
+
+
+@pytest.mark.parametrize("amount", [2**64 - 1, -(2**63)])
+def test_counter_sum_beyond_64_bits_is_exact(cluster: LocalCluster, tmp_path: Path, amount: int) -> None:
+    status = count(cluster, tmp_path, [amount], [amount], [1])
+    assert status.state == JobState.COMMITTED, status
+    assert status.counters["nanoseconds"] == 2 * amount + 1
+    assert json.loads((tmp_path / "out" / "_SUCCESS").read_text())["counters"]["nanoseconds"] == 2 * amount + 1
+    assert_no_master_failed(cluster)
+
+
+def test_counter_beyond_64_bits_in_one_task_fails_the_job_by_name(cluster: LocalCluster, tmp_path: Path) -> None:
+    status = count(cluster, tmp_path, [2**63, 2**63])
+    assert status.state == JobState.FAILED and status.error is not None
+    assert "counter 'nanoseconds'" in status.error.message
+    assert status.stages[0].attempts["started"] == 1
+
+
+def test_exact_sum_survives_a_restart_from_snapshots(cluster: LocalCluster) -> None:
+    assert_no_master_failed(cluster)
+    cluster_down(cluster.directory)
+    cluster.reopen()
+    test_masters_start_from_a_log_with_an_overflowing_counter(cluster)
