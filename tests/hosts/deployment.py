@@ -32,7 +32,7 @@ from tests.hosts.namespaces import Host, Switch
 Role = Literal["master", "worker"]
 Deploy = Callable[..., "Deployment"]  # The fixture `deploy`, with the arguments of `Deployment.start`.
 
-MASTER_PORT = 7100
+MASTER_PORT, WORKER_PORT = 7100, 7200
 SETTINGS = {"worker.slots": 1, "session.ttl_ms": 4000, "session.beat_ms": 400, "attempt.speculation_percent": 0}
 INSTALL = "sudo python3 -m venv /opt/jobrunner && sudo /opt/jobrunner/bin/pip install --quiet '.[tls]'"
 _LOG_CHARS = 6_000
@@ -110,7 +110,7 @@ class Machine(Host):
 
     def block_worker_port(self, *sources: Host, drop: bool = False) -> None:
         """Make the worker unreachable for `sources`, or for all other hosts. It still reaches them. See `unblock`."""
-        self.block(f"ct direction original tcp dport != {MASTER_PORT}", sources=sources, drop=drop)
+        self.block(f"tcp dport {WORKER_PORT}", sources=sources, drop=drop)
 
     def block_master_port(self, *sources: Host, drop: bool = False) -> None:
         self.block(f"tcp dport {MASTER_PORT}", sources=sources, drop=drop)

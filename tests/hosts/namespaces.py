@@ -173,8 +173,9 @@ class Host:
                 (etc / entry.name).symlink_to(entry.readlink() if entry.is_symlink() else f"{_MACHINE}{entry}")
         for entry in Path("/usr/local/bin").glob("python*"):  # The base of the tests' virtual environment may be here.
             shutil.copy(entry, self.disk / "usr/local/bin", follow_symlinks=False)
-        lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in self._switch.addresses.items())]
-        (etc / "hosts").write_text("\n".join(lines) + "\n")
+        # As on Debian, a host's own name resolves to a loopback address.
+        addresses = {"localhost": "127.0.0.1", **self._switch.addresses, self.name: "127.0.1.1"}
+        (etc / "hosts").write_text("".join(f"{address} {name}\n" for name, address in addresses.items()))
         (etc / "hostname").write_text(f"{self.name}\n")
         (etc / "machine-id").write_text(f"{uuid.uuid4().hex}\n")
         (etc / "resolv.conf").write_text("")

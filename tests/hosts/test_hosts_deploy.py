@@ -2,7 +2,7 @@
 
 from jobrunner.testing.local import wait_until
 from tests.crash.cluster import read_counts
-from tests.hosts.deployment import Deploy, page_block, write_text
+from tests.hosts.deployment import MASTER_PORT, WORKER_PORT, Deploy, page_block, write_text
 from tests.hosts.namespaces import SHARED
 
 # The last file blocks its map until the test creates the file `go`, so the job cannot end before the fault.
@@ -21,6 +21,8 @@ job = Job(map=words, reduce=Sum())
 
 def test_word_count_is_right_after_the_leaders_host_loses_power(deploy: Deploy) -> None:
     cluster = deploy(masters="abc", workers="abcd", settings={"input.split_files_max": 5})
+    for host in cluster.hosts.values():  # The ports of the page are enough.
+        host.block(f"ct direction original tcp dport != {{ {MASTER_PORT}, {WORKER_PORT} }}", drop=True)
     counts = write_text(cluster.shared / "books")
     (cluster.shared / "hold.txt").write_text("HOLD\n")
     (cluster.shared / "held.py").write_text(HELD_JOB)
