@@ -1,7 +1,8 @@
 """Knows the other masters: their addresses, the links to them, and their status.
 
 The log names the members. A master that joins has no log yet, and uses its configuration. If an unknown master
-connects, it may be a new leader whose entries are not here yet. So it gets a link too.
+connects, it may have been added by entries that are not here yet, and may lead or be able to supply those entries. So
+it gets a link too.
 """
 
 import asyncio
@@ -112,8 +113,10 @@ class Roster:
 
     def address_of(self, member: MemberId | None) -> str:
         """Return the address of a member, or "" if it is not known."""
-        peer = self.peers.get(member) if member is not None else None
-        return peer.address if peer is not None else ""
+        if member is None:
+            return ""
+        peer = self.peers.get(member)
+        return peer.address if peer is not None else self._unknown_peers.get(member, ("", 0))[0]
 
     def slot_of(self, address: str) -> int | None:
         return next((peer.slot for peer in self.peers.values() if peer.address == address), None)

@@ -1,27 +1,42 @@
-"""Gives a master that cannot be elected, because its log is behind, what it lacks.
+"""Lets a member without a leader copy a more up-to-date log, so that it can be elected.
 
     old leader (cut off)        hub ─── b        Only the hub reaches a majority.
                                /   \\             Only b, d and e have the old leader's last entries.
                               d     e
 
-The hub asks b for a pre-vote. The answer of b brings the entries after the last one of the hub, or a piece of a
-snapshot if the log of b no longer has them. The hub takes them over and asks again, until no log is ahead of its own.
+The hub asks b for a pre-vote. The reply of b, the *donor*, carries the entries after the hub's last one, or a piece of
+a snapshot if b has compacted them. The hub adds them to its log and asks again, until no log is ahead of its own.
 
-Why this is safe:
+The missing entries may change the membership, so the hub may not know b, or that it is a voter itself. Therefore it
+also asks every member whose own pre-vote request showed a more up-to-date log. Such a request always comes: a majority
+of the newest committed configuration stores that configuration, and overlaps the majority that the hub reaches. A
+member of both finds the hub among the voters, and campaigns.
 
-- It is a late delivery. Earlier leaders wrote these entries in this order, after an entry that both logs share.
-- Only a log that is more up to date is copied (Raft, 5.4.1). So an entry of the asker that counts for a majority is in
-  the copy too, for the same reason for which a new leader has it (5.4.3).
-- Nobody acknowledges a copy, so no leader counts it. It is as good as the voter's own entry: when a leader sends the
-  same entry later, the logs match.
-- There is one exception: a leader of this same term may count on older entries that the asker acknowledged in this
-  term. If an entry is replaced, the asker enters the next term first, and hears this leader no more.
-- The asker promises nothing before its disk has the entries: a request for a vote leaves after the save.
+Safety. A copy is not an append: no leader sends it, nobody acknowledges it, and so it counts toward no commit.
+
+1. Log matching. A copy follows an entry that both logs share. So every log remains a prefix of the log that the leader
+   of its last term wrote, even if copying stops halfway. The commit index is copied only as far as the entries are.
+2. Leader completeness (Raft, 5.4.3). Let a majority acknowledge entry e of term T to the leader of T, and let U be the
+   first later term whose leader lacks e. Some member acknowledged e and then voted for that leader, so it must have
+   lost e in between. The leaders before U did not remove e. Nor did a copy: the donor's log was more up to date than a
+   log with e, and no entry of U or later could reach a member that had yet to vote in U. So that log ended after e in
+   term T, or in a term between T and U, and by 1 it had e. Only entries that conflict with the donor's log are removed.
+   A snapshot is a prefix of that log, and replaces only a log that is shorter or conflicts with it.
+3. Quorum overlap. Step 2 needs a common member of two majorities. A candidate counts votes by the last configuration
+   in its log, and by 1 it could have received the same log from a leader. So the argument of `membership.py` holds
+   unchanged, whoever the donor was. But a copy can add or remove configurations: `elections.py` decides whether a
+   member may campaign when the election starts, and nothing is copied during an election.
+4. Acknowledgements. A copy may replace an entry of an older term that the asker has acknowledged to the leader of the
+   current term (Raft, figure 8). That leader could later tell it to commit this index. So the asker enters the next
+   term before it replaces an entry, and rejects that leader from then on.
+5. Durability. A vote request leaves only after the entries that it names are saved.
 
 Source: MongoDB, where members copy the log of any member that is ahead (Zhou and Mu, NSDI 2021).
 """
 
+from jobrunner.ids import MemberId
 from jobrunner.raft import follower
+from jobrunner.raft.membership import MEMBERS_MAX
 from jobrunner.raft.messages import Append, PreVoteReply, PreVoteRequest, SnapshotPiece
 from jobrunner.raft.snapshot import read_piece
 from jobrunner.raft.state import MemberState
@@ -29,13 +44,17 @@ from jobrunner.raft.state import MemberState
 
 def next_request(me: MemberState) -> PreVoteRequest:
     """Ask for a vote in the next term, with the log as it is now."""
-    log, incoming = me.log, me.incoming
-    if incoming is None:
-        return PreVoteRequest(me.term + 1, log.last_index, log.last_term)
-    return PreVoteRequest(me.term + 1, log.last_index, log.last_term, incoming.index, len(incoming.data))
+    return _request_after(me, me.log.last_index, me.log.last_term)
 
 
-# --- the voter ---
+def _request_after(me: MemberState, index: int, term: int) -> PreVoteRequest:
+    """Ask for what follows an entry. If the donor has compacted that, it resumes the snapshot that is arriving."""
+    if me.incoming is None:
+        return PreVoteRequest(me.term + 1, index, term)
+    return PreVoteRequest(me.term + 1, index, term, me.incoming.index, len(me.incoming.data))
+
+
+# --- the donor ---
 
 
 def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
@@ -57,15 +76,26 @@ def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
 # --- the asker ---
 
 
-def take_over(me: MemberState, reply: PreVoteReply, *, copies: bool) -> PreVoteRequest | None:
-    """Take over what is missing. Return what to ask the same voter next, or None if this brought nothing.
+def note_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> None:
+    """Remember the sender of a request if its log is more up to date than this one."""
+    if me.log.is_behind(request.last_index, request.last_term):
+        me.donors.pop(sender, None)
+        me.donors[sender] = (request.last_index, request.last_term)
+        if len(me.donors) > MEMBERS_MAX:
+            del me.donors[next(iter(me.donors))]
 
-    `copies`: another answer has begun a copy.
-    """
-    if me.installing or (reply.last_term, reply.last_index) <= (me.log.last_term, me.log.last_index):
+
+def donors(me: MemberState) -> list[MemberId]:
+    """Return the members that are known to have a more up-to-date log. The configuration may not name them."""
+    return [member for member, end in me.donors.items() if me.log.is_behind(*end)]
+
+
+def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
+    """Copy what the reply carries. Return the next request to the same donor, or None if there is none to send."""
+    if me.installing or not me.log.is_behind(reply.last_index, reply.last_term):
         return None
     if isinstance(reply.missing, SnapshotPiece):
-        return _take_piece(me, reply.missing, copies=copies)
+        return _take_piece(me, reply.missing)
     assert reply.missing is not None
     return _take_entries(me, reply.missing)
 
@@ -75,17 +105,15 @@ def _take_entries(me: MemberState, missing: Append) -> PreVoteRequest | None:
     if not entries or missing.prev_index < me.commit_index or log.matches(entries[-1].index, entries[-1].term):
         return None
     if not log.matches(missing.prev_index, missing.prev_term):
-        return PreVoteRequest(me.term + 1, *log.conflict_hint(missing.prev_index, missing.prev_term))
+        return _request_after(me, *log.conflict_hint(missing.prev_index, missing.prev_term))
     if any(entry.index <= log.last_index and not log.matches(entry.index, entry.term) for entry in entries):
         me.enter_term(me.term + 1)
     follower.add_entries(me, missing)
     return next_request(me)
 
 
-def _take_piece(me: MemberState, piece: SnapshotPiece, *, copies: bool) -> PreVoteRequest | None:
-    if copies and me.incoming is not None and not me.incoming.matches(piece):
-        return None  # One snapshot at a time.
-    before = len(me.incoming.data) if me.incoming is not None else -1
+def _take_piece(me: MemberState, piece: SnapshotPiece) -> PreVoteRequest | None:
+    before = len(me.incoming.data) if me.incoming is not None and me.incoming.matches(piece) else -1
     if follower.add_piece(me, piece) or me.incoming is None or len(me.incoming.data) == before:
         return None
     return next_request(me)

@@ -2,11 +2,14 @@
 
 The candidate's configuration decides who votes, not the voter's. So a promoted learner votes, although it may not know
 of its promotion yet. A member answers an unknown candidate only if the candidate's log is newer, because that log may
-name the candidate. It ignores other unknown members, even their terms. They were removed, or their
+name the candidate. It ignores other requests of unknown members, even their terms. They were removed, or their
 directory was made anew.
 
-Learners and unknown members do not start elections. There is one exception: a voter whose removal is in its log but not
-committed may be the only one with the log that the others need (thesis, 4.2.2).
+Only a member that is a voter according to its own log starts an election. There is one exception: a voter whose removal
+is in its log but not committed may be the only one with the log that the others need (thesis, 4.2.2).
+
+A pre-vote also copies missing entries (`catch_up.py`), which may promote the asker or undo its promotion. So a learner
+sends pre-vote requests too, but only to members that are ahead of it, and `may_campaign` is checked after the pre-vote.
 """
 
 from jobrunner.ids import MemberId
@@ -29,24 +32,34 @@ from jobrunner.raft.state import MemberState
 
 
 def may_campaign(me: MemberState) -> bool:
-    """Return whether this member may become leader, according to its own log."""
+    """Return whether this member may start an election now.
+
+    While a snapshot is being installed, the log and its configuration are about to be replaced.
+    """
+    if me.installing or me.save_hangs():
+        return False
     membership = me.membership
     if me.member in membership.voters:
         return True
     return membership.index > me.commit_index and me.member in me.log.memberships.at(membership.index - 1).voters
 
 
+def members_to_ask(me: MemberState) -> list[MemberId]:
+    """Return who gets a pre-vote request: the voters for their votes, and the donors for their entries."""
+    voters = [voter for voter in me.voters if voter != me.member] if may_campaign(me) else []
+    return voters + [donor for donor in catch_up.donors(me) if donor not in voters]
+
+
 def start_pre_vote(me: MemberState) -> None:
-    if not may_campaign(me) or me.save_hangs() or me.installing:
+    if me.installing or me.save_hangs() or not (may_campaign(me) or catch_up.donors(me)):
         me.role = Follower(me.election_deadline())
         return
     me.role = PreCandidate(me.election_deadline(), {me.member: True})
-    if tally(me.role.votes, me.voters) is VoteResult.WON:
+    if tally(me.role.votes, me.voters) is VoteResult.WON:  # The only voter.
         start_election(me)
         return
-    for member in me.voters:
-        if member != me.member:
-            ask_pre_vote(me, member)
+    for member in members_to_ask(me):
+        ask_pre_vote(me, member)
 
 
 def ask_pre_vote(me: MemberState, member: MemberId) -> None:
@@ -106,7 +119,9 @@ def is_outsider(me: MemberState, sender: MemberId, message: Message) -> bool:
         return False
     match message:
         case PreVoteRequest() | VoteRequest():
-            return (message.last_term, message.last_index) <= (me.log.last_term, me.log.last_index)
+            return not me.log.is_behind(message.last_index, message.last_term)
+        case PreVoteReply():  # From a donor.
+            return not isinstance(me.role, PreCandidate)
         case Append() | Heartbeat() | SnapshotPiece() | TimeoutNow():
             return False
     return not (isinstance(me.role, Leader) and sender in me.role.progress)
@@ -140,7 +155,7 @@ def on_pre_vote_request(me: MemberState, sender: MemberId, message: PreVoteReque
     if me.now_ms < me.quick_election_until_ms:
         if granted:  # Two quick candidates would split the votes.
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())
-    elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and not role.copies):
+    elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
         # If the sender reaches no majority, this member may. The sender gets some time to win.
         beat = me.settings.heartbeat_ms
         role.deadline_ms = min(role.deadline_ms, me.now_ms + me.rng.randint(beat, 3 * beat))
@@ -156,26 +171,32 @@ def on_pre_vote_reply(me: MemberState, sender: MemberId, message: PreVoteReply) 
     if message.granted != (message.term == me.term + 1):
         return
     role.votes.setdefault(sender, message.granted)
+    if may_campaign(me):
+        count_pre_votes(me, role)
+
+
+def count_pre_votes(me: MemberState, role: PreCandidate) -> None:
     match tally(role.votes, me.voters):
         case VoteResult.WON:
             start_election(me)
         case VoteResult.LOST:
             me.role = Follower(role.deadline_ms)
-        case VoteResult.PENDING if role.copies:  # The others were asked with a log that was behind.
+        case VoteResult.PENDING if role.donor is not None:  # The others were asked with an older log, or not at all.
             for member in me.voters:
                 if member not in role.votes:
                     ask_pre_vote(me, member)
 
 
-def _take_over(me: MemberState, role: PreCandidate, voter: MemberId, reply: PreVoteReply) -> None:
-    """Copy what this log lacks from `voter`, unless a voter with a more complete log helps already."""
-    if reply.term != me.term + 1 or (reply.last_term, reply.last_index) < role.copied_end:
+def _take_over(me: MemberState, role: PreCandidate, sender: MemberId, reply: PreVoteReply) -> None:
+    """Copy from one donor at a time, because their snapshots differ. Switch only to a more up-to-date log."""
+    end = (reply.last_term, reply.last_index)
+    if reply.term != me.term + 1 or (sender != role.donor and end <= role.donor_end):
         return
-    request = catch_up.take_over(me, reply, copies=role.copies)
+    request = catch_up.take_over(me, reply)
     if request is not None:
-        me.send(voter, request)
+        me.send(sender, request)
     if request is not None or me.installing:
-        role.copied_end = (reply.last_term, reply.last_index)
+        role.donor, role.donor_end = sender, end
         role.deadline_ms = me.election_deadline()
 
 
@@ -214,5 +235,5 @@ def count_votes(me: MemberState, role: Candidate) -> None:
 def on_timeout_now(me: MemberState, sender: MemberId) -> None:
     """Start an election without a pre-vote, because the leader has stopped taking proposals."""
     role = me.role
-    if isinstance(role, Follower) and role.leader == sender and may_campaign(me) and not me.save_hangs():
+    if isinstance(role, Follower) and role.leader == sender and may_campaign(me):
         start_election(me, transfer=True)

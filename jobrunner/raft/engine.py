@@ -21,7 +21,7 @@ Sources: Ongaro, Consensus: Bridging Theory and Practice, 2014; etcd-io/raft.
 
 from jobrunner.errors import Refused, Unavailable
 from jobrunner.ids import Epoch, MemberId
-from jobrunner.raft import elections, follower, leader
+from jobrunner.raft import catch_up, elections, follower, leader
 from jobrunner.raft.interfaces import FollowerStatus, Members, RaftStatus, RoleName
 from jobrunner.raft.membership import Change
 from jobrunner.raft.messages import (
@@ -122,7 +122,7 @@ class Engine(MemberState):
             case Leader(progress=progress) as role if member in progress:
                 progress[member].paused = False
                 leader.send_heartbeat(self, role, member, progress[member])
-            case PreCandidate() if member in self.voters:
+            case PreCandidate() if member in elections.members_to_ask(self):
                 elections.ask_pre_vote(self, member)
             case Candidate() as role if member in self.voters:
                 elections.ask_vote(self, role, member)
@@ -204,6 +204,8 @@ class Engine(MemberState):
         """Process a message. Raises CorruptData if it proves that a log is damaged."""
         if sender == self.member or elections.is_outsider(self, sender, message):
             return
+        if isinstance(message, PreVoteRequest):  # Even if it is refused: the leader may be gone a moment later.
+            catch_up.note_donor(self, sender, message)
         if message.term > self.term:
             if not elections.enter_higher_term(self, sender, message):
                 return

@@ -59,6 +59,10 @@ class Log:
         """Return whether a log with this last entry is at least as complete as this log (Raft, 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
+    def is_behind(self, last_index: int, last_term: int) -> bool:
+        """Return whether a log with this last entry is strictly more up to date than this log."""
+        return (last_term, last_index) > (self.last_term, self.last_index)
+
     def conflict_hint(self, index: int, term: int) -> tuple[int, int]:
         """Return (index, term) of the last entry up to `index` with a term of at most `term`, or (0, 0).
 

@@ -23,15 +23,12 @@ class Follower(msgspec.Struct):
 
 
 class PreCandidate(msgspec.Struct):
-    """Asks whether it would win an election. Its term and vote stay the same."""
+    """Asks whether it would win an election, and copies what its log lacks. A learner in this role only copies."""
 
     deadline_ms: int
     votes: dict[MemberId, bool]  # By voter. The first answer counts.
-    copied_end: tuple[int, int] = (0, 0)  # (last term, last index) of the log that it copies. See `catch_up.py`.
-
-    @property
-    def copies(self) -> bool:
-        return self.copied_end > (0, 0)
+    donor: MemberId | None = None  # The member whose log it copies (see `catch_up.py`),
+    donor_end: tuple[int, int] = (0, 0)  # and (last term, last index) of that log.
 
 
 class Candidate(msgspec.Struct):

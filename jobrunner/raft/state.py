@@ -57,6 +57,8 @@ class MemberState:
         self.after_persist: list[Send] = []
         self.incoming: IncomingSnapshot | None = None
         self.received_snapshot: Snapshot | None = None  # Complete. It is saved next, or is being saved.
+        # (last index, last term) of members whose pre-vote requests showed a more up-to-date log. See `catch_up.py`.
+        self.donors: dict[MemberId, tuple[int, int]] = {}
         self.reads_ready: list[ReadReady] = []
         self.reads_asked = 0
         self.elections = 0  # That this member began since it started.

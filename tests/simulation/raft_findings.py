@@ -25,7 +25,7 @@ PLAYS: tuple[Play, ...] = (
     plays.play_reads, plays.play_reads_of_new_leaders, plays.play_snapshots, changes.play_changes,
     changes.play_overlapping_changes, changes.play_changes_taken_back, changes.play_changes_while_cut_off,
     changes.play_lost_disks, changes.play_first_starts, links.play_links, links.play_copies, links.play_replaced_copies,
-    links.play_last_holder,
+    links.play_last_holder, links.play_changing_links,
 )  # fmt: skip
 
 
@@ -69,6 +69,9 @@ PLANTED = {
         Planted(copies.term_kept_when_a_copy_replaces, links.play_replaced_copies, "commits .*, another"),
         Planted(copies.nothing_is_copied, links.play_links, "no write succeeds"),
         Planted(copies.quorum_not_checked, links.play_links, "no write succeeds"),
+        Planted(copies.learner_never_copies, links.play_changing_links, "no write succeeds"),
+        Planted(copies.only_known_members_are_donors, links.play_changing_links, "no write succeeds"),
+        Planted(copies.campaign_after_promotion_is_undone, links.play_changing_links, "is no voter"),
         Planted(order.half_is_enough, plays.play_elections, "has two leaders"),
         Planted(order.entry_before_not_compared, plays.play_lossy_leaders, "writes .* after one of term", first=2),
         Planted(order.commit_not_bounded_by_match, plays.play_lossy_leaders, "commits .*, another", first=2),

@@ -12,7 +12,7 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.engine import Engine
 from jobrunner.raft.messages import Configuration, Entry, EntryKind, decode_configuration
 from jobrunner.raft.ready import Save
-from jobrunner.raft.roles import Leader
+from jobrunner.raft.roles import Candidate, Leader
 from jobrunner.raft.snapshot import Snapshot
 from tests.simulation.raft_order import Broken, Order
 
@@ -153,6 +153,8 @@ class History:
     def check(self, engine: Engine) -> None:
         """After every event, for the member that it changed."""
         order = self.orders[engine.member]
+        if isinstance(engine.role, Candidate):
+            self._check_candidate(engine)
         order.check(engine)
         if isinstance(engine.role, Leader):
             self._check_leader(engine)
@@ -177,6 +179,14 @@ class History:
         said, was = snapshot.membership.configuration, self._configuration_at(snapshot.index)
         if said != was:
             raise Broken(f"{member} writes a snapshot of {snapshot.index} with members {said}: they were {was}")
+
+    def _check_candidate(self, engine: Engine) -> None:
+        """A candidate keeps its log during the election, and is a voter in it, or was one before the last change."""
+        if engine.installing:
+            raise Broken(f"{engine.member} campaigns while it installs a snapshot")
+        newest = engine.membership
+        if engine.member not in {*newest.voters, *engine.log.memberships.at(newest.index - 1).voters}:
+            raise Broken(f"{engine.member} campaigns, but is no voter of {newest}")
 
     def _check_leader(self, engine: Engine) -> None:
         """Election safety; leader completeness, when it is first seen.

@@ -1,6 +1,7 @@
 """Networks of which only some links are cut, and how long no write succeeds in them.
 
-A *hub* is a master that reaches a majority in both directions, itself included. With one, writes must go on.
+A *hub* is a voter that reaches a majority of the voters in both directions, itself included. With one, writes must go
+on. During a membership change, it must be a hub both before and after the change. Its own log need not say so.
 
     quorum loss                     constrained election               chained links
 
@@ -20,13 +21,15 @@ from msgspec.structs import replace
 
 from jobrunner.ids import MemberId
 from jobrunner.raft.interfaces import RaftSettings
-from jobrunner.raft.messages import EntryKind
+from jobrunner.raft.membership import AddLearner, Change, Promote, Remove
+from jobrunner.raft.messages import EntryKind, Member
 from jobrunner.raft.progress import majority
 from tests.simulation.raft_node import Node
 from tests.simulation.raft_plays import ONE_BY_ONE, begin_figure_8, leader_of
 from tests.simulation.raft_world import MS, Faults, RaftWorld
 
 QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)
+COMPACTING = replace(QUICK, snapshot_bytes=1_000, trailing_entries=10, snapshot_piece_bytes=60)
 GAP_MAX = 4  # Election timeouts until a write succeeds, in any network with a hub.
 
 
@@ -104,12 +107,16 @@ CASES = {"quorum loss": quorum_loss, "constrained election": constrained_electio
 
 
 def hubs(world: RaftWorld) -> list[MemberId]:
-    """The members that reach a majority in both directions."""
+    """The members that are hubs of the newest committed configuration, and of each that may yet be committed."""
+    committed_index, _ = world.history.configurations[-1]
+    memberships = [node.engine.membership for node in world.nodes.values()]
+    groups = [world.history.voters(), *(set(one.voters) for one in memberships if one.index > committed_index)]
 
-    def reached(one: MemberId) -> int:
-        return sum(1 for other in world.nodes if world.is_linked(one, other) and world.is_linked(other, one))
+    def is_hub(one: MemberId, voters: set[MemberId]) -> bool:
+        reached = {other for other in voters if world.is_linked(one, other) and world.is_linked(other, one)}
+        return one in reached and len(reached) >= majority(len(voters))
 
-    return [name for name in world.nodes if reached(name) >= majority(len(world.nodes))]
+    return [name for name in world.nodes if all(is_hub(name, voters) for voters in groups)]
 
 
 def cut_at_random(world: RaftWorld, rng: Random) -> None:
@@ -146,12 +153,92 @@ def random_links(seed: int) -> list[int]:
     return gaps
 
 
+def change_members(world: RaftWorld, *, growth: float) -> None:
+    """Begin one membership change. With the probability `growth`, it is the next step of adding a voter."""
+    leader = leader_of(world)
+    group = leader.engine.membership
+    change: Change
+    if len(group.voters) >= 7 or (len(group.voters) > 2 and world.rng.random() >= growth):
+        change = Remove(world.rng.choice(list(group.members)))
+    elif group.learners:
+        change = Promote(world.rng.choice(list(group.learners)))
+    else:
+        unused = (node for node in world.nodes.values() if not world.history.was_member(node.member))
+        node = next(unused, None) or world.join()
+        change = AddLearner(Member(node.member, node.slot, f"host{node.slot}:1"))
+    world.operator.ask(leader, change)
+
+
+def miss_changes(world: RaftWorld, absent: Node, *, growth: float) -> None:
+    """Change the group several times while `absent` is cut off."""
+    for _ in range(world.rng.randint(1, 8)):
+        world.cut_between({absent.member}, set(world.nodes) - {absent.member})
+        if not hubs(world):
+            return
+        change_members(world, growth=growth)
+        world.cut_between({absent.member}, set(world.nodes) - {absent.member})  # From a new member too.
+        world.run(world.rng.randint(15, 30) * MS)
+
+
+def interrupt_change(world: RaftWorld, witness: Node, *, growth: float) -> None:
+    """Begin a change that only `witness` receives, and give the others time to elect a leader that undoes it."""
+    side = {leader_of(world).member, witness.member}
+    world.cut_between(side, set(world.nodes) - side)
+    change_members(world, growth=growth)
+    world.run(world.rng.randint(2, 4) * world.settings.election_ms * MS)
+
+
+def cut_unless_needed(world: RaftWorld, one: MemberId, other: MemberId) -> None:
+    """Cut a link, unless the last hub needs it."""
+    if one != other and world.is_linked(one, other) and world.is_linked(other, one):
+        had_hub = bool(hubs(world))
+        world.cut_between({one}, {other})
+        if had_hub and not hubs(world):
+            world.mend_between(one, other)
+
+
+def changing_links(seed: int) -> list[int]:
+    """Like `random_links`, but the cuts favor a member whose configuration is stale or will be undone."""
+    rng = Random(seed)
+    world = RaftWorld(seed, members=rng.choice((3, 3, 4, 5)), faults=Faults(), settings=rng.choice((QUICK, COMPACTING)))
+    writer = Writer(world)
+    election_ms, gaps = QUICK.election_ms, []
+    for _ in range(4):
+        world.heal()
+        writer.gap_ms(10 * election_ms)
+        growth = rng.choice((0.2, 0.7, 1.0))
+        for _ in range(rng.randint(0, 1)):
+            change_members(world, growth=growth)
+        world.run(election_ms * MS)
+        group = leader_of(world).engine.membership
+        stale = world.nodes[rng.choice(list(group.learners or group.voters))]
+        rng.choice((miss_changes, miss_changes, interrupt_change))(world, stale, growth=growth)
+        world.heal()
+        star(world, stale) if rng.random() < 0.8 else cut_at_random(world, rng)
+        leaders = [node.member for node in world.awake() if node.leading_epoch]
+        known = list(stale.engine.voters) if hubs(world) and rng.random() < 0.7 else []
+        for name in (*leaders, *known):
+            cut_unless_needed(world, stale.member, name)
+        world.run(5 * MS)  # A change that is in flight arrives, and may leave no hub.
+        if hubs(world):
+            gaps += [100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms for _ in range(3)]
+        else:
+            world.run(rng.randint(2, 4) * election_ms * MS)
+    world.settle()
+    return gaps
+
+
 # --- lives that bring about what bugs of `catch_up.py` need ---
 
 
 def play_links(seed: int) -> None:
     """Whatever is cut, writes go on if there is a hub."""
     random_links(seed)
+
+
+def play_changing_links(seed: int) -> None:
+    """Writes go on if there is a hub, whatever membership changes it has missed."""
+    changing_links(seed)
 
 
 def play_copies(seed: int) -> None:

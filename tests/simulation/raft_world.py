@@ -344,6 +344,9 @@ class RaftWorld:
         """What `some` say is not heard by `others`, until `heal`."""
         self._cut |= {(a, b) for a in some for b in others}
 
+    def mend_between(self, one: MemberId, other: MemberId) -> None:
+        self._cut -= {(one, other), (other, one)}
+
     def heal(self) -> None:
         self._cut.clear()
 

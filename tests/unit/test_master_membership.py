@@ -211,6 +211,14 @@ def test_links_follow_the_log_and_whoever_dials() -> None:
     assert [(one.member, one.votes) for one in told[0].masters] == [(A, True), (C, True), (D, False)]
 
 
+def test_address_of_a_leader_that_the_log_does_not_name() -> None:
+    """Clients are redirected to the address that was known when this master began to follow."""
+    made, *_ = roster()
+    assert made.address_of(C) == ""
+    made.opened(Peer("master", C, "master-2", "127.0.0.1:55555", "127.0.0.1:1002"))
+    assert made.address_of(C) == "127.0.0.1:1002"
+
+
 def test_a_change_that_may_be_taken_back_is_told_to_nobody() -> None:
     """Clients would forget addresses that count again a moment later."""
     made, _, told, _ = roster()

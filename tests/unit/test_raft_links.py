@@ -2,8 +2,12 @@
 
 from zlib import crc32
 
+import pytest
+from msgspec.structs import replace
+
 from jobrunner.ids import MemberId
 from jobrunner.raft.engine import Engine
+from jobrunner.raft.membership import AddLearner, Change, Promote, Remove
 from jobrunner.raft.messages import (
     Append,
     AppendReply,
@@ -11,17 +15,21 @@ from jobrunner.raft.messages import (
     EntryKind,
     Heartbeat,
     HeartbeatReply,
+    Member,
     PreVoteReply,
     PreVoteRequest,
     Resignation,
     SnapshotPiece,
     SnapshotReply,
+    TimeoutNow,
     VoteRequest,
 )
 from jobrunner.raft.roles import Follower, Leader, PreCandidate
-from tests.scenarios.raft_group import SETTINGS, RaftGroup
+from jobrunner.raft.snapshot import Snapshot, read_piece
+from tests.scenarios.raft_group import SETTINGS, Kept, RaftGroup
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{slot}") for slot in range(1, 6))
+SMALL_PIECES = replace(SETTINGS, snapshot_piece_bytes=10)
 
 
 def give_logs(group: RaftGroup, logs: dict[MemberId, list[int]], *, term: int) -> None:
@@ -243,3 +251,184 @@ def test_a_snapshot_that_the_leader_had_begun_to_send_goes_on_after_a_pause() ->
     group.pump(M1)
     (reply,) = group.sent(SnapshotReply, M2)
     assert reply.message == SnapshotReply(1, 9, 5)
+
+
+# --- membership changes that a member has missed ---
+
+
+def run_star(group: RaftGroup, hub: MemberId, leaves: set[MemberId]) -> Engine:
+    """Let four election timeouts pass for `hub` and `leaves`, with no links but those between the hub and a leaf."""
+    links = {(hub, leaf) for leaf in leaves} | {(leaf, hub) for leaf in leaves}
+    group.network.clear()
+    for _ in range(4 * SETTINGS.election_ms // SETTINGS.heartbeat_ms):
+        for member in (hub, *sorted(leaves)):
+            group.tick(member, SETTINGS.heartbeat_ms)
+        for _ in range(200):
+            for member in list(group.saving):
+                group.save(member)
+            batch = [sent for sent in group.network if (sent.sender, sent.to) in links]
+            group.network.clear()
+            for sent in batch:
+                group.deliver(sent)
+    return group.engines[hub]
+
+
+def commit(group: RaftGroup, change: Change, among: set[MemberId]) -> None:
+    """Let M1, the leader, make a change that only the members `among` learn of."""
+    group.change(M1, change)
+    group.stabilize(among)
+    group.tick(M1, SETTINGS.heartbeat_ms)
+    group.stabilize(among)
+    group.network.clear()
+    assert group.engines[M1].commit_index == group.engines[M1].membership.index
+
+
+def add_learner(group: RaftGroup, member: MemberId, among: set[MemberId]) -> None:
+    group.join(member)
+    commit(group, AddLearner(Member(member, int(member[1:]), f"{member}:1")), among)
+
+
+def assert_leads(engine: Engine, voters: set[MemberId]) -> None:
+    assert isinstance(engine.role, Leader)
+    assert set(engine.voters) == voters
+    assert engine.commit_index == engine.log.last_index
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+def test_hub_that_missed_its_promotion_leads(compacted: bool) -> None:
+    group = RaftGroup(4, SMALL_PIECES)
+    group.elect(M1)
+    add_learner(group, M5, {M1, M2, M3, M4, M5})
+    commit(group, Promote(M5), {M1, M2, M3, M4})
+    for member in (M2, M3, M4) if compacted else ():
+        group.compact(member)
+    assert_leads(run_star(group, M5, {M2, M3, M4}), {M1, M2, M3, M4, M5})
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+def test_hub_that_knows_none_of_its_peers_leads(compacted: bool) -> None:
+    group = RaftGroup(3, SMALL_PIECES)
+    group.elect(M1)
+    present = {M1, M2}
+    for new in (M4, M5):
+        present.add(new)
+        add_learner(group, new, present)
+        commit(group, Promote(new), present)
+    for member in (M4, M5) if compacted else ():
+        group.compact(member)
+    assert_leads(run_star(group, M3, {M4, M5}), {M1, M2, M3, M4, M5})
+
+
+def test_hub_that_missed_removals_leads_with_the_smaller_majority() -> None:
+    group = RaftGroup(5)
+    group.elect(M1)
+    commit(group, Remove(M5), {M1, M2, M4})
+    commit(group, Remove(M4), {M1, M2})
+    group.restart(M2)
+    assert_leads(campaign(group, M3, {M2}), {M1, M2, M3})
+
+
+def test_member_with_an_empty_log_copies_from_a_candidate() -> None:
+    """The configuration that it copies first does not name it."""
+    group = RaftGroup(3, replace(SETTINGS, bulk_bytes_max=100))
+    group.elect(M1)
+    add_learner(group, M4, {M1, M2, M3, M4})
+    commit(group, Promote(M4), {M1, M2, M3})
+    group.join(M4)
+    assert_leads(run_star(group, M4, {M2, M3}), {M1, M2, M3, M4})
+
+
+def test_member_that_missed_its_removal_is_ignored() -> None:
+    group = RaftGroup(3)
+    term = group.elect(M1).term
+    commit(group, Remove(M3), {M1, M2})
+    removed = run_star(group, M3, {M2})
+    assert not isinstance(removed.role, Leader)
+    assert removed.term == group.engines[M2].term == term
+
+
+def test_hub_needs_a_majority_of_an_uncommitted_configuration() -> None:
+    """M1, M3 and M4 might have committed the promotion, and M1 and M4 might have writes that followed it."""
+    group = RaftGroup(3)
+    group.elect(M1)
+    add_learner(group, M4, {M1, M2, M3, M4})
+    group.change(M1, Promote(M4))
+    group.stabilize({M1, M3})
+    assert not isinstance(run_star(group, M2, {M3}).role, Leader)
+    assert_leads(run_star(group, M2, {M3, M4}), {M1, M2, M3, M4})
+
+
+def test_member_whose_promotion_is_undone_by_a_copy_does_not_campaign() -> None:
+    group = RaftGroup(3)
+    group.elect(M1)
+    add_learner(group, M4, {M1, M2, M3, M4})
+    group.change(M1, Promote(M4))
+    group.stabilize({M1, M4})
+    assert M4 in group.engines[M4].voters
+    group.restart(M3)
+    assert isinstance(campaign(group, M2, {M3}).role, Leader)
+    for member in (M2, M3):
+        group.restart(member)
+    learner = run_star(group, M4, {M2, M3})
+    assert M4 in learner.membership.learners
+    assert learner.elections == 0
+
+
+# --- snapshots ---
+
+
+def snapshot_piece(group: RaftGroup, term: int) -> SnapshotPiece:
+    """A whole snapshot of entry 9, in one piece."""
+    snapshot = Kept(Snapshot(9, 1, group.engines[M1].membership, b"state"))
+    return read_piece(snapshot, term=term, offset=0, bytes_max=snapshot.size)
+
+
+def test_late_pre_vote_starts_no_election_during_a_snapshot_install() -> None:
+    group = RaftGroup(3)
+    engine = group.engines[M1]
+    engine.campaign()
+    engine.step(M2, PreVoteReply(2, False, snapshot_piece(group, 1), 9, 1))
+    assert engine.installing
+    engine.step(M3, PreVoteReply(2, True))
+    assert engine.elections == 0
+    group.pump(M1)
+    group.save(M1)
+    group.tick(M1, 0)
+    assert group.sent(PreVoteRequest, M3)[-1].message == PreVoteRequest(2, 9, 1)
+
+
+def test_transfer_starts_no_election_during_a_snapshot_install() -> None:
+    group = RaftGroup(3)
+    engine = group.engines[M1]
+    engine.step(M2, snapshot_piece(group, 1))
+    assert engine.installing
+    engine.step(M2, TimeoutNow(1))
+    assert engine.elections == 0
+
+
+def compacted_donor(group: RaftGroup, member: MemberId, terms: list[int], *, index: int) -> None:
+    engine = group.give_log(member, terms, term=5)
+    engine.commit_index = index
+    group.pump(member)
+    group.compact(member)
+
+
+def test_snapshot_is_copied_if_the_last_shared_entry_is_compacted() -> None:
+    """The donor's first guess is still in its log, so each piece is preceded by a search for the shared entry."""
+    group = RaftGroup(5, SMALL_PIECES)
+    give_logs(group, {M2: [3, 3, 3, 3], M4: []}, term=5)
+    compacted_donor(group, M3, [2, 2, 2, 4], index=3)
+    hub = run_star(group, M2, {M3, M4})
+    assert isinstance(hub.role, Leader)
+    assert terms_of(hub)[1:5] == [2, 2, 4, hub.term]
+
+
+def test_copy_switches_to_the_snapshot_of_a_more_up_to_date_donor() -> None:
+    """Without waiting for another election timeout."""
+    group = RaftGroup(5, SMALL_PIECES)
+    give_logs(group, {M2: []}, term=5)
+    compacted_donor(group, M3, [2, 2], index=3)
+    compacted_donor(group, M4, [2, 2, 2], index=4)
+    group.engines[M2].campaign()
+    group.stabilize({M2, M3, M4})
+    assert group.engines[M2].log.last_index == 4
