@@ -63,7 +63,8 @@ def test_hub_that_missed_the_addition_of_its_peers_leads(tmp_path: Path) -> None
                 cluster.kill_master(slot)
             running.network.mend(drop=True)
             running.network.cut(new, new[::-1])
-            start_daemons(cluster.cluster, [("master", cluster.cluster.master(hub))])
+            directory = cluster.cluster
+            start_daemons(directory, [("master", directory.master(hub))])
             wait_until(
                 lambda: any(info.id == hub and info.role == "leader" for info in running.infos()), what="the hub"
             )
