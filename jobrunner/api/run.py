@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.api.client import Client
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python
 from jobrunner.api.job import Job, Urls
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_settings
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus
@@ -26,6 +26,7 @@ from jobrunner.protocol.values import DEFAULT_QUEUE, Needs, Priority
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
+    from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.planner.build import BuiltJob
 
@@ -92,10 +93,22 @@ def run_job(
         launcher.discard()
         raise
     with launcher.start(settings, masters=options.masters, workers=options.workers, slots=slots) as cluster:
-        built = prepare(job, request, settings, slots=lambda: slots * options.workers, one_host=True)
-        check_fits(built, settings, workers=options.workers, slots=slots)
+        built = prepare_embedded(cluster, job, request, settings, workers=options.workers, slots=slots)
         end = run_embedded(cluster, built, notebook_progress())
     return result_for_python(end.status, f"--dir {end.kept}")
+
+
+def prepare_embedded(
+    cluster: "EmbeddedCluster", job: Job, request: JobRequest, settings: Settings, *, workers: int, slots: int
+) -> "BuiltJob":
+    """Plan a job for an embedded cluster of this size, after deleting what killed runs left. Raises SpecError."""
+    from jobrunner.api.leftovers import tidy_output
+
+    tidy_output(request.output, request.job_id, settings)
+    built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True)
+    check_fits(built, settings, workers=workers, slots=slots)
+    cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
+    return built
 
 
 def check_counts(settings: Settings, *, masters: int, workers: int, slots: int | None) -> int:

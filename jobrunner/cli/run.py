@@ -209,11 +209,16 @@ def wait(
 @contextmanager
 def temporary_output() -> Iterator[str]:
     """Yield an output directory for a job whose result is printed. Delete it afterwards."""
-    directory = tempfile.mkdtemp(prefix="jobrunner-result-")
+    from jobrunner.cluster.run_directory import PREFIX, hold, mark_temporary
+
+    directory = Path(tempfile.mkdtemp(prefix=f"{PREFIX}result-"))
+    held = hold(directory)
     try:
+        mark_temporary(directory)
         yield os.path.join(directory, "out")
     finally:
         shutil.rmtree(directory, ignore_errors=True)
+        os.close(held)
 
 
 def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
@@ -246,8 +251,7 @@ def _run_embedded(
 
     launcher = prefork_embedded()  # First: a process with user code, an event loop or threads cannot fork safely.
     try:
-        from jobrunner.api.prepare import prepare
-        from jobrunner.api.run import check_counts, check_fits
+        from jobrunner.api.run import check_counts, prepare_embedded
 
         settings = settings_of(where, config=config, sets=sets)
         slots = check_counts(settings, masters=size.masters, workers=size.workers, slots=size.slots)
@@ -259,8 +263,7 @@ def _run_embedded(
         launcher.start(settings, masters=size.masters, workers=size.workers, slots=slots) as cluster,
     ):
         job, request = _load(arguments)  # While the masters start, because the user's imports may be slow.
-        built = prepare(job, request, settings, slots=lambda: slots * size.workers, one_host=True)
-        check_fits(built, settings, workers=size.workers, slots=slots)
+        built = prepare_embedded(cluster, job, request, settings, workers=size.workers, slots=slots)
         end = _run_built(cluster, built, output="stdout" if prints else "")
     _conclude(end.status, as_json=as_json, kept=end.kept, shape=built.plan.output.format, prints=prints)
 
@@ -276,6 +279,7 @@ def _run_on_ray(
     as_json: bool,
 ) -> None:
     """Run the job on its own cluster on Ray. `counts`: masters, workers and slots, None for those not given."""
+    from jobrunner.api.leftovers import tidy_output
     from jobrunner.api.prepare import prepare
     from jobrunner.api.run import check_counts
     from jobrunner.cluster.ray.launch import RayLauncher
@@ -286,6 +290,7 @@ def _run_on_ray(
     slots = settings.worker.slots or 1 if counts[2] is None else counts[2]
     check_counts(settings, masters=masters, workers=workers, slots=slots)
     job, request = _load(arguments)
+    tidy_output(request.output, request.job_id, settings)
     built = prepare(job, request, settings, slots=lambda: slots * workers)
     launcher = RayLauncher(address, lambda line: print(f"jobrunner: {line}", file=sys.stderr))
     with (
@@ -320,8 +325,11 @@ def _run_built(cluster: "JobCluster", built: "BuiltJob", output: str = "") -> "E
 def _run_on_cluster(
     arguments: JobArguments, where: ClusterOptions, *, config: Path | None, sets: list[str], as_json: bool
 ) -> None:
+    from jobrunner.api.leftovers import tidy_output
+
     with open_client(where, config=config, sets=sets) as client:
         job, request = _load(arguments)
+        tidy_output(request.output, request.job_id, client.settings, lambda: {one.id for one in client.jobs()})
         shape = output_format(job.output_format)
         _follow(client.submit_request(job, request), where, timeout=None, as_json=as_json, shape=shape)
 

@@ -40,8 +40,10 @@ from jobrunner.cluster.run_directory import (
     killed_runs,
     mark_kept,
     mark_temporary,
+    record_job,
 )
 from jobrunner.errors import JobrunnerError, Unavailable
+from jobrunner.ids import JobId
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -68,6 +70,11 @@ class EmbeddedCluster(JobCluster):
         self._supervisor = supervisor
         self._pids = pids
         self._held = held
+
+    def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
+        """Record the job, in case this run is killed, and begin to delete the directories of runs that were."""
+        record_job(self.directory, job, output, is_unique=is_unique)
+        threading.Thread(target=_delete_killed_runs, name="killed-runs", daemon=True).start()
 
     def keep(self) -> None:
         super().keep()
@@ -136,7 +143,6 @@ class EmbeddedLauncher:
             if isinstance(error, OSError) and not isinstance(error, JobrunnerError):
                 raise Unavailable(f"cannot start a cluster in {path}: {error}") from error
             raise
-        threading.Thread(target=_delete_killed_runs, name="killed-runs", daemon=True).start()
         return EmbeddedCluster(directory, self._supervisor, self._pids, held)
 
     def discard(self) -> None:
@@ -150,7 +156,7 @@ class EmbeddedLauncher:
 def _delete_killed_runs() -> None:
     """Delete what earlier runs left, while the job runs. The next run deletes what is left at the end of this one."""
     for path in killed_runs():
-        if delete_killed_run(path):
+        if delete_killed_run(path, keep_record=True):
             logger.info("deleted %s, which a killed run had left", path)
 
 

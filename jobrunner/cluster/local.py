@@ -26,6 +26,7 @@ from jobrunner.cluster.directory import (
     free_ports,
     locked,
 )
+from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
 from jobrunner.host import process_started
 from jobrunner.protocol.client import ClusterInfo, GetCluster
@@ -50,6 +51,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
             cluster.check_original()
+            mark_kept(directory)  # It may be that of a killed run, whose job now goes on.
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)

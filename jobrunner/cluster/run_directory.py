@@ -2,6 +2,9 @@
 
 Every process of a run holds a lock on the directory as long as it lives. The file `temporary` says that nobody needs
 the directory after that. A run that fails deletes this file, so that its directory is kept.
+
+The file also names the run's job and output. The job's only masters were in this directory, so the free lock proves
+that the job is dead and that its staged files can be deleted.
 """
 
 import contextlib
@@ -10,11 +13,31 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
+
+from jobrunner.errors import JobrunnerError
+from jobrunner.files import write_atomically
+from jobrunner.host import this_host
+from jobrunner.ids import JobId
+from jobrunner.protocol.values import HostInfo
+from jobrunner.storage.urls import is_local
+
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"
+_KEPT_S = 30 * 86_400  # How long the record of a job on a store waits for another run to its output.
+
+
+class RunJob(msgspec.Struct, frozen=True):
+    """The job of a run. `output` is canonical. `is_unique`: the id was drawn at random, so no other job has it."""
+
+    job: JobId
+    output: str
+    is_unique: bool
+    host: HostInfo
 
 
 def hold(path: Path) -> int:
@@ -28,6 +51,27 @@ def hold(path: Path) -> int:
 def mark_temporary(path: Path) -> None:
     """Allow later runs to delete the directory when no process holds it."""
     (path / TEMPORARY).touch(mode=0o600)
+
+
+def record_job(path: Path, job: JobId, output: str, *, is_unique: bool) -> None:
+    """Name the job of a temporary directory, before it is submitted."""
+    data = msgspec.json.encode(RunJob(job, output, is_unique, this_host()))
+    with contextlib.suppress(OSError):  # Without the record, the next run only names the job's files.
+        write_atomically(str(path / TEMPORARY), data, sync_file=False, sync_name=False)
+
+
+def job_of_run(path: Path) -> RunJob | None:
+    """Return what `record_job` wrote, or None."""
+    try:
+        return msgspec.json.decode((path / TEMPORARY).read_bytes(), type=RunJob)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def forget_job(path: Path) -> None:
+    """Delete the record of a killed run's job, whose staged files have been dealt with."""
+    with contextlib.suppress(OSError):
+        os.truncate(path / TEMPORARY, 0)
 
 
 def mark_kept(path: Path) -> None:
@@ -45,15 +89,32 @@ def killed_runs() -> list[Path]:
     return killed
 
 
-def delete_killed_run(path: Path) -> bool:
-    """Delete one of `killed_runs`, unless it is in use again. Return False if anything of it is left."""
-    with _locked_if_killed(path) as is_killed:
+def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
+    """Delete one of `killed_runs`, unless it is in use again, and what its job has staged beside a local output.
+
+    `keep_record`: keep the record of a job on a store, which only a run with that store's credentials can use.
+    Returns False if anything of the directory is left.
+    """
+    with _locked_if_killed(path) as is_killed, contextlib.suppress(FileNotFoundError):
         if is_killed:
             for entry in path.iterdir():
                 if entry.name != TEMPORARY:  # Deleted last: if this is interrupted, the next run deletes the rest.
                     _delete(entry)
+            job = job_of_run(path)
+            if job is not None and is_local(job.output):
+                _discard_staged(job)
+            elif job is not None and keep_record and time.time() - (path / TEMPORARY).stat().st_mtime < _KEPT_S:
+                return False
             shutil.rmtree(path, ignore_errors=True)
     return not path.exists()
+
+
+def _discard_staged(job: RunJob) -> None:
+    from jobrunner.commit.recovery import open_location
+
+    if job.is_unique:
+        with contextlib.suppress(JobrunnerError, OSError):  # Then the next run to the output names the files.
+            open_location(job.output).discard(job.job)
 
 
 def _delete(path: Path) -> None:
@@ -73,9 +134,17 @@ def _locked_if_killed(path: Path) -> Iterator[bool]:
         yield False
         return
     try:
-        yield _is_killed(descriptor)
+        yield _is_killed(descriptor) and not _is_of_another_machine(path)
     finally:
         os.close(descriptor)
+
+
+def _is_of_another_machine(path: Path) -> bool:
+    """On a shared file system, a lock may be visible only on the machine that holds it."""
+    job, here = job_of_run(path), this_host()
+    if job is None or (here.boot_id and job.host.boot_id == here.boot_id):
+        return False
+    return job.host.hostname != here.hostname
 
 
 def _is_killed(descriptor: int) -> bool:

@@ -14,13 +14,13 @@ import msgspec
 from jobrunner.commit.disk import Disk, PosixDisk, RetryPolicy, is_directory
 from jobrunner.commit.hdfs_disk import RenameDisk
 from jobrunner.commit.manifest import CommitRecord, decode_record
-from jobrunner.commit.paths import StagingPaths, parse_staging_path, staging_paths_at
+from jobrunner.commit.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
 from jobrunner.commit.publish import Publisher, inspect_output, retract
-from jobrunner.commit.staging import clean_up, find_instance
+from jobrunner.commit.staging import clean_up, find_instance, move_to_trash
 from jobrunner.commit.store_lock import unlock_output
 from jobrunner.commit.store_paths import ROOT, StorePaths, check_store_url, job_of_staging_path
 from jobrunner.commit.store_publish import StorePublisher
-from jobrunner.commit.store_staging import clean_up_store, inspect_store_output
+from jobrunner.commit.store_staging import clean_up_store, inspect_store_output, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
 from jobrunner.storage.capabilities import open_store
@@ -48,13 +48,15 @@ class Recovered(msgspec.Struct, frozen=True):
 class Leftover(msgspec.Struct, frozen=True):
     """Files that one job has left and that are not part of an output, or unfinished uploads, which name no job.
 
-    `is_decided`: there is a COMMIT.json, so the job can still be published.
+    `is_decided`: only `recover` may remove the files, because the job can still be published or holds the output that
+    it replaces. `path`: where the files are, for people.
     """
 
     job: JobId
     files: int = 0
     uploads: tuple[Staged, ...] = ()
     is_decided: bool = False
+    path: str = ""
 
 
 class OutputLocation(Protocol):
@@ -62,6 +64,11 @@ class OutputLocation(Protocol):
 
     def leftovers(self) -> list[Leftover]: ...
     def delete(self, leftover: Leftover) -> None: ...
+
+    def discard(self, job: JobId) -> None:
+        """Delete the files of a job whose masters are gone for good, unless it is decided. Raises OSError."""
+        ...
+
     def recover(self) -> list[Recovered]: ...
 
 
@@ -91,14 +98,43 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
         leftovers = []
         for job, paths in sorted(_staging_of(self.path, self.disk).items()):
             files = self._count_files(paths.staging) + self._count_files(paths.trash)
-            leftovers.append(Leftover(job, files, is_decided=self.disk.stat(paths.record) is not None))
+            path = paths.trash if self.disk.stat(paths.staging) is None else paths.staging
+            leftovers.append(Leftover(job, files, is_decided=self._is_decided(paths), path=path))
         return leftovers
 
     def delete(self, leftover: Leftover) -> None:
         clean_up(staging_paths_at(self.path, leftover.job), self.disk)
 
+    def discard(self, job: JobId) -> None:
+        paths = staging_paths_at(self.path, job)
+        if self._is_decided(paths):
+            return
+        # A publisher may outlive its masters for a moment. After the rename it can do nothing, so look again.
+        is_moved = self.disk.stat(paths.staging) is not None and move_to_trash(paths, self.disk)
+        if is_moved and self.disk.stat(paths.trashed(paths.record)) is not None:
+            self.disk.rename(paths.trash, paths.staging)
+        else:
+            clean_up(paths, self.disk)
+
     def recover(self) -> list[Recovered]:
         return recover(self.path, disk=self.disk)
+
+    def _is_decided(self, paths: StagingPaths) -> bool:
+        if self.disk.stat(paths.record) is not None:
+            return True
+        # A retraction that was killed has left the replaced output in the trash.
+        instances = [
+            Instance(f"{commit}/{name}")
+            for commit in (paths.commit, paths.trashed(paths.commit))
+            for name in self._names_in(commit)
+        ]
+        return any(self._names_in(instance.old) not in ([], [PLACEHOLDER]) for instance in instances)
+
+    def _names_in(self, directory: str) -> list[str]:
+        try:
+            return self.disk.list(directory)
+        except (FileNotFoundError, NotADirectoryError):
+            return []
 
     def _count_files(self, path: str) -> int:
         """Count files below a directory, even while others change it."""
@@ -197,7 +233,9 @@ class StoreOutput(msgspec.Struct, frozen=True):
             left = [file for file in files if file.startswith(f"{paths.staging}/") and file not in counted]
             # COMMIT.json alone was written by a publisher that woke up after the job was cleaned up.
             is_decided = paths.record in left and (paths.marker in left or paths.replaced in left)
-            leftovers.append(Leftover(job, len(left), is_decided=is_decided))
+            leftovers.append(
+                Leftover(job, len(left), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
+            )
         if uploads:
             leftovers.append(Leftover(JobId(""), uploads=tuple(uploads)))
         return leftovers
@@ -209,6 +247,16 @@ class StoreOutput(msgspec.Struct, frozen=True):
             unlock_output(self._paths(leftover.job), self.store)
         for upload in leftover.uploads:
             self.store.withdraw(upload)
+
+    def discard(self, job: JobId) -> None:
+        def is_undecided() -> bool:
+            return any(one.job == job and not one.is_decided for one in self.leftovers())
+
+        if is_undecided():
+            # A publisher may outlive its masters for a moment. Without its reservation it leaves the old output alone.
+            withdraw_all(self._paths(job), self.store)
+            if is_undecided():
+                self.delete(Leftover(job))
 
     def recover(self, retry: RetryPolicy = _RETRY) -> list[Recovered]:
         """Publish every decided job. The result is sorted by job id. Safe to repeat. Raises CorruptData, OSError."""

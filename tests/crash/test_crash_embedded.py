@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.host import process_alive
+from jobrunner.ids import job_id_from_number
 from jobrunner.testing.local import descendants, wait_until
 
 JOB = """
@@ -128,10 +129,16 @@ def test_what_a_killed_run_leaves_is_deleted_and_what_a_failed_one_keeps_is_not(
     [left] = set(tmp.iterdir()) - {kept}
     assert gc(tmp) == f"{left}: of a run that was killed\n"
     assert gc(tmp, "--delete") == f"deleted: {left}\n"
+    assert not run.left()
     kill_a_run(tmp_path, tmp)
+    assert run.left(), "the killed run has a staging directory"
+    unknown = tmp_path / f".out.jr-{job_id_from_number(1)}"
+    unknown.mkdir()
     with embedded(tmp_path, map_s=0.5) as run:
-        run.end()
+        _, said = run.end()
         assert run.process.returncode == 0
+    assert run.left() == [unknown.name]
+    assert said.count("jobrunner gc") == 1 and str(unknown) in said
     assert list(tmp.iterdir()) == [kept]
 
 

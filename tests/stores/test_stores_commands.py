@@ -4,16 +4,19 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
 
+from jobrunner.cluster.run_directory import killed_runs
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.ids import job_id_from_number
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore
+from jobrunner.testing.local import wait_until
 from tests.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.stores.servers import KEY, SECRET, StoreServer
 from tests.unit.commit_fixtures import prepare, run_job
@@ -97,3 +100,41 @@ def test_what_the_dead_left_is_shown_and_deleted(shell: Shell, store: ObjectStor
     assert f"deleted: {job_id_from_number(2)}" in shell.run("gc", f"s3://{path}", "--delete", "--yes")
     assert not store.uploads(path) and len(files(store, path)) == 3
     assert seen_by_readers(store, path) == expected(make_commit(store, 1, path=path), 2)
+
+
+HELD_JOB = """
+import os, time
+from jobrunner import Job
+
+def copy(line):
+    if line == "hold" and not os.path.exists({flag!r}):
+        open({flag!r}, "w").close()
+        time.sleep(300)
+    yield line, 1
+
+job = Job(map=copy)
+"""
+
+
+def test_next_run_deletes_what_a_killed_run_has_staged(
+    shell: Shell, store: ObjectStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, flag = "test/commands/killed", tmp_path / "held"
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    (tmp_path / "job.py").write_text(HELD_JOB.format(flag=str(flag)))
+    (tmp_path / "in.txt").write_text("aaaa\nhold\n")
+    words = ["run", "job.py", "in.txt", "--output", f"s3://{path}", "--masters", "1", "--slots", "1"]
+    words += ["--set", "input.split_bytes=5"]
+    with subprocess.Popen([sys.executable, "-m", "jobrunner", *words], cwd=tmp_path) as run:
+        try:
+            wait_until(flag.exists, what="the second map")
+        finally:
+            run.kill()
+    wait_until(killed_runs, what="the end of the run's processes")
+    assert store.uploads(path) and files(store, path)
+
+    said = shell.run(*words)
+
+    assert len(files(store, path)) == 3 and not store.uploads(path)
+    assert "jobrunner gc" not in said

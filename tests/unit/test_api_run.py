@@ -42,6 +42,9 @@ class FakeCluster:
     def on_crash_loop(self, tell: Callable[[str], None]) -> None:
         pass
 
+    def begin_job(self, job: str, output: str, *, is_unique: bool) -> None:
+        pass
+
     def keep(self) -> None:
         self.kept = True
 

@@ -1,0 +1,66 @@
+"""Before a run, deletes what killed runs have staged for its output, and names what may still be needed."""
+
+import logging
+import shlex
+from collections.abc import Callable, Container
+
+from jobrunner.cluster.run_directory import forget_job, job_of_run, killed_runs
+from jobrunner.commit.checks import canonical_output
+from jobrunner.commit.recovery import Leftover, OutputLocation, open_location
+from jobrunner.errors import JobrunnerError
+from jobrunner.ids import JobId
+from jobrunner.spec.settings import Settings
+from jobrunner.storage.filesystem import use_config_dir
+from jobrunner.storage.urls import canonical_url, is_local, shown_url
+
+logger = logging.getLogger(__name__)
+
+_NAMED_MAX = 5
+
+
+def tidy_output(url: str, job: JobId, settings: Settings, running: Callable[[], Container[str]] = frozenset) -> None:
+    """Prepare an output for `job`. `running` returns the jobs that are known to clean up after themselves.
+
+    Leftovers never keep a job from running, so errors are left to the checks of the output.
+    """
+    try:
+        use_config_dir(settings.storage.config_dir)
+        output = canonical_output(url) if is_local(url) else canonical_url(url)
+        location = open_location(output)
+        _discard_killed(location, output, job)
+        leftovers = [one for one in location.leftovers() if one.job != job]
+    except (JobrunnerError, OSError) as error:
+        logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
+        return
+    if not leftovers:
+        return
+    known, shown = running(), shown_url(output)
+    if any(one.job in known for one in leftovers):  # Unfinished uploads name no job, and may be that one's.
+        leftovers = [one for one in leftovers if one.job and one.job not in known]
+    for one in leftovers[:_NAMED_MAX]:
+        logger.warning("output %s: %s", shown, _describe(one, shlex.quote(shown)))
+    if len(leftovers) > _NAMED_MAX:
+        logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _NAMED_MAX)
+
+
+def _discard_killed(location: OutputLocation, output: str, job: JobId) -> None:
+    for path in killed_runs():
+        killed = job_of_run(path)
+        if killed is None or killed.output != output:
+            continue
+        # An id that the user chose may be in use again elsewhere, unless it is this run that takes it over.
+        if killed.is_unique or killed.job == job:
+            location.discard(killed.job)
+        forget_job(path)
+
+
+def _describe(leftover: Leftover, output: str) -> str:
+    gc = f"`jobrunner gc {output} --delete`"
+    if not leftover.job:
+        return f"there are {len(leftover.uploads)} unfinished uploads; if no other job runs there, {gc} deletes them"
+    if leftover.is_decided:
+        return (
+            f"job {leftover.job} has not finished its commit. Its files in {leftover.path} are kept, with any output "
+            f"that it replaces: see `jobrunner recover {output}` and `jobrunner gc {output}`"
+        )
+    return f"job {leftover.job} has staged files in {leftover.path}; if it no longer runs, {gc} deletes them"
