@@ -90,7 +90,8 @@ spec:
             - { name: data, mountPath: /data }
             - { name: secret, mountPath: /secret, readOnly: true }
             - { name: secret, mountPath: /etc/jobrunner, readOnly: true }
-          resources: { requests: { cpu: "2", memory: 2Gi } }
+          # A worker takes its slots and its memory from the limits. Without them it would use the whole node.
+          resources: { requests: { cpu: "2", memory: 2Gi }, limits: { cpu: "2", memory: 2Gi } }
       volumes:
         - { name: secret, secret: { secretName: jobrunner, defaultMode: 0400 } }
         - { name: data, emptyDir: {} } # Map output; it can be made again.

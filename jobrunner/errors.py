@@ -7,6 +7,7 @@
       JobKilled       somebody killed the job                             exit 4
       Refused         a rule forbids it: trying again will not help       exit 2
         NotLeader, SessionEnded, OutputBusy, JobEnded, Denied, CommitRefused, LockBusy, Compacted
+        DirectoryCopied  a copy of a worker's directory is in use         exit 75
         UnknownJob
           UnknownTask   the job has no such stage, task or attempt
         MemberRefused   the masters refuse a change of their group
@@ -26,6 +27,8 @@ again there.
 """
 
 from typing import Any, ClassVar
+
+START_AGAIN = 75  # Exit status of a worker that must be started again.
 
 
 class JobrunnerError(Exception):
@@ -74,6 +77,15 @@ class NotLeader(Refused):
 
 class SessionEnded(Refused):
     """The worker's session has ended. The worker must kill its slots, register again, and report its map output."""
+
+
+class DirectoryCopied(Refused):
+    """A live worker has the uuid of this worker's directory. The worker must take a new one, and start again.
+
+    Field `number`: a worker number that is free.
+    """
+
+    exit_status = START_AGAIN
 
 
 class UnknownJob(Refused):
@@ -166,7 +178,7 @@ _BY_NAME: dict[str, type[JobrunnerError]] = {
         JobrunnerError, SpecError, TaskError, Fatal, JobKilled, Refused, NotLeader, SessionEnded, UnknownJob,
         UnknownTask, OutputBusy, JobEnded, CommitRefused, LockBusy, LockLost, LockInDoubt, Compacted, MemberRefused,
         MemberBehind, QuorumAtRisk, Denied, Unavailable, Unknown, ChangePending, CorruptData, StorageFailed, StageGone,
-        LogTooNew,
+        LogTooNew, DirectoryCopied,
     )
 }  # fmt: skip
 

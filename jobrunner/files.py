@@ -243,10 +243,15 @@ def write_atomically(
     files = files or RealFiles(waits=False)
     temporary = f"{path}.{os.getpid()}.{get_ident()}{TEMPORARY}"  # Others may write the same file now.
     with name_in_errors(path):
-        with contextlib.closing(files.create(temporary)) as file:
-            file.append(b"".join(pieces))
-            if sync_file:
-                file.sync()
-        files.rename(temporary, path)
+        try:
+            with contextlib.closing(files.create(temporary)) as file:
+                file.append(b"".join(pieces))
+                if sync_file:
+                    file.sync()
+            files.rename(temporary, path)
+        except OSError:
+            with contextlib.suppress(OSError):  # A partial file would keep a full disk full.
+                files.unlink(temporary)
+            raise
         if sync_name:
             files.sync_dir(os.path.dirname(path))

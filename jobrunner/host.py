@@ -1,6 +1,8 @@
 """This machine, and its processes. If a process on the same machine has died, others notice at once, without a
 timeout."""
 
+import contextlib
+import math
 import os
 import socket
 from functools import cache
@@ -11,7 +13,7 @@ from jobrunner.protocol.values import HostInfo
 from jobrunner.rpc.address import ip_of
 from jobrunner.spec.settings import Settings, WebSection
 
-_CONTAINER = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 @cache
@@ -29,8 +31,37 @@ def this_host() -> HostInfo:
 
 
 def processors() -> int:
-    """Return the number of processors that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    """Return the number of CPUs that this process may use: its affinity, or its cgroup's quota, rounded up."""
+    counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for group in _cgroups("cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            if len(numbers := _limits(group, *names)) == 2:
+                counts.append(math.ceil(numbers[0] / numbers[1]))
+    return min(counts)
+
+
+def _cgroups(controller: str) -> list[Path]:
+    """Return the directories of this process's cgroups (v1 and v2) and of their ancestors, whose limits apply too.
+
+    A container may see its own cgroup at the root, so some of the directories may not exist.
+    """
+    groups = [_CGROUPS, _CGROUPS / controller]
+    with contextlib.suppress(OSError):
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or controller in controllers.split(","):
+                own = Path(path.lstrip("/"))
+                groups += [_CGROUPS / (controller if controllers else "") / one for one in (own, *own.parents)]
+    return list(dict.fromkeys(groups))
+
+
+def _limits(group: Path, *names: str) -> list[int]:
+    """Return the positive numbers in files of a cgroup. Without a limit, a file is missing or says "max" or -1."""
+    try:
+        words = [word for name in names for word in (group / name).read_text().split()]
+    except OSError:
+        return []
+    return [int(word) for word in words if word.isdecimal() and int(word)]
 
 
 def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = None) -> int:
@@ -40,16 +71,13 @@ def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = N
 
 
 def machine_bytes() -> int:
-    """Return the memory of the machine, or of the container if that is less."""
+    """Return the memory of the machine, or the limit of this process's cgroup if that is less."""
     try:
         sizes = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     except (OSError, ValueError):
         return 0
-    for name in _CONTAINER:
-        try:
-            sizes.append(int(Path(name).read_text()))
-        except (OSError, ValueError):  # There is no limit: the file is missing or says "max".
-            continue
+    for group in _cgroups("memory"):
+        sizes += _limits(group, "memory.max") + _limits(group, "memory.limit_in_bytes")
     return min(sizes)
 
 

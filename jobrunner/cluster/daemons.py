@@ -23,7 +23,7 @@ from jobrunner.cluster.directory import (
     prepare_joining,
     set_aside,
 )
-from jobrunner.errors import CorruptData, JobrunnerError, SpecError
+from jobrunner.errors import START_AGAIN, CorruptData, JobrunnerError, SpecError
 from jobrunner.gc_pause import gc_paused
 from jobrunner.host import pages_address
 from jobrunner.ids import MemberId
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _LOCK_S = 10.0  # Several daemons of one directory may start at the same time.
-START_AGAIN = 75  # Exit status that asks the supervisor to start the worker again.
 SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop delays the thread that writes the log.
 
 
@@ -120,7 +119,7 @@ def serve_worker_of(
 ) -> int:
     """Run worker `number` of a cluster directory in this process, with a fork server that was started before.
 
-    Returns the exit status. START_AGAIN: somebody deleted the worker's directory, but not the cluster's.
+    Returns the exit status. START_AGAIN: the worker's directory was deleted (but not the cluster's), or was a copy.
     """
     with gc_paused():
         import_aiohttp()

@@ -7,7 +7,7 @@ Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import count
 
 import msgspec
@@ -51,7 +51,7 @@ class SessionTable:
         session = self.live.get(self.by_directory.get(directory, SessionId(-1)))
         return session if session is not None and session.process == process else None
 
-    def free_number(self, directory: str, wanted: int, host: str) -> int:
+    def free_number(self, directory: str, wanted: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
         """Return the number for a worker of this directory that calls itself worker-`wanted`.
 
         Each machine may count its workers from 0. So if a worker of another host has the number, it gets a free one,
@@ -61,7 +61,7 @@ class SessionTable:
         preferred = before.name if before is not None else wanted
         if not self._number_counts[preferred]:  # The search below reads all workers.
             return preferred
-        taken = {one.name for one in self.live.values() if one.directory != directory and one.host.hostname != host}
+        taken = {one.name for one in self.live.values() if one.directory != directory and not is_same_machine(one)}
         if before is not None and before.name not in taken:
             return before.name
         return wanted if wanted not in taken else next(number for number in count() if number not in taken)

@@ -22,12 +22,14 @@ from jobrunner.locks.limits import limits_of
 from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master import views
 from jobrunner.master.backup import Backup, BackupInfo, encode_backup
+from jobrunner.master.clones import CloneWatch
 from jobrunner.master.commands import LEVEL, AnyCommand, CommandEntry, RunOperation, decode_entry, encode_entry
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.controller import GAP_S, Controller, LeaderLimits, Proposal
 from jobrunner.master.corruption_monitor import CorruptionMonitor
 from jobrunner.master.failpoints import pass_failpoints
 from jobrunner.master.fair_share import sharing_rules
+from jobrunner.master.leases import beat_ms_of
 from jobrunner.master.lock_requests import begin
 from jobrunner.master.membership import GroupMembership
 from jobrunner.master.notifications import send_notices
@@ -41,7 +43,7 @@ from jobrunner.master.testimony import PATH as TESTIMONY_PATH
 from jobrunner.master.testimony import Witness
 from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
-from jobrunner.protocol.worker import Instruct
+from jobrunner.protocol.worker import Instruct, OfferBlocks, RegisterWorker, WorkerHeartbeat
 from jobrunner.raft.driver import Driver
 from jobrunner.raft.messages import Member
 from jobrunner.raft.pending import complete_future
@@ -119,6 +121,7 @@ class MasterServer:
         self._beacon_at = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
+        self._clones = CloneWatch()
         self._links = self._make_links()
         self._server = RpcServer(
             cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=self,
@@ -407,8 +410,25 @@ class MasterServer:
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if peer.peer.role == "worker":
+            if isinstance(message, RegisterWorker):
+                await self._refuse_clone(message, peer)
+            elif isinstance(message, WorkerHeartbeat | OfferBlocks):
+                self._clones.heard(message.session, peer)
             self._workers[peer.peer.identity] = peer
         return await self._requests.answer(message)
+
+    async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
+        """Raise DirectoryCopied if another live process has the directory that a worker registers."""
+        self.leading()
+        sessions = self.state.sessions
+        session = sessions.live.get(sessions.by_directory.get(message.directory, SessionId(-1)))
+        if session is None or session.process == message.process:
+            return
+        # After an ordinary restart the old connection is closed, and the new process need not wait.
+        if any(other is not peer and other.peer.identity == message.directory for other in self._server.connections):
+            beat_ms = beat_ms_of(self.settings.session, len(sessions.live))
+            wait_ms = min(2 * beat_ms, self.settings.limits.call_timeout_ms // 2)
+            await self._clones.refuse_if_alive(sessions, session, wait_s=wait_ms / 1000)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
         if isinstance(message, RaftFrame):

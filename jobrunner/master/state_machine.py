@@ -14,6 +14,7 @@ from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master import lost_output, transitions
 from jobrunner.master.commands import (
+    HOSTS_LEVEL,
     Assign,
     BeginClient,
     CommandEntry,
@@ -86,7 +87,14 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
     known = state.sessions.find_process(command.directory, command.process)
     if known is not None:
         return known.id
-    number = state.sessions.free_number(command.directory, command.name, command.host.hostname)
+
+    def is_same_machine(other: WorkerSession) -> bool:
+        if state.level < HOSTS_LEVEL:
+            return other.host.hostname == command.host.hostname
+        # Cloned machines may have one host name.
+        return other.host == command.host and other.address.rpartition(":")[0] == command.address.rpartition(":")[0]
+
+    number = state.sessions.free_number(command.directory, command.name, is_same_machine)
     session = WorkerSession(
         SessionId(state.locks.next_token()), command.directory, command.process, number, command.address,
         command.pid, command.host, command.slots, command.capacity,

@@ -260,7 +260,9 @@ class WorkerSection(Section, frozen=True):
     bind: Annotated[
         str, about("address or address:port on which a worker listens, such as 0.0.0.0; empty: its advertised address")
     ] = ""
-    slots: Annotated[int, about("attempts at once; 0 means the machine's processors divided by its workers", ge=0)] = 0
+    slots: Annotated[
+        int, about("attempts at once; 0: the CPUs of the worker's own machine, which `cluster up` divides", ge=0)
+    ] = 0
     memory_bytes: Annotated[
         int,
         about("private memory of all attempts at once, shared by slots; 0: 3/4 of the machine's (or container's)",

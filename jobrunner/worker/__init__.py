@@ -9,6 +9,7 @@
 - `attempts` decides what runs, without any I/O. `prefetch` has the states of a slot.
 - `agent` is the process that does what `attempts` decides. `master_session` is its session with the masters, `pool` its
   child processes, `artifact_cache` what it fetches for attempts, `ipc` the messages between all these processes.
+  `janitor` deletes the files of ended jobs.
 - `forkserver` and `slot` are the child processes. `map_task`, `reduce_task` and `commit_task` run attempts.
 - `context` is what user code sees: `task()`, `counter()`, `param()`.
 - `replay` runs a failed attempt again, in the process of the user who debugs it.

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import shutil
 import time
 import uuid
 from collections import deque
@@ -19,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.errors import CorruptData, JobEnded, JobrunnerError, Refused, Unavailable, UnknownJob
+from jobrunner.errors import CorruptData, DirectoryCopied, JobEnded, JobrunnerError, Refused, Unavailable, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.host import this_host
 from jobrunner.ids import JobId, SlotOwner, Token
@@ -46,12 +45,14 @@ from jobrunner.worker.directory import (
     drop_job,
     jobs_left,
     open_directory,
+    write_new_identity,
 )
 from jobrunner.worker.forkserver import ForkServerHandle
 from jobrunner.worker.http_server import WorkerParts, make_server
+from jobrunner.worker.janitor import Janitor
 from jobrunner.worker.load import watch_load
 from jobrunner.worker.log_store import LogStore
-from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory, prune_logs
+from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory
 from jobrunner.worker.master_session import MasterSession
 from jobrunner.worker.memory import MemoryWatch, Watched, memory_message, memory_share
 from jobrunner.worker.pool import ImportFailure, Pool
@@ -116,17 +117,29 @@ class Agent:
         parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
         self._people = self._server.people = LazyHandler("jobrunner.web.on_worker", parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings)
-        identity = self._directory.uuid, uuid.uuid4().hex, config.name, self.address, os.getpid()
+        jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
+        self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
+        number = config.name if self._directory.number is None else self._directory.number
+        identity = self._directory.uuid, uuid.uuid4().hex, number, self.address, os.getpid()
         hello = RegisterWorker(*identity, this_host(), config.slots, config.capacity)
         self._session = MasterSession(self, self._core, self._masters, hello, self._settings, self._directory.check)
         logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
-        self._spawn(self._session.run())
+        self._spawn(self._keep_session())
+        self._spawn(self._janitor.run())
         self._spawn(self._tick())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
         try:
             return await self._stopping
         finally:
             await self._shut_down()
+
+    async def _keep_session(self) -> None:
+        try:
+            await self._session.run()
+        except DirectoryCopied as error:
+            logger.warning("%s: this worker takes a new identity and starts again", error)
+            write_new_identity(self._directory.path, self.config.cluster_id, error.fields.get("number"))
+            self.stop(error.exit_status)
 
     def stop(self, status: int = 0) -> None:
         """End `run` with this exit status, unless it is already ending with another one."""
@@ -432,7 +445,7 @@ class Agent:
         self._keep_for_replay(start)
         scratch = self._scratch.pop(slot, None)
         if scratch is not None:
-            self._spawn(asyncio.to_thread(shutil.rmtree, scratch, True))
+            self._janitor.delete([scratch])
         self.perform(self._core.slot_exited(slot, cause, message, self._pool.tail(slot), not_begun))
 
     def on_fork_server_lost(self) -> None:
@@ -469,16 +482,8 @@ class Agent:
 
     def _forget(self, job: JobId) -> None:
         self._pool.forget(job)
-        try:
-            trash = drop_job(self._directory, job, self._artifacts.forget(job))
-        except OSError as error:
-            logger.warning("%s: its files stay: %s", job, error)
-        else:
-            self._spawn(asyncio.to_thread(shutil.rmtree, trash, True))
-        limits = self._settings.limits
-        self._spawn(
-            asyncio.to_thread(prune_logs, self.config.cluster_dir, limits.jobs_kept_max + limits.jobs_running_max)
-        )
+        blobs = self._artifacts.forget(job, self._core.jobs())
+        self._janitor.delete(drop_job(self._directory, job, blobs))
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
         known = jobs | self._core.jobs()

@@ -108,11 +108,13 @@ class ArtifactCache:
         """Jobs whose plans are here."""
         return {plan.job for plan in self._plans.values()}
 
-    def forget(self, job: JobId) -> list[Hash]:
-        """Drop a job's artifacts. Return the blobs that no other job here uses."""
+    def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
+        """Drop a job's artifacts. Return the blobs that no other job here uses. `running`: the jobs with attempts."""
         dropped: set[Hash] = set()
         for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
+        if running <= self.jobs():  # All needed blobs are known. Others came for attempts that never read them.
+            dropped |= {Hash(name) for _, name in self._files}
         used = {kept.code for kept in self._plans.values()} | set(self._plans)
         for blob in dropped - used:
             self._files.pop(("blob", blob), None)

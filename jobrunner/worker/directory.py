@@ -1,6 +1,6 @@
 """The directory of a worker on the local disk.
 
-    worker-N/directory.json          {"uuid", "cluster_id"}, written once
+    worker-N/directory.json          {"uuid", "cluster_id"}; replaced only if the directory turns out to be a copy
     worker-N/blobs/<hash>            plans and code, checked against their hash
     worker-N/answers/<job>/...       long MapOutputs and Winners, as files that slots read
     worker-N/scratch/<job>/slot-1/   of one slot; emptied after each attempt, deleted after the slot has exited
@@ -42,11 +42,12 @@ _OF_JOBS = ("answers", "scratch", "blocks")  # Each has one directory for each j
 
 
 class Directory(msgspec.Struct, frozen=True):
-    """A worker's directory, locked by this process. Its `uuid` never changes."""
+    """A worker's directory, locked by this process. Its `uuid` identifies the worker across restarts."""
 
     path: str
     uuid: DirectoryId
     lock: int  # The descriptor that holds the lock.
+    number: int | None = None  # Of a copy, whose original has the N of worker-N.
 
     def below(self, *names: str) -> str:
         return os.path.join(self.path, *names)
@@ -70,8 +71,7 @@ def open_directory(path: str, cluster_id: str) -> Directory:
             raise SpecError(f"{os.path.dirname(path)} is gone", path=path) from None
     file = os.path.join(path, IDENTITY_FILE)
     if not os.path.exists(file):
-        text = json.dumps({"uuid": uuid.uuid4().hex, "cluster_id": cluster_id})
-        write_atomically(file, text.encode())
+        write_new_identity(path, cluster_id)
     lock = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -88,7 +88,13 @@ def open_directory(path: str, cluster_id: str) -> Directory:
     if owner != cluster_id:
         os.close(lock)
         raise SpecError(f"{path} belongs to cluster {owner}, not {cluster_id}", path=path)
-    return Directory(path, directory_id, lock)
+    return Directory(path, directory_id, lock, identity.get("number"))
+
+
+def write_new_identity(path: str, cluster_id: str, number: int | None = None) -> None:
+    """Give the directory at `path` a uuid that no other has. Raises OSError."""
+    identity = {"uuid": uuid.uuid4().hex, "cluster_id": cluster_id} | ({} if number is None else {"number": number})
+    write_atomically(os.path.join(path, IDENTITY_FILE), json.dumps(identity).encode())
 
 
 def is_available(path: str, cluster_id: str) -> bool:
@@ -175,10 +181,30 @@ def empty_directory(path: str) -> None:
     with scan as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
-                shutil.rmtree(entry.path, ignore_errors=True)
+                remove_tree(entry.path)
             else:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(entry.path)
+
+
+def remove_tree(path: str) -> bool:
+    """Delete a directory or a file, also directories that user code made read-only. Return False if some is left."""
+    with contextlib.suppress(OSError):
+        os.unlink(path)
+    shutil.rmtree(path, ignore_errors=True)
+    if os.path.isdir(path):
+        _make_writable(path)
+        for parent, directories, _ in os.walk(path):
+            for name in directories:
+                _make_writable(os.path.join(parent, name))
+        shutil.rmtree(path, ignore_errors=True)
+    return not os.path.lexists(path)
+
+
+def _make_writable(directory: str) -> None:
+    if not os.path.islink(directory):
+        with contextlib.suppress(OSError):
+            os.chmod(directory, 0o700)
 
 
 def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> None:
@@ -199,22 +225,31 @@ def jobs_left(directory: Directory) -> set[JobId]:
     return {JobId(name) for folder in _OF_JOBS for name in os.listdir(directory.below(folder))}
 
 
-def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> str:
+def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
     """Move all files of a job into the trash, so that the job could start again here at once.
 
-    Returns the directory that the caller must delete, which may take long. Raises OSError.
+    Returns the paths that the caller must delete, which may take long. On a full disk even a rename can fail. Then
+    the path is the original one.
     """
-    trash = directory.below("trash", uuid.uuid4().hex)
-    os.mkdir(trash, mode=0o700)
-    for folder in _OF_JOBS:
-        with contextlib.suppress(FileNotFoundError):
-            os.rename(directory.below(folder, job), os.path.join(trash, folder))
-    for blob in blobs:
-        with contextlib.suppress(FileNotFoundError):
+    paths = [directory.below(folder, job) for folder in _OF_JOBS]
+    for blob in blobs:  # At once, because the next job may have the same code.
+        with contextlib.suppress(OSError):
             os.unlink(blob_file(directory, blob))
-        with contextlib.suppress(FileNotFoundError):  # Only jobs with side files have one.
-            os.rename(f"{blob_file(directory, blob)}.files", os.path.join(trash, blob))
-    return trash
+    with contextlib.suppress(OSError):
+        # Side files and unfinished files have names that begin with the hash.
+        names = os.listdir(directory.below("blobs"))
+        paths += [directory.below("blobs", name) for name in names if name.partition(".")[0] in blobs]
+    doomed = []
+    for path in paths:
+        trash = directory.below("trash", uuid.uuid4().hex)
+        try:
+            os.rename(path, trash)
+        except OSError:
+            if os.path.lexists(path):
+                doomed.append(path)
+        else:
+            doomed.append(trash)
+    return doomed
 
 
 def delete_leftovers(directory: Directory) -> None:
@@ -223,7 +258,7 @@ def delete_leftovers(directory: Directory) -> None:
     This agent does not know the jobs of the blobs, so it could never delete them later. It fetches again what it needs.
     """
     for folder in ("answers", "blobs", "scratch", "trash"):
-        shutil.rmtree(directory.below(folder), ignore_errors=True)
+        empty_directory(directory.below(folder))  # On a full disk, a deleted directory could not be made again.
         make_directories(directory.below(folder), levels=1)
 
 

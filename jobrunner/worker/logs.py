@@ -5,19 +5,25 @@
 
 A log keeps the first bytes, up to a limit, and a last line that says how many were dropped. The end of both streams
 stays in memory for the report of a failure. A file is created at its first byte. All agents of a host share these
-directories, and delete those of the oldest jobs.
+directories, and delete those of the oldest jobs if there are too many or if they fill the disk.
 """
 
+import contextlib
+import logging
 import os
 import shutil
 from collections import deque
+from collections.abc import Container
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from jobrunner.files import make_directories, start_of, write_atomically
 from jobrunner.ids import AttemptId, JobId
 
+logger = logging.getLogger(__name__)
+
 STREAMS = ("stdout", "stderr", "traceback")
+_LOW_SHARE, _LOW_BYTES = 10, 1 << 30  # A disk is nearly full with less than a tenth, and less than 1 GiB, free.
 
 
 class Tail:
@@ -64,7 +70,7 @@ class StreamLog:
     def close(self) -> None:
         """Write how many bytes were dropped, and close the file."""
         if self._file is not None:
-            with self._file as file:
+            with contextlib.suppress(OSError), self._file as file:  # A full disk must not end the agent.
                 if self._dropped:
                     file.write(f"\n[{self._dropped} more bytes dropped: attempt.log_bytes_max]\n".encode())
             self._file = None
@@ -129,15 +135,55 @@ def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, 
         return LogRead(b"", 0, 0) if os.path.isdir(os.path.join(cluster_dir, "jobs", attempt.job)) else None
 
 
-def prune_logs(cluster_dir: str, jobs_max: int) -> None:
-    """Delete the logs of all but the newest jobs. Job ids sort by time. Several agents may do this at once."""
+def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None = None) -> None:
+    """Delete the logs of all but the newest jobs. Job ids sort by time. Several agents may do this at once.
+
+    With `running`, also delete the logs of other jobs if they fill the disk. Raises OSError.
+    """
     jobs = os.path.join(cluster_dir, "jobs")
     try:
         names = sorted(os.listdir(jobs))
     except FileNotFoundError:
         return
-    for name in names[: max(0, len(names) - jobs_max)]:
+    surplus = max(0, len(names) - jobs_max)
+    for name in names[:surplus]:
         shutil.rmtree(os.path.join(jobs, name), ignore_errors=True)
+    if running is not None:
+        _make_room(jobs, [os.path.join(jobs, name) for name in names[surplus:] if name not in running])
+
+
+def _make_room(jobs: str, oldest_first: list[str]) -> None:
+    """On a disk that is short of bytes or inodes, delete logs until the rest takes no more than is free.
+
+    So small logs stay on a disk that something else has nearly filled: deleting them would not help.
+    """
+    disk = os.statvfs(jobs)
+    free_bytes, free_inodes = disk.f_bavail * disk.f_frsize, disk.f_favail
+    lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_SHARE, _LOW_BYTES)
+    lacks_inodes = free_inodes < disk.f_files // _LOW_SHARE
+    if not (lacks_bytes or lacks_inodes):
+        return
+    usages = [_usage(path) for path in oldest_first]
+    excess_bytes = sum(size for size, _ in usages) - free_bytes if lacks_bytes else 0
+    excess_inodes = sum(inodes for _, inodes in usages) - free_inodes if lacks_inodes else 0
+    for path, (size, inodes) in zip(oldest_first, usages, strict=True):
+        if excess_bytes <= 0 and excess_inodes <= 0:
+            return
+        logger.warning("the disk is nearly full: deleting the logs in %s", path)
+        shutil.rmtree(path, ignore_errors=True)
+        excess_bytes -= 2 * size  # The logs take less, and as much more is free.
+        excess_inodes -= 2 * inodes
+
+
+def _usage(path: str) -> tuple[int, int]:
+    """Return the bytes and the inodes that a directory occupies."""
+    size = inodes = 0
+    for parent, _, files in os.walk(path):
+        for name in (".", *files):
+            with contextlib.suppress(OSError):
+                size += os.lstat(os.path.join(parent, name)).st_blocks * 512
+                inodes += 1
+    return size, inodes
 
 
 # --- files for replay -------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from jobrunner.commit.committer import committer_for
-from jobrunner.errors import Denied, JobrunnerError, Refused, SessionEnded, Unavailable, UnknownJob
+from jobrunner.errors import Denied, DirectoryCopied, JobrunnerError, Refused, SessionEnded, Unavailable, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.planner.plan import JobPlan
@@ -136,7 +136,7 @@ class MasterSession:
         self._report_due.set()
 
     async def run(self) -> None:
-        """Run for ever. Raises Denied if the masters refuse this worker, CorruptData if its directory is gone."""
+        """Run for ever. Raises Denied or DirectoryCopied if the masters refuse, CorruptData without a directory."""
         while True:
             blocks = await self._owner.find_blocks()
             registered = await self._ask(self._hello, Registered)
@@ -272,11 +272,11 @@ class MasterSession:
         return rows
 
     async def _ask(self, message: msgspec.Struct, kind: type[_Reply]) -> _Reply:
-        """Ask the leader until there is an answer. Raises SessionEnded, Denied, CorruptData."""
+        """Ask the leader until there is an answer. Raises SessionEnded, Denied, DirectoryCopied, CorruptData."""
         while True:
             try:
                 answer = await self._masters.call(message)
-            except (SessionEnded, Denied):
+            except (SessionEnded, Denied, DirectoryCopied):
                 raise
             except (Unavailable, Refused) as error:
                 logger.warning("%s: %s", type(message).__name__, error)

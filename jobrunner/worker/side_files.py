@@ -29,7 +29,7 @@ def enter_files(files: Sequence[SideFile], code_file: str) -> None:
     """
     directory = f"{code_file}.files"
     if not os.path.isdir(directory):
-        made = tempfile.mkdtemp(prefix="files-", dir=os.path.dirname(code_file))
+        made = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}-", dir=os.path.dirname(code_file))
         try:
             _write_files(files, made)
             os.rename(made, directory)

@@ -1,5 +1,6 @@
 """The small parts of a worker: logs, files, frames, the task context, the border to user code."""
 
+import errno
 import io
 import itertools
 import os
@@ -100,6 +101,21 @@ def test_what_an_earlier_process_kept_for_attempts_goes_at_start(tmp_path: Path)
     files.keep_blob(directory, blob_hash(data), data)
     files.delete_leftovers(directory)
     assert list((tmp_path / "w" / "blobs").iterdir()) == []
+    os.close(directory.lock)
+
+
+def test_job_is_deleted_in_place_if_the_disk_refuses_renames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    directory, blob = files.open_directory(str(tmp_path), "c"), blob_hash(b"code")
+    files.keep_blob(directory, blob, b"code")
+    for name in ("blocks/j-1/map", "scratch/j-1/slot-0", f"blobs/{blob}.files", f"blobs/{blob}.files-unfinished"):
+        (tmp_path / name / "read-only").mkdir(parents=True)
+        (tmp_path / name).chmod(0o500)
+    monkeypatch.setattr(os, "rename", refuse)
+    assert all(files.remove_tree(path) for path in files.drop_job(directory, JobId("j-1"), [blob]))
+    assert list(tmp_path.glob("*/*")) == []
     os.close(directory.lock)
 
 
