@@ -4,7 +4,7 @@ import logging
 import shlex
 from collections.abc import Callable, Container
 
-from jobrunner.cluster.run_directory import forget_job, job_of_run, killed_runs
+from jobrunner.cluster.run_directory import forget_job, killed_runs_of
 from jobrunner.commit.checks import canonical_output
 from jobrunner.commit.recovery import Leftover, OutputLocation, open_location
 from jobrunner.errors import JobrunnerError
@@ -44,10 +44,7 @@ def tidy_output(url: str, job: JobId, settings: Settings, running: Callable[[], 
 
 
 def _discard_killed(location: OutputLocation, output: str, job: JobId) -> None:
-    for path in killed_runs():
-        killed = job_of_run(path)
-        if killed is None or killed.output != output:
-            continue
+    for path, killed in killed_runs_of(output):
         # An id that the user chose may be in use again elsewhere, unless it is this run that takes it over.
         if killed.is_unique or killed.job == job:
             location.discard(killed.job)

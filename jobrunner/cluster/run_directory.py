@@ -21,13 +21,14 @@ import msgspec
 
 from jobrunner.errors import JobrunnerError
 from jobrunner.files import write_atomically
-from jobrunner.host import this_host
+from jobrunner.host import process_alive, same_pid_space, this_host
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import HostInfo
 from jobrunner.storage.urls import is_local
 
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"
+_ENDING_S, _POLL_S = 10.0, 0.05  # The processes of a killed run outlive the command for a moment.
 _KEPT_S = 30 * 86_400  # How long the record of a job on a store waits for another run to its output.
 
 
@@ -38,6 +39,7 @@ class RunJob(msgspec.Struct, frozen=True):
     output: str
     is_unique: bool
     host: HostInfo
+    pid: int  # Of the command.
 
 
 def hold(path: Path) -> int:
@@ -55,7 +57,7 @@ def mark_temporary(path: Path) -> None:
 
 def record_job(path: Path, job: JobId, output: str, *, is_unique: bool) -> None:
     """Name the job of a temporary directory, before it is submitted."""
-    data = msgspec.json.encode(RunJob(job, output, is_unique, this_host()))
+    data = msgspec.json.encode(RunJob(job, output, is_unique, this_host(), os.getpid()))
     with contextlib.suppress(OSError):  # Without the record, the next run only names the job's files.
         write_atomically(str(path / TEMPORARY), data, sync_file=False, sync_name=False)
 
@@ -63,6 +65,8 @@ def record_job(path: Path, job: JobId, output: str, *, is_unique: bool) -> None:
 def job_of_run(path: Path) -> RunJob | None:
     """Return what `record_job` wrote, or None."""
     try:
+        if path.lstat().st_uid != os.getuid():  # Anybody can write to the temporary directory.
+            return None
         return msgspec.json.decode((path / TEMPORARY).read_bytes(), type=RunJob)
     except (OSError, msgspec.MsgspecError):
         return None
@@ -87,6 +91,19 @@ def killed_runs() -> list[Path]:
             if is_killed:
                 killed.append(path)
     return killed
+
+
+def killed_runs_of(output: str) -> Iterator[tuple[Path, RunJob]]:
+    """Yield the directories and jobs of killed runs to an output. Wait for runs whose processes are just ending."""
+    deadline = time.monotonic() + _ENDING_S
+    for path in sorted(Path(tempfile.gettempdir()).glob(f"{PREFIX}*")):
+        while (job := job_of_run(path)) is not None and job.output == output:
+            with _locked_if_killed(path) as is_killed:
+                if is_killed:
+                    yield path, job
+            if is_killed or not same_pid_space(job.host) or process_alive(job.pid) or time.monotonic() > deadline:
+                break
+            time.sleep(_POLL_S)
 
 
 def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:

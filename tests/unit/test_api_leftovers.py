@@ -86,6 +86,17 @@ def test_job_that_may_be_alive_is_only_named(
     assert commit.paths.staging in caplog.text and f"`jobrunner gc {output} --delete`" in caplog.text
 
 
+def test_run_waits_for_the_last_processes_of_a_killed_run(
+    run: Path, output: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare(make_commit(output, 2))
+    held = hold(run)
+    monkeypatch.setattr(run_directory, "process_alive", lambda _: False)
+    monkeypatch.setattr(run_directory.time, "sleep", lambda _: os.close(held))
+    tidy_output(str(output), NEXT, Settings())
+    assert beside(output) == []
+
+
 def test_run_with_the_same_chosen_id_starts_afresh(run: Path, output: Path) -> None:
     prepare(make_commit(output, 2))
     record_job(run, KILLED, str(output), is_unique=False)
