@@ -8,6 +8,7 @@ from bisect import bisect_left
 from datetime import UTC, datetime
 from typing import Protocol
 
+_LAST_MS = 253_402_300_799_999  # The end of the year 9999.
 _MEDIAN_STEP = 1.2
 
 
@@ -55,7 +56,11 @@ class DurationCounts:
 
 
 def rfc3339(unix_ms: int) -> str:
-    """Format Unix milliseconds as RFC 3339 in UTC, for example 2026-11-22T21:18:13.042Z."""
+    """Format Unix milliseconds as RFC 3339 in UTC, for example 2026-11-22T21:18:13.042Z.
+
+    A time before 1970 or after 9999, which only a wrong clock gives, becomes the nearest one in this range.
+    """
+    unix_ms = min(max(0, unix_ms), _LAST_MS)
     moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
     return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{unix_ms % 1000:03d}Z"
 

@@ -108,7 +108,7 @@ class KvStore:
             value = item.value if item is not None else None
             self.history.append(KeyChange(self.revision, key, value))
             self.history_bytes += _change_bytes(self.history[-1])
-        while self.history_bytes > limits.history_bytes_max:
+        while self.history and self.history_bytes > limits.history_bytes_max:
             self._compact_one()
 
     def _replace(self, key: str, item: KeyValue | None) -> None:

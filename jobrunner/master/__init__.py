@@ -7,6 +7,7 @@
 
     state       state, jobs, tasks, job_lifecycle         data, and the tables of states and phases
     rules       state_machine, transitions, lost_output   change the state; equal on every master
+    defense     validation, containment                   keep bad values and bugs from ending the masters
     leader      controller, scheduler, reconciler         decide what to do next
     process     server, requests, membership              one Raft member and its port
 

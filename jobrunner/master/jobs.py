@@ -297,7 +297,7 @@ class JobRecord(msgspec.Struct):
         maps = self.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
         if maps is None or maps.sizes is None or count <= 0:
             return stage.next_open(count, held)
-        known = (p for p in maps.sizes.largest() if p < stage.spec.tasks and p not in held)
+        known = (p for p in maps.sizes.largest() if 0 <= p < stage.spec.tasks and p not in held)
         large = [p for p in known if stage.state_of(p) == TaskState.OPEN][:count]
         return large + stage.next_open(count - len(large), {*held, *large})
 

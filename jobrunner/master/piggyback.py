@@ -7,6 +7,7 @@ request. A result from outdated input is refused by its digest.
 
 import msgspec
 
+from jobrunner import big_integers
 from jobrunner.errors import Refused, Unavailable
 from jobrunner.ids import Token
 from jobrunner.master import views
@@ -16,7 +17,6 @@ from jobrunner.protocol.worker import Instruct, MapOutputs, Start, Winners
 
 _ITEMS_MAX = 16  # Longer instructions take so much time that round trips do not matter.
 _ANSWER_BYTES = 4_096
-_COUNTERS_MAX = 50
 
 
 def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int) -> Instruct:
@@ -26,7 +26,7 @@ def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int)
     blobs: list[bytes] = []
     answers: dict[Token, MapOutputs | Winners] = {}
     asked = set()
-    room = bytes_max
+    room = bytes_max - sum(len(item.schema.encode()) for item in instruct.items if isinstance(item, Start))
     for start in instruct.items:
         if not isinstance(start, Start):
             continue
@@ -57,7 +57,7 @@ def _answer(state: MasterState, start: Start) -> MapOutputs | Winners | None:
             return None if outputs.more else outputs
         if start.kind is TaskKind.PUBLISH:
             winners = views.winners(state, job, bytes_max=_ANSWER_BYTES)
-            return None if winners.more or len(winners.counters) > _COUNTERS_MAX else winners
+            return None if winners.more or len(big_integers.encode(winners)) > 2 * _ANSWER_BYTES else winners
     except (Refused, Unavailable):  # The worker gets the same error when it asks.
         pass
     return None

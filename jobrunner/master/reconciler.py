@@ -32,6 +32,7 @@ from jobrunner.protocol.worker import (
 Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
 
+_START_BYTES = 256  # Size of a Start without its schema.
 RESEND_BEATS = 2  # Instructions are repeated after so many heartbeats that do not acknowledge them.
 FOLLOWED_MS_MAX = 200  # No attempt waits at a worker for the result of one that has run longer.
 STUCK_BEATS = 2  # An attempt that had no slot in so many heartbeats may go to another worker.
@@ -124,9 +125,13 @@ class WorkerReconciler(msgspec.Struct):
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in over]
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
-            items.append(_start(state, running))
+            start = _start(state, running)
+            items_max -= len(start.schema.encode()) // _START_BYTES  # A wide table takes the room of other items.
+            if items and len(items) >= items_max:
+                break
+            items.append(start)
             self.sent[running.token] = sequence
-        items += self._forgets(state.assigned.forgettable.get(session, {}), sequence, items_max - len(items))
+        items += self._forgets(state.assigned.forgettable.get(session, {}), sequence, max(0, items_max - len(items)))
         _keep_only(self.asked, self.held)
         ask = sequence in self.asked.values()
         if not items and not ask:

@@ -35,6 +35,7 @@ from jobrunner.master.lock_requests import LockRequests, StateAccess
 from jobrunner.master.membership import GroupMembership
 from jobrunner.master.reasons import without_majority
 from jobrunner.master.reconciler import WorkerReconciler
+from jobrunner.master.validation import validate, validate_result, without_invalid_weights
 from jobrunner.protocol.changes import Changes, GetChanges
 from jobrunner.protocol.client import (
     AttemptList,
@@ -99,6 +100,8 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeatAck,
 )
 from jobrunner.spec import file_counts
+
+_ENVELOPE_BYTES = 1_024  # Of an answer, around the status of a job.
 
 
 class Master(StateAccess, Protocol):
@@ -175,7 +178,7 @@ class Requests:
         handler = self._handlers.get(type(message))
         if handler is None:
             raise Refused(f"{type(message).__name__} is not a request to a master")
-        return await handler(message)
+        return await handler(validate(message))
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
@@ -217,7 +220,8 @@ class Requests:
 
     async def _report(self, message: Report) -> Reported:
         controller = self._master.leading()
-        items = [self._without_surplus(item) for item in message.items]
+        jobs = self._master.state.jobs
+        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one)) for one in message.items]
         verdicts = await self._propose_with_follow_ups(controller, EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
         return Reported(verdicts)
@@ -235,7 +239,9 @@ class Requests:
 
     async def _offer(self, message: OfferBlocks) -> Offered:
         self._master.leading()
-        return Offered(await self._master.propose(Offer(message.session, message.blocks)))
+        jobs = self._master.state.jobs
+        blocks = [without_invalid_weights(jobs.get(one.attempt.job), one) for one in message.blocks]
+        return Offered(await self._master.propose(Offer(message.session, blocks)))
 
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
         """Have lost map output made again.
@@ -322,6 +328,11 @@ class Requests:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
         if message.job not in self._master.state.jobs:
             self._check_new(message)
+        if name := message.stages[0].locations:
+            from jobrunner.protocol.locations import check_locations  # A cluster on one host never needs it.
+
+            for data in filter(None, (blobs.get(name), self._master.state.blobs.get(name))):
+                check_locations(data, splits=message.stages[0].tasks)
         if guard := message.guard or self._master.settings.output.guard:
             from jobrunner.guards.address import check_guard  # Most clusters have none.
 
@@ -371,7 +382,8 @@ class Requests:
         return self._for_reader(views.job_status(self._master.state, self._master.state.job(job), workers=workers))
 
     def _for_reader(self, status: JobStatus) -> JobStatus:
-        """Let a job wait for a majority of the masters if none of them leads."""
+        """Make a status fit a frame. Let the job wait for a majority of the masters if none of them leads."""
+        status = views.fit_status(status, self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES)
         try:
             self._master.leading()
         except NotLeader as error:

@@ -5,6 +5,7 @@ On the leader, a tick runs the controller after each change, and every TICK_S fo
 
 import asyncio
 import logging
+import math
 import os
 import random
 from collections.abc import Sequence
@@ -23,7 +24,16 @@ from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master import views
 from jobrunner.master.backup import Backup, BackupInfo, encode_backup
 from jobrunner.master.clones import CloneWatch
-from jobrunner.master.commands import LEVEL, AnyCommand, CommandEntry, RunOperation, decode_entry, encode_entry
+from jobrunner.master.commands import (
+    LEVEL,
+    AnyCommand,
+    CommandEntry,
+    EndAttempts,
+    RecordEvent,
+    RunOperation,
+    decode_entry,
+    encode_entry,
+)
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.controller import GAP_S, Controller, LeaderLimits, Proposal
 from jobrunner.master.corruption_monitor import CorruptionMonitor
@@ -41,9 +51,11 @@ from jobrunner.master.state import MasterState
 from jobrunner.master.state_machine import apply_entry
 from jobrunner.master.testimony import PATH as TESTIMONY_PATH
 from jobrunner.master.testimony import Witness
+from jobrunner.master.validation import kills_of_invalid_jobs
 from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
-from jobrunner.protocol.worker import Instruct, OfferBlocks, RegisterWorker, WorkerHeartbeat
+from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.worker import Failed, Instruct, OfferBlocks, RegisterWorker, Start, WorkerHeartbeat
 from jobrunner.raft.driver import Driver
 from jobrunner.raft.messages import Member
 from jobrunner.raft.pending import complete_future
@@ -65,6 +77,7 @@ TICK_S = 0.05
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _MEMBER_S = 0.5
+_FAILING_S = 10.0  # Time between reports of failing ticks. At the second report in a row, the leader hands over.
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
 
@@ -119,6 +132,7 @@ class MasterServer:
         self._timer: asyncio.TimerHandle | None = None
         self._guards: Any = None  # GuardKeepers, while this master leads and a job has a guard.
         self._beacon_at = 0.0
+        self._failure_logged_at = -math.inf  # Of a tick that has raised.
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
         self._clones = CloneWatch()
@@ -265,6 +279,8 @@ class MasterServer:
         self._announce(epoch, self._roster.own_address)
         if self.settings.notify:
             self._start_task(send_notices(self, self._requests, self._controller))
+        for kill in kills_of_invalid_jobs(self.state):
+            self._propose_for(self._controller, Proposal(f"kill {kill.job}", kill))
         for session in self.state.sessions.live.values():
             self._start_task(self._probe(session))
         self.wake()
@@ -351,20 +367,42 @@ class MasterServer:
             for proposal in proposals:
                 self._propose_for(controller, proposal)
             for instruct in instructs:
-                self._instruct(instruct)
-        # This is a bug. Another master may do better, and a leader that does half its work would be in the way.
+                self._instruct(controller, instruct)
         except Exception as error:
-            logger.critical("the leader's tick failed: this master ends", exc_info=error)
-            self._fatal(error)
+            self._tick_failed(controller, error)
 
-    def _instruct(self, instruct: Instruct) -> None:
+    def _tick_failed(self, controller: Controller, error: Exception) -> None:
+        """Go on after a bug in a tick, and hand over leadership if it persists: another master may do better.
+
+        A tick does not change the state, and later ticks make up for what it has left undone. If this master ended
+        instead, a job that triggers the bug would end every leader in turn, and nobody could kill that job.
+        """
+        since_s = self.now() - self._failure_logged_at
+        if since_s < _FAILING_S:
+            return
+        self._failure_logged_at = self.now()
+        logger.error("the leader's tick failed", exc_info=error)
+        who = f"master {self._config.slot} ({self._roster.own_address})"
+        event = RecordEvent(who, "cannot schedule", f"{type(error).__name__}: a bug; its log has the traceback")
+        self._propose_for(controller, Proposal("tick failed", event))
+        if since_s < 2 * _FAILING_S:
+            self._start_task(self.hand_over())
+
+    def _instruct(self, controller: Controller, instruct: Instruct) -> None:
         """Push an instruction. If it is lost, the worker's heartbeats show it, and it is sent again."""
         session = self.state.sessions.live[instruct.session]
         connection = self._workers.get(session.directory)
-        if connection is not None:
+        if connection is None:
+            return
+        try:
             connection.push(
                 attach_small_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8)
             )
+        except SpecError as error:  # It does not fit a frame. Only a schema has no bound of its own.
+            start = max((item for item in instruct.items if isinstance(item, Start)), key=lambda item: len(item.schema))
+            message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
+            failed = Failed(start.attempt, start.token, EndCause.FATAL, message)
+            self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
 
     def _propose_for(self, controller: Controller, proposal: Proposal) -> None:
         def done(result: object) -> None:

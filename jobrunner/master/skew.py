@@ -91,6 +91,8 @@ class PartitionSizes(msgspec.Struct):
         splits: dict[int, tuple[int, int]] = {}
         first = 0
         for partition in self.largest()[:SPLIT_MAX]:
+            if partition < 0:  # Older versions have logged any number.
+                continue
             size = self.bytes[partition]
             merges = min(rule.parts_max, maps, -(-size // merge_bytes))
             if size < max(rule.bytes_min, rule.factor * usual) or merges < 2:

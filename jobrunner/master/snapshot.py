@@ -44,6 +44,7 @@ from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
 _HEAD = struct.Struct("<8sHH")
+_CLEANUP = StageName("cleanup")  # Below HOSTS_LEVEL, an attempt of it may outlast the job.
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "extras_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
@@ -187,7 +188,7 @@ class SnapshotEncoder:
         )  # fmt: skip
 
     def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
-        if not (job.cleaned_up and id):
+        if not job.cleaned_up or job.commit_stages[_CLEANUP].running:
             return cast(msgspec.Raw, _job(job))  # The encoder writes a struct as the same bytes.
         if id not in self._unchanging:
             self._unchanging[id] = job, _encoder.encode(_job(job))
@@ -276,17 +277,16 @@ def _restore(saved: _State) -> MasterState:
     _restore_locks(state.locks, saved)
     _restore_service(state.service, saved.service)
     state.blobs.restore(saved.blobs, saved.partial)
-    _restore_assigned(state, saved)
+    index_attempts(state, saved.attempts)
     state.ended_counts, state.chronicle, state.outbox = saved.ended_counts, saved.chronicle, saved.outbox
     state.totals, state.guards = saved.totals, saved.guards
     return state
 
 
-def _restore_assigned(state: MasterState, saved: _State) -> None:
-    running = {
-        one.token: one for job in state.active.values() for stage in job.all_stages() for one in stage.attempts()
-    }
-    for session, tokens in saved.attempts:
+def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]]]) -> None:
+    """Fill an empty `state.assigned`. `attempts` has each live session, with the tokens of its attempts in order."""
+    running = {one.token: one for job in state.jobs.values() for stage in job.all_stages() for one in stage.attempts()}
+    for session, tokens in attempts:
         state.assigned.begin_session(session, state.sessions.live[session].slots, state.sessions.live[session].capacity)
         for token in tokens:
             attempt = running[Token(token)]

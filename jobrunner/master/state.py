@@ -19,6 +19,7 @@ from jobrunner.locks.service import LockService
 from jobrunner.locks.table import LockTable
 from jobrunner.locks.worker_sessions import SessionTable
 from jobrunner.master.chronicle import EventLog
+from jobrunner.master.commands import HOSTS_LEVEL
 from jobrunner.master.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.resources import WorkerShape
@@ -196,7 +197,7 @@ class AssignmentIndex:
 
     def followers(self, running: AssignedAttempt) -> list[AssignedAttempt]:
         """Return the attempts that wait for the result of this one. Their tokens come right after its own."""
-        if running.attempt.partition or not (running.after or running.kind == TaskKind.SETUP):
+        if running.attempt.partition:
             return []  # Only the single task of a stage in a chain has followers.
         next_ones = (self.by_token.get(running.token + distance) for distance in range(1, FOLLOWERS_MAX + 1))
         return [one for one in next_ones if one is not None and one.after == running.token]
@@ -370,6 +371,12 @@ class MasterState:
                         ended_ms=self.at_ms, worker_id=number)
         )  # fmt: skip
 
+    def drop_attempts_of(self, job: JobRecord) -> None:
+        """Take back all attempts of a job that has ended."""
+        for stage in list(job.all_stages()):
+            for running in stage.attempts():
+                self.drop_attempt(running, EndCause.OPERATOR, f"the job is {job.state}")
+
     # --- jobs --------------------------------------------------------------------------------------------------------
 
     def fail_job(self, job: JobRecord, error: JobError) -> None:
@@ -393,10 +400,10 @@ class MasterState:
             job.finished_ms = self.at_ms
             self.ended_counts[job.state] = self.ended_counts.get(job.state, 0) + 1
             self.totals.add_end(job, self.at_ms)
-            for stage in list(job.all_stages()):
-                for running in stage.attempts():
-                    self.drop_attempt(running, EndCause.OPERATOR, f"the job is {job.state}")
+            self.drop_attempts_of(job)
         if job.cleaned_up:
+            if self.level >= HOSTS_LEVEL:  # A clean-up that is given up may have a second attempt.
+                self.drop_attempts_of(job)
             self.totals.add_attempts(job)
             self._free_resources(job)
 

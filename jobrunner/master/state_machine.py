@@ -9,7 +9,7 @@ from collections.abc import Callable
 from copy import copy
 from typing import Any
 
-from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded
+from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
 from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master import lost_output, transitions
@@ -49,6 +49,7 @@ from jobrunner.master.commands import (
     Submit,
     TakeLock,
 )
+from jobrunner.master.containment import Containment
 from jobrunner.master.guard_locks import add_lock, doubt_locks, record_guard, stop_publication
 from jobrunner.master.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.jobs import KILL_ERROR, JobRecord
@@ -74,7 +75,7 @@ def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
     state.service.names.granted.clear()
     try:
         return _HANDLERS[type(entry.command)](state, entry.command)
-    except Refused as refusal:
+    except (Refused, Unavailable) as refusal:
         return refusal
     finally:
         state.at_ms = 0
@@ -215,7 +216,8 @@ def _kill(state: MasterState, command: Kill) -> Result:
         job.error = JobError(KILL_ERROR, command.reason or "killed by an operator")
     if waits:
         stop_publication(state, job, "the job was killed")
-    state.move_job(job, JobEvent.PUBLISH_REFUSED if waits else JobEvent.KILL)
+    with Containment(state, command.job):
+        state.move_job(job, JobEvent.PUBLISH_REFUSED if waits else JobEvent.KILL)
     return job.state
 
 
@@ -227,13 +229,15 @@ def _prioritize(state: MasterState, command: Prioritize) -> Result:
 
 
 def _commit_job(state: MasterState, command: CommitJob) -> Result:
-    return transitions.commit(state, state.job(command.job))
+    with Containment(state, command.job):
+        return transitions.commit(state, state.job(command.job))
 
 
 def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
     for id in command.jobs:
         job = state.jobs.get(id)
         if job is not None and job.cleaned_up:
+            state.drop_attempts_of(job)  # Below HOSTS_LEVEL, a second attempt of its clean-up may be left.
             state.locks.forget(id, list(job.stages))
             state.assigned.job_forgotten(id, job.workers_used)
             state.outbox.forget(id)
@@ -262,8 +266,11 @@ def _assign(state: MasterState, command: Assign) -> Result:
             continue
         if not after and stage not in open_stages[placement.job]:
             continue
-        token = transitions.assign(state, job, stage, placement, after=after)
-        if stage.spec.tasks == 1 and token:
+        with Containment(state, placement.job):
+            token = transitions.assign(state, job, stage, placement, after=after)
+        # A chain begins with a set-up. Only then the tokens of its attempts are consecutive.
+        is_in_chain = after or placement.stage == _SETUP or state.level < HOSTS_LEVEL
+        if stage.spec.tasks == 1 and token and is_in_chain:
             chains[placement.job, stage.spec.name, placement.session] = token
         started += bool(token)
     return started
@@ -276,7 +283,7 @@ def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, S
     session = state.sessions.live.get(placement.session)
     if job is None or stage is None or session is None or state.sessions.is_draining(session):
         return None
-    return job, stage
+    return (job, stage) if 0 <= placement.partition < stage.spec.tasks else None
 
 
 def _speculate(state: MasterState, command: Speculate) -> Result:
@@ -291,14 +298,18 @@ def _speculate(state: MasterState, command: Speculate) -> Result:
         if len(running) != 1 or running[0].session == placement.session or job.input_lost(stage, placement.partition):
             continue
         cause = f"attempt {running[0].attempt.attempt} is slow"
-        started += bool(transitions.assign(state, job, stage, placement, cause=cause))
+        with Containment(state, placement.job):
+            started += bool(transitions.assign(state, job, stage, placement, cause=cause))
     return started
 
 
 def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
     """Return one verdict for each item."""
     is_live = command.session in state.sessions.live
-    verdicts = [transitions.end_attempt(state, command.session, item) for item in command.items]
+    verdicts = []
+    for item in command.items:
+        with Containment(state, item.attempt.job):
+            verdicts.append(transitions.end_attempt(state, command.session, item))
     if not is_live and any(verdict is None for verdict in verdicts):
         raise SessionEnded(f"session {command.session} has ended")
     return [verdict if verdict is not None else Verdict.GONE for verdict in verdicts]
@@ -308,7 +319,8 @@ def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:
     for token in command.tokens:
         running = state.assigned.by_token.get(token)
         if running is not None:
-            state.drop_attempt(running, command.cause, command.reason)
+            with Containment(state, running.attempt.job):
+                state.drop_attempt(running, command.cause, command.reason)
     return None
 
 
@@ -316,11 +328,16 @@ def _offer(state: MasterState, command: Offer) -> Result:
     """Return for each block whether to keep it."""
     if command.session not in state.sessions.live:
         raise SessionEnded(f"session {command.session} has ended")
-    return [transitions.offer(state, command.session, block) for block in command.blocks]
+    keep = []
+    for block in command.blocks:
+        with Containment(state, block.attempt.job):
+            keep.append(transitions.offer(state, command.session, block))
+    return keep
 
 
 def _lose_output(state: MasterState, command: LoseOutput) -> Result:
-    lost_output.lose_output(state, command.reader, command.lost, command.kind)
+    with Containment(state, command.reader.job):
+        lost_output.lose_output(state, command.reader, command.lost, command.kind)
     return None
 
 

@@ -8,7 +8,8 @@
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master import lost_output
-from jobrunner.master.commands import LATE_KILL_LEVEL, Placement
+from jobrunner.master.commands import HOSTS_LEVEL, LATE_KILL_LEVEL, Placement
+from jobrunner.master.counters import counters_error
 from jobrunner.master.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.resources import grow_memory, size_at, task_needs
@@ -135,7 +136,10 @@ def _count(
     state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
 ) -> None:
     """Add the counters of a task to those of the job. Fail the job if it has left out too many records."""
+    names = len(job.counters)
     job.add_counters(item.counters)
+    if state.level >= HOSTS_LEVEL and len(job.counters) > names and (text := counters_error(job.counters)):
+        state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
     if stage.spec.locations:
         from jobrunner.master.located_maps import count_locality  # A cluster on one host never needs it.
 
@@ -242,7 +246,8 @@ def _end_commit_task(
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
     _note_run(state, job, stage, _finish(state, job, stage, item), 0, ran_ms=item.ran_ms)
-    stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=reporter, digest=0, bytes=0)
+    owner = SessionId(max(0, reporter))  # Older versions have logged any number as the session.
+    stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
     if item.outcome == "refused" and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
     is_killed = job.error is not None and job.error.kind == KILL_ERROR

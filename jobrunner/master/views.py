@@ -27,6 +27,7 @@ from jobrunner.protocol.client import (
     Chronicle,
     GetChronicle,
     GetStory,
+    JobError,
     JobList,
     JobsFound,
     JobStatus,
@@ -47,6 +48,8 @@ _ROWS_MAX = 6_144  # In one answer. A master's other work must not wait for more
 _LOOKED_MAX = 5_000  # Jobs that one request for a list looks at.
 _JOBS_MAX = 50  # Statuses in one answer. The leader makes them on its event loop.
 _FOUND_MAX = 10  # Ids that an answer to FindJobs names.
+_TEXT_MAX = 1_000  # Characters of each text in a status that is too large.
+OMITTED = "jobrunner.omitted"
 _Row = TypeVar("_Row")
 
 
@@ -111,6 +114,24 @@ def job_status(
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
         lock=guard_lock_status(state, job) if job.submit.guard else None,
     )
+
+
+def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
+    """Leave out the largest parts of a status until it fits. Otherwise one job would break the list of all jobs.
+
+    The parameter or counter OMITTED then says how many are left out.
+    """
+    if len(big_integers.encode(status)) <= bytes_max:
+        return status
+    error = status.error and JobError(status.error.kind, status.error.message[:_TEXT_MAX], status.error.task)
+    params = {OMITTED: str(len(status.params))} if status.params else {}
+    status = msgspec.structs.replace(
+        status, error=error, params=params, command=status.command[:_TEXT_MAX], sources=(), skew=None,
+        not_promised=tuple(text[:_TEXT_MAX] for text in status.not_promised[:_FOUND_MAX]),
+    )  # fmt: skip
+    if len(big_integers.encode(status)) <= bytes_max:
+        return status
+    return msgspec.structs.replace(status, counters={OMITTED: len(status.counters)})
 
 
 def _stage_status(state: MasterState, stage: Stage) -> StageStatus:

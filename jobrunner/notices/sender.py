@@ -143,6 +143,9 @@ class NoticeSender:
             return type(error).__name__
         except (OSError, UnicodeDecodeError) as error:
             return f"secret_file: {getattr(error, 'strerror', None) or type(error).__name__}"
+        except Exception as error:  # A bug. As a problem it counts as a try, so the notice is not sent for ever.
+            logger.exception("notice %s of %s for %s", notice.event, notice.job, notice.sink)
+            return type(error).__name__
 
     async def _content(self, notice: Notice, sink: SinkSection, secret: str) -> tuple[bytes, dict[str, str]]:
         """Return body and headers of a request."""

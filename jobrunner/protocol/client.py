@@ -462,7 +462,7 @@ def phases_of(counters: dict[str, int]) -> dict[str, dict[str, dict[str, int]]]:
     """Return kind -> phase -> {"us", "bytes"} from the counters of a job."""
     found: dict[str, dict[str, dict[str, int]]] = {}
     for name, count in counters.items():
-        if name.startswith(PREFIX):
+        if name.startswith(PREFIX) and name.count(".") == PREFIX.count(".") + 2:
             kind, which, unit = name.removeprefix(PREFIX).split(".")
             found.setdefault(kind, {}).setdefault(which, {})[unit] = count
     return found

@@ -7,6 +7,7 @@ A split takes six bytes, and next to nothing in the blob if its neighbours lie o
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
+from typing import Annotated
 
 import msgspec
 
@@ -17,6 +18,7 @@ from jobrunner.spec.plan_values import DataHost
 REPLICAS_MAX = 3  # Hosts of one split.
 _ROW = struct.Struct(f"<{REPLICAS_MAX}H")  # Positions in `hosts`, from 1 on. 0: no host.
 _HOSTS_MAX = 65_535
+_HOST_BYTES_MAX = 320  # The longest name of DNS, and an IPv6 address.
 _BYTES_MAX = 1 << 27  # After inflating.
 
 
@@ -34,6 +36,10 @@ class SplitLocations(Value, frozen=True):
     def private_host(self, partition: int) -> DataHost | None:
         """Return the host of a split that other hosts may be unable to read."""
         return next((host for host in self.of(partition) if host.is_private), None)
+
+
+class _EncodedLocations(msgspec.Struct):
+    hosts: msgspec.Raw
 
 
 def encode_locations(splits: Iterable[Sequence[DataHost]]) -> bytes:
@@ -55,6 +61,18 @@ def decode_locations(data: bytes) -> SplitLocations:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, _BYTES_MAX), type=SplitLocations)
     except (zlib.error, msgspec.MsgspecError, ValueError) as error:
         raise Refused(f"the locations of the input cannot be read: {error}") from None
+
+
+def check_locations(data: bytes, *, splits: int) -> None:
+    """Raise Refused for a blob that holds more than so many splits need. Decoding it could take gigabytes."""
+    hosts_max = min(REPLICAS_MAX * splits, _HOSTS_MAX)
+    bytes_max = _ROW.size * splits + _HOST_BYTES_MAX * (hosts_max + 1)
+    try:
+        inflated = zlib.decompressobj().decompress(data, bytes_max)
+        hosts = msgspec.msgpack.decode(inflated, type=_EncodedLocations).hosts
+        msgspec.msgpack.decode(hosts, type=Annotated[list[msgspec.Raw], msgspec.Meta(max_length=hosts_max)])
+    except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise Refused(f"the locations of the input cannot be read, or are too large: {error}") from None
 
 
 def host_keys(*names: str) -> list[str]:

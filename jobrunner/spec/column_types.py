@@ -14,7 +14,9 @@ This module is part of the masters' replicated state machine. A change of behavi
 """
 
 import json
+import re
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import Any
 
 ColumnType = Any  # A JSON value, as above.
@@ -25,6 +27,11 @@ SCALARS = frozenset(
 
 SCALE = 18  # Digits after the point, as in Spark, unless a decimal needs another scale. 20 digits are before it.
 
+DEPTH_MAX = 128  # Of nested types.
+
+_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+_BRACKET = re.compile(r"[\[\]{}]")
+_DECIMAL = re.compile(r"decimal -?[0-9]{1,18}")
 _INTEGERS = ("int", "uint", "bigint")
 
 
@@ -36,11 +43,38 @@ def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
     return merged
 
 
+def is_schema(text: str) -> bool:
+    """Return whether a text holds column types as JSON."""
+    brackets = _BRACKET.findall(_STRING.sub("", text))
+    # How deep Python can recurse differs between processes, and all masters must give the same answer.
+    if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets), default=0) > DEPTH_MAX:
+        return False
+    try:
+        types = json.loads(text)
+        encode_schema(types).encode()  # JSON can have lone surrogates.
+    except ValueError:
+        return False
+    return isinstance(types, list) and all(map(_is_type, types))
+
+
+def _is_type(kind: object) -> bool:
+    if isinstance(kind, list):
+        return kind[:1] in (["list"], ["tuple"]) and all(map(_is_type, kind[1:]))
+    if isinstance(kind, dict):
+        return all(map(_is_type, kind.values()))
+    return isinstance(kind, str) and (not kind.startswith("decimal ") or bool(_DECIMAL.fullmatch(kind)))
+
+
 def merge_schemas(one: str, other: str) -> str | None:
     """Merge two tables' column types, each as JSON. Return None if no table can hold the values of both."""
     if one == other or not one or not other:
         return one or other
-    merged = [merge_types(pair) for pair in zip(json.loads(one), json.loads(other), strict=True)]
+    if not (is_schema(one) and is_schema(other)):
+        return None
+    ones, others = json.loads(one), json.loads(other)
+    if len(ones) != len(others):
+        return None
+    merged = [merge_types(pair) for pair in zip(ones, others, strict=True)]
     return None if None in merged else encode_schema(merged)
 
 
@@ -98,7 +132,7 @@ def _merge_scales(one: int, other: int) -> str | None:
 
 
 def _merge_lists(one: list[ColumnType], other: list[ColumnType]) -> ColumnType | None:
-    if one[0] != other[0] or (one[0] == "tuple" and len(one) != len(other)):
+    if one[0] != other[0] or len(one) != len(other):
         merged = merge_types([*one[1:], *other[1:]])
         return None if merged is None else ["list", merged]
     items = [_merge(*pair) for pair in zip(one[1:], other[1:], strict=True)]

@@ -20,7 +20,7 @@ from jobrunner.ids import AttemptId, JobId
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import GetJob, JobStatus
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.values import WorkerLoad
+from jobrunner.protocol.values import EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
     BlockOffer,
     Ended,
@@ -49,6 +49,7 @@ _CLEAN_UP_POLL_S = 1.0
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
 _CHAR_BYTES_MAX = 4
+_ENVELOPE_BYTES = 2_048  # Around a single report, in a frame or in a log entry.
 _Reply = TypeVar("_Reply", bound=msgspec.Struct)
 _Row = TypeVar("_Row", Ended, BlockOffer, AttemptId)
 
@@ -226,7 +227,7 @@ class MasterSession:
             self._lost.popleft()
         reports = self._fitting(self._core.reports(_REPORT_COUNT_MAX))
         if len(reports) == 1:  # A single one may be too large.
-            reports = [self._shorten_tail(reports[0])]
+            reports = [self._fail_if_too_large(self._shorten_tail(reports[0]))]
         if reports:
             if any(isinstance(report, Failed) for report in reports):
                 self._check_directory()
@@ -261,6 +262,17 @@ class MasterSession:
         if not isinstance(report, Failed) or len(report.tail) <= self._bytes_max // _CHAR_BYTES_MAX:
             return report
         return msgspec.structs.replace(report, tail=report.tail[-(self._bytes_max // _CHAR_BYTES_MAX) :])
+
+    def _fail_if_too_large(self, report: Ended) -> Ended:
+        """Turn a result that no master would take into a failure of its job. Otherwise it would be sent for ever."""
+        size, size_max = len(msgspec.msgpack.encode(report)), 2 * self._bytes_max - _ENVELOPE_BYTES
+        if size <= size_max:
+            return report
+        message = (
+            f"the report of the attempt, with its counters and column names, has {size} bytes; allowed: {size_max} "
+            "(limits.frame_bytes_max, raft.bulk_bytes_max)"
+        )
+        return Failed(report.attempt, report.token, EndCause.FATAL, message)
 
     def _fitting(self, rows: list[_Row]) -> list[_Row]:
         """Return the first of `rows` that fit into one message, and at least one."""

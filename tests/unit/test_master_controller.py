@@ -1,6 +1,5 @@
 """The leader's tick: which worker gets what, how much ahead, and who is left alone."""
 
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -13,7 +12,6 @@ from jobrunner.master.commands import DropAttempts, EndAttempts, EndSession
 from jobrunner.master.controller import Controller, LeaderLimits
 from jobrunner.master.leases import Leases, beat_ms_of
 from jobrunner.master.scheduler import JOBS_AHEAD, FailureTracker
-from jobrunner.master.server import MasterServer
 from jobrunner.master.tasks import Stage, TaskState
 from jobrunner.master.views import job_status, waiting_for, worker_infos
 from jobrunner.protocol.client import StageSpec
@@ -250,21 +248,6 @@ def test_many_workers_beat_less_often_and_have_longer_leases() -> None:
     leases.ttl_s = 25.0
     leases.renew(SessionId(1), 0.0)
     assert not leases.lost(24.0) and leases.lost(25.0)
-
-
-def test_a_leader_whose_tick_fails_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would lead on for ever and do nothing; another master may not have the fault."""
-    ends: list[BaseException] = []
-
-    class Broken:
-        def tick(self, *_: object) -> None:
-            raise ZeroDivisionError
-
-    requests = SimpleNamespace(changed=lambda: None)
-    server: Any = SimpleNamespace(state=None, now=lambda: 0.0, _fatal=ends.append, _requests=requests)
-    server._controller = server._corruption = server.membership = Broken()
-    MasterServer._tick(server)
-    assert isinstance(ends[0], ZeroDivisionError)
 
 
 def queue_jobs(cluster: FakeCluster, count: int) -> list[JobId]:  # noqa: F811

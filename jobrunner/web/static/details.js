@@ -136,8 +136,11 @@ export function earlier({ job, runs }) {
 export function counters({ job }) {
   const rows = Object.entries(job.counters);
   return rows.length ? section("Counters", html`<dl class="pairs">${rows.map(([name, value]) => html`
-    <div><dt>${name}</dt><dd class="number">${count(value)}</dd></div>`)}</dl>`) : nothing;
+    <div><dt>${name}</dt><dd class="number">${counted(value)}</dd></div>`)}</dl>`) : nothing;
 }
+
+// JSON.parse rounds larger numbers. `jobrunner status` shows them exactly.
+const counted = (value) => Number.isSafeInteger(value) ? count(value) : `about ${value.toExponential(6)}`;
 
 export function wrong({ job, attempts: all, dropped }) {
   const attempts = all?.filter((one) => one.state !== "preempted"); // Nothing was wrong with these.
