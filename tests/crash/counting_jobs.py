@@ -1,4 +1,4 @@
-"""A job that adds each line of its input to a counter."""
+"""Jobs that send extreme values to the masters."""
 
 from collections.abc import Iterator
 
@@ -10,4 +10,9 @@ def add_line(line: str) -> Iterator[tuple[str, int]]:
     yield line, 1
 
 
+def long_column_name(line: str) -> Iterator[tuple[str, dict[str, int]]]:
+    yield line, {"x" * int(line): 1}
+
+
 job = Job(map=add_line)
+wide_table = Job(map=long_column_name, output_format="arrow")

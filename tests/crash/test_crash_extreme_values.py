@@ -4,16 +4,21 @@
 an OverflowError, because the counter `nanoseconds` of a job added up to more than 64 bits.
 """
 
+import asyncio
 import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
+import msgspec
 import pytest
 
-from jobrunner.cluster.local import cluster_down
+from jobrunner.cluster.local import cluster_down, masters_of
+from jobrunner.errors import JobrunnerError
 from jobrunner.ids import MemberId
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.master.backup import decode_backup, state_of
+from jobrunner.protocol.client import JobState, JobStatus, TransferLeadership
 from jobrunner.raft.interfaces import RaftSettings
 from jobrunner.raft.messages import Entry, EntryKind, Member
 from jobrunner.raft.ready import HardState, Save
@@ -21,6 +26,9 @@ from jobrunner.raft.store import Store, init_store
 from jobrunner.testing.local import LocalCluster
 from tests.crash import counting_jobs
 from tests.crash.cluster import SETTINGS, cluster_for, committed_entries
+from tests.fuzz.campaign import REQUESTS, HonestPeers, live_values
+from tests.fuzz.master import FuzzedMaster
+from tests.fuzz.values import ExtremeValues
 
 OLD_LOG = Path(__file__).parents[1] / "fixtures" / "counter-overflow"
 OLD_SUM = 12 * 1_798_200_000_000_000_000
@@ -62,7 +70,8 @@ def count(cluster: LocalCluster, directory: Path, *files: list[int]) -> JobStatu
 
 
 def assert_no_master_failed(cluster: LocalCluster) -> None:
-    assert [one.role for one in cluster.status().masters if one.role == "down"] == []
+    answering = {one.address for one in cluster.status().masters if one.role != "down"}
+    assert answering == {one.address for one in cluster.masters}
     for log in cluster.directory.glob("master-*/master.log"):
         assert "Traceback" not in log.read_text()
 
@@ -87,6 +96,50 @@ def test_counter_beyond_64_bits_in_one_task_fails_the_job_by_name(cluster: Local
     assert status.state == JobState.FAILED and status.error is not None
     assert "counter 'nanoseconds'" in status.error.message
     assert status.stages[0].attempts["started"] == 1
+
+
+@pytest.mark.parametrize("chars", [900_000, 2_000_000], ids=["beyond an entry", "beyond a frame"])
+def test_report_that_is_too_large_fails_its_job(cluster: LocalCluster, tmp_path: Path, chars: int) -> None:
+    (tmp_path / "in.txt").write_text(f"{chars}\n")
+    handle = cluster.client.submit(counting_jobs.wide_table, input=tmp_path / "in.txt", output=tmp_path / "out")
+    status = handle.ended(120, tidy=True)
+    assert status.error is not None and "column names" in status.error.message
+
+
+async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
+    """Send the fuzzer's requests, with live values from backups of the real state. Return how many were answered."""
+    rng, mirror, answered = Random(1), FuzzedMaster(), 0
+    peers, values = HonestPeers(mirror, rng), ExtremeValues(rng, lambda: live_values(mirror.state))
+    masters = masters_of(cluster.cluster)
+
+    async def send(message: msgspec.Struct) -> bool:
+        try:
+            await masters.call(message, deadline_s=0.3, timeout_s=0.3)
+        except (JobrunnerError, UnicodeEncodeError):
+            return False
+        return True
+
+    try:
+        for number in range(rounds):
+            backup = await asyncio.to_thread(cluster.client.backup)
+            mirror.state = state_of(decode_backup(backup, "backup"), "backup")
+            messages = [peers.next() for _ in range(4)] + [values.mutate(peers.next()) for _ in range(12)]
+            messages += [values.draw(kind) for kind in REQUESTS[number % 2 :: 2] if kind is not TransferLeadership]
+            answered += sum(await asyncio.gather(*map(send, messages)))
+    finally:
+        await masters.close()
+    return answered
+
+
+def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path) -> None:
+    assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
+    for job in cluster.client.jobs():
+        cluster.client.job(job.id).kill()
+    for one in cluster.status().workers:  # A fuzzed request may have drained the real worker.
+        if one.state == "draining":
+            cluster.client.drain_worker(one.id, on=False)
+    assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
+    assert_no_master_failed(cluster)
 
 
 def test_exact_sum_survives_a_restart_from_snapshots(cluster: LocalCluster) -> None:
