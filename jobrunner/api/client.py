@@ -45,6 +45,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.cluster import (
     Draining,
     DrainWorker,
+    ForgetWorker,
     GetMasters,
     GetSlots,
     MasterList,
@@ -57,6 +58,7 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
+    from jobrunner.api.doctor import DoctorReport
     from jobrunner.planner.build import BuiltJob
 
 
@@ -315,6 +317,20 @@ class Client:
         no task runs again for it. Raises Refused if no live worker has this number.
         """
         return self._connection.call(DrainWorker(number, on, reason), Draining)
+
+    def forget_worker(self, number: int) -> None:
+        """Stop listing a lost worker that will not come back. Raises Refused if the worker is live."""
+        self._connection.call(ForgetWorker(number), Ack)
+
+    def doctor(self, urls: Sequence[str] = (), *, timeout: float = 10.0) -> "DoctorReport":
+        """Check the cluster and its access to `urls`, as `jobrunner doctor` does. Raises SpecError for a wrong URL.
+
+        `timeout`: seconds to wait for each connection, worker and URL.
+        """
+        from jobrunner.api.doctor import Doctor, check_arguments  # Slow to import.
+
+        checked = check_arguments([urls] if isinstance(urls, str) else urls, timeout)
+        return self._connection.run(Doctor(self._connection, self.settings, timeout).run(checked))
 
     def transfer(self, master: int | None = None) -> int:
         """Make another master the leader and return its number. None: the master with the most complete log.

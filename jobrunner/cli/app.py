@@ -114,6 +114,7 @@ _COMMANDS = {
     "verify": "outputs.verify",
     "recover": "outputs.recover",
     "gc": "outputs.gc",
+    "doctor": "doctor.doctor",
     "lock": "locks.lock",
     "master": "clusters.master",
     "worker": "clusters.worker",

@@ -1,4 +1,4 @@
-"""The commands `workers list`, `drain` and `resume`."""
+"""The commands `workers list`, `drain`, `resume` and `forget`."""
 
 import time
 from typing import Annotated
@@ -86,6 +86,22 @@ def resume(where: ClusterOptions, worker: WorkerArg) -> None:
     with open_client(where) as client:
         client.drain_worker(worker, on=False)
     print(f"worker {worker} gets new attempts")
+
+
+@workers.command("forget")
+@takes_cluster
+def forget(where: ClusterOptions, worker: WorkerArg) -> None:
+    """Stop listing a lost worker that will not come back.
+
+    `jobrunner doctor` reports a lost worker until then. If the worker starts again after all, it joins as usual.
+
+    \b
+    Example:
+      jobrunner workers forget 3
+    """
+    with open_client(where) as client:
+        client.forget_worker(worker)
+    print(f"worker {worker} is no longer listed as lost")
 
 
 def _rest(running: int, needed: int) -> str:

@@ -19,6 +19,7 @@ from jobrunner.master.commands import (
     AnyCommand,
     DrainWorkers,
     EndAttempts,
+    ForgetWorkers,
     Kill,
     LoseOutput,
     Offer,
@@ -71,6 +72,7 @@ from jobrunner.protocol.cluster import (
     AddMaster,
     Draining,
     DrainWorker,
+    ForgetWorker,
     GetMasters,
     GetSlots,
     MasterList,
@@ -122,6 +124,7 @@ class Master(StateAccess, Protocol):
         """Run the controller's tick soon."""
         ...
 
+    def wall_ms(self) -> int: ...
     async def member_info(self) -> MemberInfo: ...
     async def cluster_info(self) -> msgspec.Struct: ...
 
@@ -167,6 +170,7 @@ class Requests:
             GetChronicle: self._get_chronicle,
             GetSlots: self._get_slots,
             DrainWorker: self._drain_worker,
+            ForgetWorker: self._forget_worker,
             GetCluster: self._get_cluster,
             GetMember: self._get_member,
             TransferLeadership: self._transfer,
@@ -296,6 +300,16 @@ class Requests:
             await self._master.propose(DrainWorkers([one.id for one in sessions], message.on, message.reason))
             self._master.wake()
         return views.draining(state, [session.id for session in sessions])
+
+    async def _forget_worker(self, message: ForgetWorker) -> Ack:
+        await self._master.barrier()
+        sessions = self._master.state.sessions
+        lost = [directory for directory, session in sessions.lost.items() if session.name == message.worker]
+        if lost:
+            await self._master.propose(ForgetWorkers(lost))
+        elif any(session.name == message.worker for session in sessions.live.values()):
+            raise Refused(f"worker {message.worker} is live: drain it and stop it first")
+        return Ack()
 
     # --- clients -----------------------------------------------------------------------------------------------------
 

@@ -37,6 +37,7 @@ from jobrunner.master.commands import (
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.controller import GAP_S, Controller, LeaderLimits, Proposal
 from jobrunner.master.corruption_monitor import CorruptionMonitor
+from jobrunner.master.doctor import relay_check
 from jobrunner.master.failpoints import pass_failpoints
 from jobrunner.master.fair_share import sharing_rules
 from jobrunner.master.leases import beat_ms_of
@@ -53,6 +54,7 @@ from jobrunner.master.testimony import PATH as TESTIMONY_PATH
 from jobrunner.master.testimony import Witness
 from jobrunner.master.validation import kills_of_invalid_jobs
 from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Failed, Instruct, OfferBlocks, RegisterWorker, Start, WorkerHeartbeat
@@ -453,6 +455,8 @@ class MasterServer:
             elif isinstance(message, WorkerHeartbeat | OfferBlocks):
                 self._clones.heard(message.session, peer)
             self._workers[peer.peer.identity] = peer
+        if isinstance(message, RelayCheck):
+            return await relay_check(self, self._workers, message)
         return await self._requests.answer(message)
 
     async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:

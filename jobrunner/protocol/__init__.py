@@ -5,6 +5,6 @@
                                      master (leader of the group)
                                           └──Instruct, LeaderChanged, MasterList (pushed)──► agent, client
 
-The modules `client`, `worker`, `cluster` and `locks` have one conversation each. `messages` has the decoder for all of
-them. This package must not know sockets or the log.
+The modules `client`, `worker`, `cluster`, `locks` and `doctor` have one conversation each. `messages` has the decoder
+for all of them. This package must not know sockets or the log.
 """

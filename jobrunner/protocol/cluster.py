@@ -39,7 +39,13 @@ class Draining(Message, frozen=True):
         return self.draining and not self.running and not self.needed
 
 
-WorkerMessage = GetSlots | Slots | DrainWorker | Draining
+class ForgetWorker(Message, frozen=True):
+    """Stop listing the lost workers with this number. The answer is Ack. Raises Refused if only a live one has it."""
+
+    worker: int
+
+
+WorkerMessage = GetSlots | Slots | DrainWorker | Draining | ForgetWorker
 
 
 # --- messages about the group of masters: who belongs to it, and its changes ------------------------------------------

@@ -12,6 +12,7 @@ from jobrunner.ids import Epoch
 from jobrunner.protocol.changes import ChangeMessage
 from jobrunner.protocol.client import ClientMessage
 from jobrunner.protocol.cluster import MasterMessage, WorkerMessage
+from jobrunner.protocol.doctor import DoctorMessage
 from jobrunner.protocol.locks import LockMessage
 from jobrunner.protocol.values import Message
 from jobrunner.protocol.worker import AgentMessage
@@ -29,8 +30,9 @@ class LeaderChanged(Message, frozen=True):
 
 
 AnyMessage = (
-    Ack | AgentMessage | ChangeMessage | ClientMessage | LeaderChanged | LockMessage | MasterMessage | WorkerMessage
-)
+    Ack | AgentMessage | ChangeMessage | ClientMessage | DoctorMessage | LeaderChanged | LockMessage | MasterMessage
+    | WorkerMessage
+)  # fmt: skip
 MessageDecoder = msgspec.msgpack.Decoder[AnyMessage]
 
 

@@ -33,6 +33,7 @@ from jobrunner.rpc.dialing import (
     Dialer,
     OnConnection,
     OnPush,
+    OnRequest,
     connect,
     fetch,
     new_session,
@@ -77,7 +78,7 @@ class MasterClient:
 
     `on_push(connection, message)` gets every pushed message. It must pass announcements of the leader to `set_leader`,
     and those of the group to `set_masters`. `on_connected(connection)` is called before anything is received on a new
-    connection.
+    connection. `on_request(message)` answers the requests of masters.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class MasterClient:
         name: str = "",
         decode: Decode,
         on_push: OnPush | None = None,
+        on_request: OnRequest | None = None,
         on_connected: OnConnection | None = None,
         on_disconnected: OnConnection | None = None,
         settings: Settings,
@@ -107,6 +109,7 @@ class MasterClient:
         self._name = name
         self._decode = decode
         self._on_push = on_push
+        self._on_request = on_request
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._settings = settings
@@ -370,6 +373,7 @@ class MasterClient:
                 name=self._name,
                 decode=self._decode,
                 on_push=self._on_push,
+                on_request=self._on_request,
                 settings=self._settings,
                 timeout_s=self._settings.limits.call_timeout_ms / 1000,
                 session=self.session,

@@ -23,6 +23,7 @@ logger = logging.getLogger(__name__)
 
 Decode = Callable[[bytes], msgspec.Struct]
 OnPush = Callable[[Connection, msgspec.Struct], None]
+OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
 OnConnection = Callable[[Connection], None]
 
 _CLOSE_S = 0.1  # Wait for the peer's part of the closing handshake, after a refused frame.
@@ -54,18 +55,23 @@ def new_session(cluster_token: str, certificates: Certificates | None = None) ->
 
 
 class _Callbacks:
-    """Handler for a connection that we opened. It accepts pushes and replies, but no requests."""
+    """Handler for a connection that we opened. It accepts pushes and replies, and requests only with `on_request`."""
 
-    def __init__(self, decode: Decode, on_push: OnPush | None, on_close: OnConnection | None) -> None:
+    def __init__(
+        self, decode: Decode, on_push: OnPush | None, on_request: OnRequest | None, on_close: OnConnection | None
+    ) -> None:
         self._decode = decode
         self._on_push = on_push
+        self._on_request = on_request
         self._on_close = on_close
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         return self._decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        raise Refused(f"{type(message).__name__}: callers take no requests")
+        if self._on_request is None:
+            raise Refused(f"{type(message).__name__}: callers take no requests")
+        return await self._on_request(message)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
         if self._on_push:
@@ -91,6 +97,7 @@ async def connect(
     reached_at: str = "",
     decode: Decode,
     on_push: OnPush | None = None,
+    on_request: OnRequest | None = None,
     on_close: OnConnection | None = None,
     settings: Settings,
     timeout_s: float,
@@ -125,7 +132,7 @@ async def connect(
             raise Unavailable(text, address=address, is_unresolved=_is_unresolved(error)) from None
         raise
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
-    handler = _Callbacks(decode, on_push, on_close)
+    handler = _Callbacks(decode, on_push, on_request, on_close)
     connection = Connection(frames, peer, handler=handler, settings=settings, clock=clock)
     connection.start(own_session.close if own_session else None)
     return connection

@@ -12,9 +12,11 @@ import glob
 import os
 import re
 import stat
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -34,6 +36,7 @@ from jobrunner.storage.urls import (
 )
 
 _SUCCESS = "_SUCCESS"
+_ALL_HIDDEN = "all its files have names that begin with _ or ."
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # At once, for one listing.
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec lists paths of these stores without their server.
@@ -78,6 +81,16 @@ def list_inputs(inputs: Sequence[str]) -> Listing:
             files.setdefault(file.url, file)
     _refuse(problems)
     return Listing(tuple(files.values()))
+
+
+def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
+    """Return at most `count` files of an input, and the problems met. Hidden files alone count as no files."""
+    problems: list[str] = []
+    if is_local(text):
+        files = list(islice(_local(text, problems), count))
+    else:
+        files, problems = _remote(text, count)
+    return files[:count], [problem for problem in problems if _ALL_HIDDEN not in problem]
 
 
 def _refuse(problems: list[str]) -> None:
@@ -143,7 +156,7 @@ def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None
     """
     if names and _SUCCESS not in names:
         hint = "which are not input; name the files themselves"
-        problems.append(f"{text}: all its files have names that begin with _ or . (as {min(names)}), {hint}")
+        problems.append(f"{text}: {_ALL_HIDDEN} (as {min(names)}), {hint}")
 
 
 def _file(real: str, status: os.stat_result, problems: list[str]) -> Iterator[InputFile]:
@@ -201,8 +214,8 @@ def _is_dir(entry: "os.DirEntry[str]") -> bool:
         return False
 
 
-def _remote(text: str) -> tuple[list[InputFile], list[str]]:
-    """Return the files of an input on a store, sorted by path, and the problems."""
+def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], list[str]]:
+    """Return the files of an input on a store, sorted by path, and the problems. `enough`: see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
     try:
@@ -214,7 +227,7 @@ def _remote(text: str) -> tuple[list[InputFile], list[str]]:
             roots = sorted(match for match in filesystem.glob(pattern) if _wanted(match, path))
             if not roots:
                 return [], [f"{shown}: nothing matches"]
-        entries = sorted(_list_below(filesystem, roots, on_file_server=is_file_server(url)).items())
+        entries = sorted(_list_below(filesystem, roots, enough, on_file_server=is_file_server(url)).items())
     except SpecError as error:
         return [], [error.message.removeprefix("input: ")]
     except FileNotFoundError:
@@ -260,17 +273,20 @@ def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
     return entries
 
 
-def _list_below(filesystem: Any, roots: Sequence[str], *, on_file_server: bool) -> dict[str, dict[str, Any]]:
+def _list_below(
+    filesystem: Any, roots: Sequence[str], enough: int, *, on_file_server: bool
+) -> dict[str, dict[str, Any]]:
     """Return the roots that are files, and the files below the others, except hidden ones. Lists each level at once.
 
-    Raises FileNotFoundError if a root is not there.
+    The listing may stop when it has `enough` files. Raises FileNotFoundError if a root is not there.
     """
     files: dict[str, dict[str, Any]] = {}
     level = [root.rstrip("/") for root in roots]
     ls = partial(_list_on_file_server, filesystem) if on_file_server else partial(filesystem.ls, detail=True)
     with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
-        while level:
-            below: list[str] = []
+        while level and len(files) < enough:
+            below = level[enough:]
+            level = level[:enough]
             for directory, entries in zip(level, pool.map(ls, level), strict=True):
                 for info in entries:
                     name = info["name"].rstrip("/")

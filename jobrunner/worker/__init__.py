@@ -12,6 +12,7 @@
   `janitor` deletes the files of ended jobs.
 - `forkserver` and `slot` are the child processes. `map_task`, `reduce_task` and `commit_task` run attempts.
 - `context` is what user code sees: `task()`, `counter()`, `param()`.
+- `doctor` runs the checks of `jobrunner doctor`, and `inspection` is its child process for those that may block.
 - `replay` runs a failed attempt again, in the process of the user who debugs it.
 
 To start a worker, call `start_fork_server()` before the process has a thread or an event loop, then

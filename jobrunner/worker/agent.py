@@ -112,7 +112,7 @@ class Agent:
         self._masters = MasterClient(
             config.masters, cluster_id=config.cluster_id, cluster_token=config.cluster_token, role="worker",
             identity=self._directory.uuid, name=f"worker-{config.name}", decode=self._decoder.decode,
-            on_push=self._on_push, settings=self._settings,
+            on_push=self._on_push, on_request=self._on_request, settings=self._settings,
         )  # fmt: skip
         parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
         self._people = self._server.people = LazyHandler("jobrunner.web.on_worker", parts)
@@ -215,6 +215,11 @@ class Agent:
                 self._instruct(message)
         else:
             logger.warning("%s pushes %s to a worker", connection.peer, type(message).__name__)
+
+    async def _on_request(self, message: msgspec.Struct) -> msgspec.Struct:
+        from jobrunner.worker.doctor import run_check  # Most workers are never asked.
+
+        return await run_check(self.config, self._directory.uuid, message)
 
     def _instruct(self, message: Instruct) -> None:
         if any(isinstance(item, Start) for item in message.items):

@@ -38,10 +38,10 @@ def test_word_count_is_right_after_the_leaders_host_loses_power(deploy: Deploy) 
     assert cluster.wait(job)["state"] == "committed"
     assert read_counts(cluster.shared / "out") == {**counts, "HOLD": counts.get("HOLD", 0) + 1}
 
-    # After a reboot the host takes part again: without its master, there would be no majority now.
+    # After a reboot the host takes part again: the page's `doctor` finds no problem.
     leader.power_on()
-    next(cluster[name] for name in "abc" if name != leader.name).kill("master")
     cluster.wait_for_workers("abcd")
-    job = cluster.client.run(page_block("As a user")).stdout.split()[-1]
+    wait_until(lambda: all(one["role"] != "down" for one in cluster.status()["masters"]), what="three masters")
+    job = cluster.client.run(page_block("As a user")).stdout.strip()
     assert cluster.wait(job)["state"] == "committed"
     assert read_counts(cluster.shared / "counts") == counts

@@ -1,0 +1,249 @@
+"""Turns what `jobrunner doctor` has measured into problems, each with its fix. Pure functions.
+
+One cause gives one problem: workers with the same fault share a line, and so do all links to one worker.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence, Set
+from typing import Literal, TypeVar
+
+import msgspec
+
+from jobrunner.protocol.client import ClusterInfo
+from jobrunner.protocol.doctor import CheckFailed, HostFacts, UrlComparison, UrlSample
+from jobrunner.protocol.views import View
+from jobrunner.storage.urls import is_local, shown_url
+
+SKEW_MS_MAX = 2_000
+_GIB = 1 << 30
+_NAMES_MAX = 5  # In a message. The fields of a problem list all.
+
+CheckName = Literal["masters", "workers", "network", "storage", "versions", "clock", "disk"]
+Key = TypeVar("Key", bound=Hashable)
+
+
+class Node(msgspec.Struct, frozen=True, order=True):
+    """A master, a worker, or the machine on which the command runs."""
+
+    role: Literal["client", "master", "worker"]
+    id: int = 0
+    host: str = ""
+    address: str = ""
+
+
+CLIENT = Node("client")
+
+
+class Problem(View, frozen=True):
+    """A problem and its fix. `workers` and `masters` have the numbers of those that need the fix."""
+
+    check: CheckName
+    message: str
+    fix: str
+    workers: list[int]
+    masters: list[int]
+
+
+def problem(check: CheckName, nodes: Iterable[Node], message: str, fix: str) -> Problem:
+    ordered = sorted(nodes)
+    workers, masters = ([node.id for node in ordered if node.role == role] for role in ("worker", "master"))
+    return Problem(check, " ".join(message.split()), fix, workers, masters)
+
+
+def names(nodes: Iterable[Node]) -> str:
+    """Return a text such as "worker 1 on b and worker 2 on c"."""
+    texts = ["this machine" if node == CLIENT else f"{node.role} {node.id} on {node.host}" for node in sorted(nodes)]
+    if len(texts) > _NAMES_MAX:
+        texts[_NAMES_MAX - 1 :] = [f"{len(texts) - _NAMES_MAX + 1} more"]
+    return " and ".join(filter(None, (", ".join(texts[:-1]), texts[-1])))
+
+
+def _group(keys: Mapping[Node, Key]) -> dict[Key, list[Node]]:
+    groups = defaultdict(list)
+    for node in sorted(keys):
+        groups[keys[node]].append(node)
+    return groups
+
+
+# --- daemons ---
+
+
+def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
+    for master in cluster.masters:
+        if master.role == "down":
+            yield problem(
+                "masters",
+                [Node("master", master.id)],
+                f"master {master.id} at {master.address} is down, or the leader cannot reach it",
+                f"start it and open its port; if its disk is lost, run `jobrunner masters add --replace {master.id}`",
+            )
+    present = [worker for worker in cluster.workers if worker.state != "lost"]
+    # A worker that came back with a new disk is listed twice.
+    replaced = {(worker.id, worker.host) for worker in present}
+    lost = {(one.id, one.host): one for one in cluster.workers if (one.id, one.host) not in replaced}
+    for worker in lost.values():
+        node = Node("worker", worker.id, worker.host)
+        yield problem(
+            "workers",
+            [node],
+            f"{names([node])} is lost" + (f" ({worker.reason})" if worker.reason else ""),
+            f"start it and let it reach the masters; if it is gone for good, run `jobrunner workers forget {node.id}`",
+        )
+    if not present:
+        yield problem("workers", [], "no worker is live", "start one with `jobrunner worker` or `jobrunner cluster up`")
+    elif all(worker.state == "draining" for worker in present):
+        nodes = [Node("worker", worker.id) for worker in present]
+        yield problem("workers", nodes, "all workers are draining", "run `jobrunner workers resume N`, or add a worker")
+
+
+def silence_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
+    for reason, nodes in _group(reasons).items():
+        fix = "look at the worker's log, and restart it if it hangs; on a busy machine, raise --timeout"
+        yield problem("workers", nodes, f"{names(nodes)} did not answer ({reason})", fix)
+
+
+# --- links ---
+
+
+def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], str]) -> Iterator[Problem]:
+    """Explain the errors of links, which are given by (source, target), with few problems.
+
+    Repeatedly blame the target or source that has most of the remaining errors (greedy set cover).
+    """
+    left = dict(errors)
+    if len(workers) > 1 and sum(target.role == "worker" for _, target in left) == len(workers) * (len(workers) - 1):
+        example = f"{workers[1].address}: {left[workers[0], workers[1]]}"
+        message = f"none of the {len(workers)} workers can reach another (for example {example})"
+        yield problem("network", workers, message, _target_fix(workers))
+        left = {link: error for link, error in left.items() if link[1].role != "worker"}
+    # The other ends of the failed links of each (is_source, node).
+    ends: dict[tuple[bool, Node], set[Node]] = defaultdict(set)
+    for source, target in sorted(left):
+        ends[False, target].add(source)
+        ends[True, source].add(target)
+    blamed: dict[tuple[bool, frozenset[Node]], list[Node]] = defaultdict(list)
+    while ends:
+        is_source, node = max(ends, key=lambda key: (len(ends[key]), not key[0]))
+        others = ends.pop((is_source, node))
+        for other in others:
+            ends[not is_source, other].discard(node)
+        if others:
+            blamed[is_source, frozenset(others)].append(node)
+    for (is_source, peers), nodes in blamed.items():
+        sources, targets = (nodes, sorted(peers)) if is_source else (sorted(peers), nodes)
+        detail = f"{targets[0].address}: {left[sources[0], targets[0]]}"
+        outgoing = "allow outgoing connections there, and check its routes and name resolution; or "
+        fix = (outgoing if is_source else "") + _target_fix(targets)
+        yield problem("network", nodes, f"{names(sources)} cannot reach {names(targets)} ({detail})", fix)
+
+
+def _target_fix(targets: Sequence[Node]) -> str:
+    ports = sorted({target.address.rpartition(":")[2] for target in targets})
+    opened = f"open TCP port {' and '.join(ports)}" if len(ports) <= 2 else "open their TCP ports"
+    if all(target.role == "master" for target in targets):
+        return f"{opened} to all workers, and check that they resolve the master's name"
+    return f"{opened} to all workers (`jobrunner worker --port` sets it), or advertise a reachable address with --host"
+
+
+# --- hosts ---
+
+
+def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[str]) -> Iterator[Problem]:
+    """Compare each version with the most common one, or in a tie with the client's.
+
+    A missing `optional` package is no problem here: the URL that needs it has one.
+    """
+    for name in dict.fromkeys(name for found in versions.values() for name in found):
+        groups = _group({node: found.get(name, "") for node, found in versions.items()})
+        installed = Counter({version: len(nodes) for version, nodes in groups.items() if version})
+        if not installed:
+            continue
+        ((usual, _),) = installed.most_common(1)
+        for version, nodes in groups.items():
+            if version == usual or (not version and name in optional):
+                continue
+            found = f"{name} is {version}" if version else f"{name} is not installed"
+            install = f"install jobrunner with Python {usual}" if name == "Python" else f"install {name}=={usual}"
+            fix = f"{install} there" + (", and restart the worker" if nodes != [CLIENT] else "")
+            yield problem("versions", nodes, f"{names(nodes)}: {found}, but {usual} on {names(groups[usual])}", fix)
+
+
+def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]:
+    """Compare each clock with the median one. `offsets`: the bounds, in ms, of each offset from a common clock.
+
+    A slow answer only widens the bounds, so it never causes a problem.
+    """
+    median_low, median_high = sorted(offsets.values(), key=sum)[len(offsets) // 2]
+    for node, (low, high) in sorted(offsets.items()):
+        ahead_ms, behind_ms = low - median_high, median_low - high
+        if max(ahead_ms, behind_ms) > SKEW_MS_MAX:
+            skew = f"{max(ahead_ms, behind_ms) / 1000:.0f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
+            message = f"the clock of {names([node])} is {skew} the cluster's"
+            yield problem("clock", [node], message, "synchronize it with NTP: `timedatectl set-ntp true`")
+
+
+def disk_problems(facts: Mapping[Node, HostFacts]) -> Iterator[Problem]:
+    """A worker needs a tenth of its disk free: at least 1 GiB, and at most 10 GiB."""
+    for node, found in sorted(facts.items()):
+        wanted = min(max(found.disk_total_bytes // 10, _GIB), 10 * _GIB)
+        if node != CLIENT and found.disk_free_bytes < wanted:
+            free = f"{found.disk_free_bytes / _GIB:.2f} GiB of {found.disk_total_bytes / _GIB:.2f} GiB"
+            fix = f"free at least {wanted / _GIB:.3g} GiB there, or mount a larger disk at that path"
+            yield problem("disk", [node], f"{names([node])}: only {free} is free in {found.directory}", fix)
+
+
+def host_failure_problems(failures: Mapping[Node, CheckFailed]) -> Iterator[Problem]:
+    for failure, nodes in _group(failures).items():
+        message = f"{names(nodes)} cannot read the package versions and the free disk space ({failure.reason})"
+        yield problem("disk", nodes, message, "check the disks of the installation and of the worker's directory")
+
+
+# --- storage ---
+
+
+def access_problem(nodes: Sequence[Node], url: str, failure: CheckFailed, verb: str = "read") -> Problem:
+    if failure.cause == "timeout":
+        fix = "repair the mount or the connection to the store; if it is only slow, raise --timeout"
+    elif failure.cause == "invalid":
+        fix = "install the store's package there, and restart the worker"
+    elif nodes == [CLIENT]:
+        fix = "check the URL and your permissions, and run this on the machine that submits the jobs"
+    elif is_local(url):
+        fix = f"give the worker's user permission to {verb} it" + (", and mount it read-write" * (verb != "read"))
+    else:
+        fix = f"give the worker credentials to {verb} it (in worker.env or storage.config_dir), and restart it"
+    return problem("storage", nodes, f"{names(nodes)} cannot {verb} {shown_url(url)} ({failure.reason})", fix)
+
+
+def storage_problems(
+    sample: UrlSample, later: UrlSample, outcomes: Mapping[Node, UrlComparison | CheckFailed], *, has_marker: bool
+) -> Iterator[Problem]:
+    """Judge the workers' views of a URL. `later` is the client's second sample: files that changed prove nothing."""
+    url = sample.url
+    for failure, nodes in _group({node: one for node, one in outcomes.items() if isinstance(one, CheckFailed)}).items():
+        yield access_problem(nodes, url, failure)
+    compared = {node: one for node, one in outcomes.items() if isinstance(one, UrlComparison)}
+    stable = {file.url for file in set(sample.files) & set(later.files)}
+    evidence: dict[Node, str] = {}
+    for node, one in compared.items():
+        if not one.sees_marker:
+            evidence[node] = "a file that was just created is missing"
+        elif differing := [f"{shown_url(file)} {how}" for file, how in one.differences.items() if file in stable]:
+            evidence[node] = differing[0]
+        elif one.has_more_files and not has_marker and sample.files == later.files:
+            evidence[node] = "it has additional files"
+    for text, nodes in _group(evidence).items():
+        if not is_local(url):
+            fix = "give the worker the same endpoint and account as this machine"
+        elif len(nodes) == len(outcomes):
+            fix = "use an object store, or a file system that this machine and all workers mount at the same path"
+        else:
+            fix = "mount the shared file system there at the same path"
+        message = f"{names(nodes)}: {shown_url(url)} is not the same storage as on this machine ({text})"
+        yield problem("storage", nodes, message, fix)
+    write_errors = {node: one.write_error for node, one in compared.items() if node not in evidence}
+    # Files that no worker may change are input. All else that some worker cannot write is a problem for an output.
+    if not sample.files or not all(write_errors.values()):
+        for error, nodes in _group(write_errors).items():
+            if error:
+                yield access_problem(nodes, url, CheckFailed("error", error), "write to")
