@@ -224,6 +224,8 @@ class Connection:
 
     async def run(self) -> None:
         """Serve the connection until it ends. Call it once."""
+        if not self._open:  # It was closed before its task began.
+            return
         self._writer = self._loop.create_task(self._write())
         self._call_owner("on_open", self._handler.on_open, self)
         self._frames.listen(self._on_frame, self._end)

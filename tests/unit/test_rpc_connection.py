@@ -450,3 +450,14 @@ def test_a_shared_session_survives_its_connections() -> None:
             await session.close()
 
     run(main)
+
+
+def test_connection_that_is_closed_at_once_leaves_no_task() -> None:
+    async def main() -> None:
+        async with serving(Recorder()) as server:
+            before = asyncio.all_tasks()
+            connection = await dial(server.address)
+            await connection.close()
+            await until(lambda: asyncio.all_tasks() <= before)
+
+    run(main)
