@@ -78,7 +78,7 @@ def size_at(needs: Needs, session: WorkerSession) -> AttemptSize | None:
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
-    return session.capacity.memory_bytes * slots // session.slots
+    return session.capacity.memory_bytes * slots // session.slots if session.slots else 0
 
 
 def grow_memory(

@@ -161,7 +161,8 @@ class AssignmentIndex:
             return
         self.changed[session] = None
         for follower in followers:
-            self._take_slots(follower, submit)
+            if follower.kind not in COMMIT_KINDS:
+                self._take_slots(follower, submit)
         waiting = self.waiting.get(session)
         if running.kind not in COMMIT_KINDS and not has_followed:
             slots = running.size.slots

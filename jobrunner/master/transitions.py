@@ -242,7 +242,8 @@ def _end_commit_task(
     # After the job's end only a clean-up still counts. The worker of a late set-up is told GONE, and then deletes the
     # staging directory that it has made again.
     is_late = job.cleaned_up if stage.spec.kind == TaskKind.CLEANUP else job.ended
-    if event is None or is_late or stage.state_of(0) == TaskState.DONE:
+    is_forged = item.attempt.partition > 0  # Older versions have accepted stages of any kind and size from clients.
+    if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
     _note_run(state, job, stage, _finish(state, job, stage, item), 0, ran_ms=item.ran_ms)
