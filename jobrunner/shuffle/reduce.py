@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
+from types import GeneratorType
 from typing import Any
 
 from jobrunner.shuffle.columns import concat_rows, cut_rows, rows_bytes, values_list
@@ -14,7 +15,7 @@ from jobrunner.shuffle.merge import fold_batches, merge_all
 from jobrunner.shuffle.reducers import BuiltinReducer, Count, Distinct, Each
 from jobrunner.shuffle.runs import Run
 from jobrunner.shuffle.sorting import sort_order, sorted_pieces
-from jobrunner.shuffle.user_function import items_of
+from jobrunner.shuffle.user_function import items_of, returned_items
 from jobrunner.spec.plan_values import ShufflePlan
 
 
@@ -44,7 +45,10 @@ def reduce_partition(
     batches = merge_all(runs, limits, scratch)
     for key, values in grouped(split_batches(batches) if sort_values else batches, look):
         result = reducer(key, values)
-        if result is not None:
+        if type(result) is GeneratorType:  # As `items_of` does, but without a call for each key.
+            if (returned := (yield from result)) is not None:
+                yield from returned_items(returned)
+        elif result is not None:
             yield from items_of(result)
 
 

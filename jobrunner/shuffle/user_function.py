@@ -4,18 +4,21 @@
     the same of a @batch function            a table
     partition                                the number of a reducer
 
+A generator may also return pairs; they follow those that it has yielded.
+
 A result is taken only if it has one possible meaning. Otherwise the error shows the value and what to write instead.
 The caller adds the name of the function.
 """
 
 import copy
+import dis
 import inspect
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import lru_cache
-from itertools import accumulate, chain, dropwhile, filterfalse, groupby, starmap, takewhile
+from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
 from operator import index
-from types import GeneratorType
+from types import CodeType, GeneratorType
 from typing import Any
 
 import msgspec
@@ -24,7 +27,7 @@ from jobrunner.errors import TaskError
 from jobrunner.shuffle.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.shuffle.reducers import BuiltinReducer, Count
 
-_PLAIN = frozenset({list, set, frozenset, zip, chain, GeneratorType, type({}.items())})  # Need no check.
+_PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # Need no check.
 _TEXTS = (str, bytes, bytearray, memoryview)
 _CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _TABLE = "a pa.RecordBatch or pa.Table with columns key and value"
@@ -48,7 +51,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     call: Callable[..., Any]
     setup: Callable[[], Any] | None = None
     close: Callable[[], Any] | None = None
-    always_iterable: bool = False  # True for generator functions, whose result needs no check.
+    always_iterable: bool = False  # True for generator functions that only yield, whose result needs no check.
     batch: bool = False  # Takes and gives Arrow tables.
     blocks: bool = False  # A batch function that takes bytes of whole lines.
     whole: bool = False  # Called once, with an iterator of records.
@@ -76,10 +79,14 @@ class UserFunction(msgspec.Struct, frozen=True):
 
     def results(self, records: Iterable[Any]) -> Iterator[Iterable[Any]]:
         """Call the function with each record. Yield what it returned, unless that is None. Raises BadResult."""
-        call = self.call
+        call, checked = self.call, None  # `checked`: the code of a generator that only yields.
         for record in records:  # map() would take a StopIteration of user code for the end.
             result = call(record)
-            if type(result) in _PLAIN:
+            kind = type(result)
+            if (kind is GeneratorType and result.gi_code is checked) or kind in _PLAIN:
+                yield result
+            elif kind is GeneratorType and _only_yields(result.gi_code):
+                checked = result.gi_code
                 yield result
             elif result is not None:
                 yield items_of(result, counted=self.counted)
@@ -106,6 +113,8 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
         return result  # type: ignore[no-any-return]
     if result is None:
         return ()
+    if type(result) is GeneratorType:
+        return result if _only_yields(result.gi_code) else _with_returned(result, part, counted)
     if isinstance(result, _CALLING):
         return _to_their_end(result)
     remedy = _remedy(result, counted=counted)
@@ -113,6 +122,39 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
         return result  # type: ignore[no-any-return]
     wanted = "keys" if counted else "(key, value) pairs"
     raise BadResult(f"expected an iterable of {wanted}, or None; {_got(result, part)}: {remedy}")
+
+
+def returned_items(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
+    """Return the pairs in the return value of a generator. True and False are a status, not a result."""
+    if isinstance(result, bool):
+        return ()
+    return items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
+
+
+def _with_returned(generator: Generator[Any, None, Any], part: str, counted: bool) -> Iterator[Any]:
+    result = yield from generator
+    if result is not None:
+        yield from returned_items(result, part, counted=counted)
+
+
+@lru_cache(maxsize=64)
+def _only_yields(code: CodeType) -> bool:
+    """Return True if every return statement of a generator returns the constant None.
+
+    Catching a return value takes a Python frame around the generator, which each pair would pass. This check spares
+    most generators that cost. Bytecode that it does not know gives False, which is slower but always right.
+    """
+    for before, one in pairwise(dis.get_instructions(code)):
+        if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
+            source = before if one.opname == "RETURN_VALUE" and not one.is_jump_target else one
+            if source.opname not in ("LOAD_CONST", "RETURN_CONST") or source.argval is not None:
+                return False
+    return True
+
+
+def _is_plain_generator(function: Any) -> bool:
+    code = getattr(function, "__code__", None)
+    return inspect.isgeneratorfunction(function) and code is not None and _only_yields(code)
 
 
 def _remedy(result: Any, *, counted: bool) -> str | None:
@@ -190,7 +232,7 @@ def ready_function(function: Any, *, counted: bool = False) -> UserFunction:
         instance.__call__ if inspect.isfunction(method) else instance,  # Saves a look-up for every record.
         getattr(instance, "setup", None),
         getattr(instance, "close", None),
-        inspect.isgeneratorfunction(method),
+        _is_plain_generator(method),
         is_batch(instance),
         takes_blocks(instance),
         takes_split(instance),
@@ -204,7 +246,7 @@ def _ready_routine(function: Any, counted: bool) -> UserFunction:
     return UserFunction(
         function_name(function),
         function,
-        always_iterable=inspect.isgeneratorfunction(function),
+        always_iterable=_is_plain_generator(function),
         batch=is_batch(function),
         blocks=takes_blocks(function),
         whole=takes_split(function),
