@@ -17,6 +17,8 @@ try:
 except ImportError:  # Another version of pyarrow may have it elsewhere.
     from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
 
+NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
+
 _BYTES_MAX = (1 << 31) - 1  # In one column.
 _BINARY = pa.binary()
 _TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
@@ -69,6 +71,35 @@ def python_values(column: Any) -> list[Any]:
         return list(map(_kept, column if kind == column.type else column.cast(kind)))
     except (pa.ArrowInvalid, OverflowError, ValueError) as error:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
+
+
+def from_numpy(value: Any) -> Any:
+    """Return a numpy scalar as the equal Python value, and an array as a list. NaT and masked items become None.
+
+    Raises NoPythonValue where numpy's own `tolist` would give a time as an integer, or would not convert.
+    """
+    dtype = value.dtype
+    if dtype.names:
+        if value.ndim:
+            return list(map(from_numpy, value))
+        fields = (value[name] for name in dtype.names)
+        return tuple(from_numpy(field) if isinstance(field, NUMPY) else field for field in fields)
+    if dtype.kind in "mM":
+        if np.datetime_data(dtype)[0] in ("ns", "ps", "fs", "as"):
+            value = _narrowed(value, f"{dtype.kind}8[us]", "Python's times have microseconds")
+        if int in set(map(type, np.ravel(value).tolist())):
+            raise NoPythonValue(f"Python has no type for a value of this {dtype}")
+    elif dtype.char in "gG":
+        value = _narrowed(value, "float64" if dtype.char == "g" else "complex128", "Python's floats have 64 bits")
+    return value.tolist()
+
+
+def _narrowed(value: Any, dtype: str, reason: str) -> Any:
+    """Cast a numpy scalar or array. Raises NoPythonValue if that changes a value."""
+    narrow = value.astype(dtype)
+    if np.any((narrow != value) & (value == value)):
+        raise NoPythonValue(f"{reason}; round it with .astype({dtype!r})")
+    return narrow
 
 
 def _kept(scalar: Any) -> Any:

@@ -3,6 +3,7 @@
 open_output(url) ─► Output ─► for key, value in output     lines()     arrow(): a dataset     open(part): bytes
 """
 
+import os
 import posixpath
 from collections.abc import Iterator
 from typing import Any, BinaryIO, cast
@@ -124,11 +125,12 @@ class Output(msgspec.Struct, frozen=True):
         return pyarrow.dataset.dataset(paths, **options)
 
 
-def open_output(url: str) -> Output:
-    """Open the committed output at a URL.
+def open_output(url: str | os.PathLike[str]) -> Output:
+    """Open the committed output at a path or URL.
 
     Raises SpecError if there is none (yet), and CorruptData if its _SUCCESS is damaged or was written for a failed job.
     """
+    url = os.fspath(url)
     refuse_password(url, "output")
     output = canonical_url(url)
     success = f"{output}/{SUCCESS}"

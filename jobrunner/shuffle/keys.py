@@ -14,8 +14,8 @@ four keys. Within a type, the order is:
 - tuple element by element. A tuple comes before all longer ones that begin with it.
 
 Instances of subclasses of str, int and float, such as an IntEnum or a numpy.float64, are encoded as the plain value. A
-pandas.Timestamp of whole microseconds is encoded as a datetime. Other subclasses and types are refused, because
-decoding would not give back the same value.
+numpy scalar is encoded as the equal Python value, and a pandas.Timestamp of whole microseconds as a datetime. Other
+subclasses and types are refused, because decoding would not give back the same value.
 
 A str is the byte 0x06 and its UTF-8. So joining texts with "\\x06" encodes a whole list at once.
 """
@@ -32,7 +32,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import binary_column, binary_scalar, number_column
+from jobrunner.arrow import NoPythonValue, binary_column, binary_scalar, from_numpy, number_column
 from jobrunner.errors import TaskError
 
 _NONE, _BOOL, _INT, _FLOAT, _DECIMAL = b"\x01", b"\x02", b"\x03", b"\x04", b"\x05"
@@ -80,7 +80,16 @@ def _encoder_of_subclass(key: object) -> Callable[[Any, bool], bytes]:
             return _ENCODERS[kind]
     if isinstance(key, datetime) and getattr(key, "nanosecond", None) == 0:  # A pandas.Timestamp.
         return lambda key, nested: _encode_datetime(key.to_pydatetime(), nested)
+    if isinstance(key, np.generic):
+        return _encode_numpy
     raise _unsupported(key)
+
+
+def _encode_numpy(key: Any, nested: bool) -> bytes:
+    try:
+        return _encode_plain(from_numpy(key), nested=nested)
+    except NoPythonValue as error:
+        raise _unsupported(key, f": {error}") from error
 
 
 def _encode_int(key: int, nested: bool) -> bytes:

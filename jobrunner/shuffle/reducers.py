@@ -82,7 +82,8 @@ def _number(value: Any) -> Any:
     total = 0 + value
     if type(total) is Decimal:
         return _EXACT.plus(value)
-    return int(total) if isinstance(total, Integral) else total
+    is_int = isinstance(total, Integral) and hasattr(total, "__index__")  # numpy's timedelta64 is Integral, too.
+    return int(total) if is_int else total
 
 
 def _added(left: Any, right: Any) -> Any:

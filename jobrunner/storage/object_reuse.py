@@ -19,6 +19,8 @@ from numbers import Number
 from sys import getsizeof
 from typing import Any
 
+import numpy as np
+
 from jobrunner.errors import TaskError
 
 SIZE_CHECK_PAIRS = 100  # Pairs between two checks of their size.
@@ -26,6 +28,7 @@ SIZE_CHECK_PAIRS = 100  # Pairs between two checks of their size.
 _IMMUTABLE = frozenset(
     {type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal}
 )  # Types whose values never change.
+_CONTAINERS = (list, dict, np.ndarray)
 _LARGE_BYTES = 65_536
 
 
@@ -88,9 +91,9 @@ def is_immutable(value: Any) -> bool:
 
 
 def copy_containers(pair: Any) -> tuple[Any, Any]:
-    """Return a pair with a shallow copy of a list or dict, which is enough to find its types later."""
+    """Return a pair with a shallow copy of a list, dict or array, which is enough to find its types later."""
     key, value = pair
-    return key, value.copy() if type(value) in (list, dict) else value
+    return key, value.copy() if type(value) in _CONTAINERS else value
 
 
 def copy_if_mutable(value: Any) -> Any:

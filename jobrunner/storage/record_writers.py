@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from jobrunner.arrow import binary_scalar
 from jobrunner.storage.object_reuse import copy_containers
-from jobrunner.storage.text_writer import BadOutput, as_pair, encode_text, format_text, json_default
+from jobrunner.storage.text_writer import BadOutput, as_pair, encode_text, format_text, json_default, without_numpy
 from jobrunner.storage.typed_values import MIXED, Notes
 from jobrunner.storage.value_types import NO_TEXT
 
@@ -156,7 +156,7 @@ class NotingWriter(PairWriter):
 
 
 class CsvWriter(NotingWriter):
-    """Writes each pair as a row of CSV, without a header. A key or value that is a tuple or list has several fields.
+    """Writes each pair as a row of CSV, without a header. A tuple, list or numpy vector has several fields.
 
     All rows must have the same number of fields, or readers would confuse the columns.
     """
@@ -217,7 +217,8 @@ class JsonWriter(NotingWriter):
 
 
 def _fields(value: Any) -> list[str | None]:
-    cells = value if isinstance(value, tuple | list) else [value]
+    value = without_numpy(value)
+    cells = map(without_numpy, value) if isinstance(value, tuple | list) else [value]
     return [cell if isinstance(cell, str) or cell is None else _field(cell) for cell in cells]
 
 

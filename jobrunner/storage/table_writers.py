@@ -9,6 +9,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any, BinaryIO
 
+import numpy as np
 import pyarrow as pa
 
 from jobrunner.spec.column_types import ColumnType, encode_schema, merge_types
@@ -34,6 +35,7 @@ class TableWriter(PairWriter):
         self._sink = _Sink(file)
         self._parquet = parquet
         self._pairs: tuple[list[Any], list[Any]] = [], []
+        self._array_bytes = 0  # Estimated size of the numpy arrays among these pairs.
         self._first: list[tuple[Types, Any]] = []  # Tables that wait until the types are decided.
         self._first_rows = self._first_bytes = 0
         self._types: Types = json.loads(schema) if schema else ["null", "null"]
@@ -49,7 +51,8 @@ class TableWriter(PairWriter):
     def _write_chunk(self, forms: list[tuple[Any, Any]]) -> None:
         for column, some in zip(self._pairs, zip(*forms, strict=True), strict=True):
             column.extend(some)
-        if len(self._pairs[0]) >= _ROWS:
+        self._array_bytes += forms[-1][1].nbytes * len(forms) if isinstance(forms[-1][1], np.ndarray) else 0
+        if len(self._pairs[0]) >= _ROWS or self._array_bytes >= _HELD_BYTES:
             self._flush()
 
     def write_columns(self, keys: Any, values: Any) -> bool:
@@ -68,7 +71,7 @@ class TableWriter(PairWriter):
         self._writer.close()
 
     def _flush(self) -> None:
-        pairs, self._pairs = self._pairs, ([], [])
+        pairs, self._pairs, self._array_bytes = self._pairs, ([], []), 0
         if not pairs[0]:
             return
         types = [_type_of(values, name, pairs[0]) for values, name in zip(pairs, _NAMES, strict=True)]

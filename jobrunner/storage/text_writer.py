@@ -5,6 +5,7 @@ r"""Write pairs as text: `key<TAB>value` in UTF-8, one line for each pair.
     float    repr(value)
     bytes    ASCII, with \xNN for other bytes
     Decimal  as a number
+    numpy    as the equal Python value; an array as a list
     others   JSON, with dates as ISO 8601 strings
 
 Bytes of the input that were not UTF-8 are written as they were. Other lone surrogates, which UTF-8 cannot encode,
@@ -23,10 +24,11 @@ from typing import Any, BinaryIO
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import text_scalar
+from jobrunner.arrow import NUMPY, NoPythonValue, from_numpy, text_scalar
 from jobrunner.errors import TaskError
 from jobrunner.storage.object_reuse import copy_containers, describe_non_pair, is_immutable_pair, take_until_mutable
 from jobrunner.storage.typed_values import Notes
+from jobrunner.storage.value_types import plain_value
 
 _CHUNK = 4_096
 _SPECIAL = re.compile(r"[\t\n\r\\]")
@@ -155,7 +157,18 @@ def format_text(value: Any) -> str:
         return "".join([_BYTES[byte] for byte in value])
     if isinstance(value, Decimal) and value.is_finite():
         return str(value)
+    if isinstance(value, NUMPY):
+        return format_text(without_numpy(value))
     return _json(value)
+
+
+def without_numpy(value: Any) -> Any:
+    """Convert a numpy scalar or array to a Python value, and leave other values as they are. Raises BadOutput."""
+    try:
+        return from_numpy(value) if isinstance(value, NUMPY) else value
+    except NoPythonValue as error:
+        shown = f"{value!r:.200}"
+        raise BadOutput(f"{shown} has no text: {error}", value=shown) from error
 
 
 def _escape(match: "re.Match[str]") -> str:
@@ -194,7 +207,6 @@ def json_default(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, bytes):
         return "".join([_BYTES[byte] for byte in value])
-    item = getattr(value, "item", None)  # A scalar of numpy.
-    if callable(item):
-        return item()
+    if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or a scalar of numpy or a similar library.
+        return plain_value(value)
     raise TypeError(f"{type(value).__name__} is not JSON")

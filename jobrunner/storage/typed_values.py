@@ -14,6 +14,7 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any
 
+from jobrunner.arrow import NUMPY, from_numpy
 from jobrunner.spec.column_types import ColumnType, merge_types
 from jobrunner.storage.value_types import NoColumn, type_of
 
@@ -21,6 +22,7 @@ _TYPE_BYTES_MAX = 4_096  # The masters keep the types of every part.
 MIXED, JSON = "mixed", "json"
 _NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
 _OFTEN = {str: "str", int: "int"}  # Shortcuts. The size of an int does not matter in text.
+_SEQUENCES = (tuple, list)
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
 
@@ -57,7 +59,7 @@ class _Column:
         self._has_none = self._has_blank = False
 
     def add(self, values: Sequence[Any]) -> None:
-        kinds = set(map(type, values))
+        values, kinds = _without_numpy(values)
         blanks = [blank for kind, blank in ((str, ""), (bytes, b"")) if kind in kinds] if self._blank else []
         has_blank = not self._has_blank and any(blank in values for blank in blanks)
         kind = _noted(kinds, values) or (JSON if kinds <= _NATIVE and not self._blank else MIXED)
@@ -92,8 +94,9 @@ class _Cells(_Column):
         self._is_mixed = False
 
     def add(self, values: Sequence[Any]) -> None:
-        shapes = {(kind.__name__, len(value)) if kind in (tuple, list) else ("", 1)
-                  for kind, value in zip(map(type, values), values, strict=True)}  # fmt: skip
+        values, _ = _without_numpy(values)
+        shapes = {("tuple" if isinstance(value, tuple) else "list", len(value)) if isinstance(value, _SEQUENCES)
+                  else ("", 1) for value in values}  # fmt: skip
         if self._shape is None and len(shapes) == 1:
             (self._shape,) = shapes
             self._columns = [_Column(self._blank) for _ in range(self._shape[1])]
@@ -112,6 +115,15 @@ class _Cells(_Column):
         if self._shape is None or not self._shape[0]:
             return types[0] if types else "null"
         return MIXED if MIXED in types else [f"{self._shape[0]} of", *types]
+
+
+def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
+    """Return the values as the writer has converted them, and their classes."""
+    kinds = set(map(type, values))
+    if not any(issubclass(kind, NUMPY) for kind in kinds):
+        return values, kinds
+    values = [from_numpy(value) if isinstance(value, NUMPY) else value for value in values]
+    return values, set(map(type, values))
 
 
 def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:

@@ -9,12 +9,14 @@ for a tuple of text and number.
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import chain
+from itertools import accumulate, chain
 from operator import attrgetter
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
+from jobrunner.arrow import NUMPY, NoPythonValue, from_numpy, number_column
 from jobrunner.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (
@@ -34,6 +36,10 @@ _ARROW: dict[str, Any] = {
     "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
     "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"),
 }  # fmt: skip
+_VECTOR_ITEMS = {  # By the name of numpy's dtype.
+    **dict.fromkeys(("float16", "float32", "float64"), "float"),
+    **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
+}
 _TYPES = {kind: name for name, kind in _ARROW.items()}
 
 
@@ -87,20 +93,20 @@ def to_column(values: Sequence[Any], kind: ColumnType) -> Any:
 
 
 def _to_column(values: Sequence[Any], kind: ColumnType) -> Any:
+    if not _is_plain(values):
+        if kind == ["list", _vector_items(values)]:
+            return _vector_column(values, kind)
+        values = list(map(plain_value, values))
     if not isinstance(kind, dict | list):
-        return pa.array(values if _is_plain(values) else list(map(_plain, values)), arrow_type(kind))
-    nulls = pa.array([value is None for value in values], pa.bool_())
+        return pa.array(values, arrow_type(kind))
     if isinstance(kind, dict):
         columns = [_to_column([v.get(name) if v else None for v in values], item) for name, item in kind.items()]
-        return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=nulls)
+        return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=_nulls(values))
     if is_list(kind):
-        offsets = [0]
-        for value in values:
-            offsets.append(offsets[-1] + len(value or ()))
         items = _to_column(list(chain.from_iterable(value or () for value in values)), kind[1])
-        return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), items, type=arrow_type(kind), mask=nulls)
+        return _list_column(values, items, kind)
     columns = [_to_column([v and v[number] for v in values], item) for number, item in enumerate(kind[1:])]
-    return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=nulls)
+    return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=_nulls(values))
 
 
 def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
@@ -124,7 +130,9 @@ def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
         return _whole(["list", type_of(list(chain.from_iterable(some)))])
     if kind is dict:
         return _dict_type(some)
-    return type_of(list(map(_plain, some)))
+    if items := _vector_items(some):
+        return ["list", items]
+    return type_of(list(map(plain_value, some)))
 
 
 def _whole(kind: list[Any]) -> ColumnType | None:
@@ -182,8 +190,8 @@ def _is_plain(values: Iterable[Any]) -> bool:
 _PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
 
 
-def _plain(value: Any) -> Any:
-    """Convert an instance of a subclass, or a numpy scalar or array, to a plain Python value. Raises NoColumn."""
+def plain_value(value: Any) -> Any:
+    """Convert an instance of a subclass, a scalar or an array of any library to a Python value. Raises NoColumn."""
     if type(value) in _PLAIN:
         return value
     if getattr(value, "nanosecond", 0):
@@ -191,16 +199,43 @@ def _plain(value: Any) -> Any:
     for kind, plain in _BASES:
         if isinstance(value, kind):
             return plain(value)
-    for name in ("tolist", "item"):  # For numpy arrays and scalars.
-        convert = getattr(value, name, None)
-        if callable(convert) and type(converted := convert()) in _PLAIN and not _is_raw_time(value, converted):
-            return converted
+    if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
+        raise NoColumn(f"a {type(value).__name__} has labels; give its .to_dict() or .tolist()")
+    convert = getattr(value, "tolist", None) or getattr(value, "item", None)
+    try:
+        if callable(convert):
+            converted = from_numpy(value) if isinstance(value, NUMPY) else convert()
+            if type(converted) in _PLAIN:
+                return converted
+    except NoPythonValue as error:
+        raise NoColumn(str(error)) from error
     raise NoColumn(f"{value!r:.200} of type {type(value).__name__} is no column's")
 
 
-def _is_raw_time(value: Any, converted: Any) -> bool:
-    """numpy converts times in nanoseconds to integers."""
-    return type(converted) is int and "time" in type(value).__name__
+def _vector_items(values: Sequence[Any]) -> str | None:
+    """Return the type of the items if all values are None or numpy vectors of one dtype of numbers.
+
+    Such vectors become a column without a Python object for each number.
+    """
+    vectors = [value for value in values if value is not None]
+    if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
+        return None
+    dtypes = set(map(attrgetter("dtype"), vectors))
+    return _VECTOR_ITEMS.get(dtypes.pop().name) if len(dtypes) == 1 else None
+
+
+def _vector_column(values: Sequence[Any], kind: list[ColumnType]) -> Any:
+    dtype = np.float64 if kind[1] == "float" else np.int64
+    return _list_column(values, number_column(np.concatenate([v for v in values if v is not None], dtype=dtype)), kind)
+
+
+def _list_column(values: Sequence[Any], items: Any, kind: list[ColumnType]) -> Any:
+    offsets = pa.array(accumulate((0 if value is None else len(value) for value in values), initial=0), pa.int32())
+    return pa.ListArray.from_arrays(offsets, items, type=arrow_type(kind), mask=_nulls(values))
+
+
+def _nulls(values: Sequence[Any]) -> Any:
+    return pa.array([value is None for value in values], pa.bool_())
 
 
 def _datetime(value: datetime) -> datetime:

@@ -49,7 +49,7 @@ def test_a_reader_gets_what_the_manifest_lists(tmp_path: Path, store: None) -> N
     (tmp_path / "out" / "part-00009.txt").write_text("stray\t1\n")
     run_job(commit_to(URL), 2)
     assert jobrunner.open_output is open_output
-    for url in (str(tmp_path / "out"), f"file://{tmp_path}/out", URL):
+    for url in (tmp_path / "out", str(tmp_path / "out"), f"file://{tmp_path}/out", URL):
         output = open_output(url)
         records = list(output)
         assert output.job == job_id_from_number(1) and output.counters == {"lines": 7}

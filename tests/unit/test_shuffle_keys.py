@@ -94,7 +94,7 @@ def test_subclasses_of_str_int_and_float_are_their_values() -> None:
     assert encode_key(np.float64(1.5)) == encode_key(1.5)
 
 
-@pytest.mark.parametrize("key", [[1], {1}, {}, 1j, np.int64(1), object(), (1, [2]), Decimal("sNaN"), bytearray(b"")])
+@pytest.mark.parametrize("key", [[1], {1}, {}, 1j, np.ones(1), object(), (1, [2]), Decimal("sNaN"), bytearray(b"")])
 def test_another_type_is_refused_by_name(key: Any) -> None:
     """What came back would not be what was given, or could not be ordered."""
     with pytest.raises(UnsupportedKey, match="of type"):
