@@ -1,5 +1,6 @@
 """JobHandle and JobResult: follow a job of a running cluster, read its output, or learn why it failed."""
 
+import logging
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -24,8 +25,11 @@ from jobrunner.protocol.client import (
     without_phases,
 )
 from jobrunner.protocol.values import parse_priority
+from jobrunner.spec.params import unread_warnings
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import compression_of
+
+logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
 _NO_VERSION = (1 << 63) - 1  # Above any version: the masters answer such a WaitJob only when the job has ended.
@@ -232,15 +236,18 @@ def result_of(status: JobStatus) -> JobResult:
 
 
 def result_for_python(status: JobStatus, cluster: str) -> JobResult:
-    """Do the same as `result_of`, but add notes to the error, which the command line prints by itself.
+    """Do the same as `result_of`, but log warnings and add notes to the error. The command line prints its own.
 
     `cluster`: how the command line finds the cluster, such as "--dir .jobrunner".
     """
     try:
-        return result_of(status)
+        result = result_of(status)
     except TaskError as error:
         _explain(error, status, cluster)
         raise
+    for warning in unread_warnings(status.counters):
+        logger.warning("%s", warning)
+    return result
 
 
 class WorkerTraceback(Exception):

@@ -23,6 +23,7 @@ from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.input_formats import BatchSource, RecordSource, open_batches, open_records
 from jobrunner.storage.listing import Listing
 from jobrunner.worker.context import Task, running
+from jobrunner.worker.inputs import split_info
 from jobrunner.worker.map_task import MapRunner
 from jobrunner.worker.user_code import original_error, summary
 
@@ -54,7 +55,7 @@ def sample_cuts(
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
             with running(task):
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                mapped = MapRunner(_SampledInput(plan, listing, pieces, bad), ready_map(step), task)
+                mapped = MapRunner(_SampledInput(plan, listing, pieces, task, bad), ready_map(step), task)
                 keys = list(islice(mapped_keys(mapped), _KEYS_MAX))
     except Exception as caught:
         error = original_error(caught)
@@ -87,16 +88,20 @@ class _SampledInput:
 
     bytes = 0
 
-    def __init__(self, plan: InputPlan, listing: Listing, pieces: list[Piece], bad: BadRecords) -> None:
-        self._plan, self._listing, self._pieces, self.bad = plan, listing, pieces, bad
+    def __init__(self, plan: InputPlan, listing: Listing, pieces: list[Piece], task: Task, bad: BadRecords) -> None:
+        self._plan, self._listing, self._pieces, self._task, self.bad = plan, listing, pieces, task, bad
+        if pieces:  # For setup() and close(). The name of another file can only make the partitions less even.
+            task.split = split_info(listing.files, pieces[0])
 
     def records(self) -> Iterator[RecordSource]:
         for piece in self._pieces:
+            self._task.split = split_info(self._listing.files, piece)
             source = open_records(self._plan, self._listing.files, [piece], {}, self.bad.unread)
             yield cast(RecordSource, _FirstRecords(source))
 
     def batches(self) -> Iterator[BatchSource]:
         for piece in self._pieces:
+            self._task.split = split_info(self._listing.files, piece)
             source = open_batches(self._plan, self._listing.files, [piece], {}, self.bad.unread)
             yield cast(BatchSource, _FirstRecords(source))
 

@@ -434,6 +434,7 @@ def _conclude(
     from jobrunner.errors import JobrunnerError
     from jobrunner.protocol.views import job_view
     from jobrunner.spec.file_counts import closing_lines
+    from jobrunner.spec.params import unread_warnings
 
     if as_json:
         say_result(to_json(job_view(status)))
@@ -448,7 +449,7 @@ def _conclude(
         if kept:
             error.add_note(f"the logs of masters and workers are kept in {kept}")
         raise
-    for line in closing_lines(status.counters, output_stays=not prints):
+    for line in (*closing_lines(status.counters, output_stays=not prints), *unread_warnings(status.counters)):
         print(f"jobrunner: {line}", file=sys.stderr)
     if prints:
         print_result(status.output)

@@ -469,5 +469,5 @@ def phases_of(counters: dict[str, int]) -> dict[str, dict[str, dict[str, int]]]:
 
 
 def without_phases(counters: dict[str, int]) -> dict[str, int]:
-    """Return the counters without those of phases."""
-    return {name: count for name, count in counters.items() if not name.startswith(PREFIX)}
+    """Return the counters without the internal ones: those of phases, and those that record reads of parameters."""
+    return {name: count for name, count in counters.items() if not name.startswith("jobrunner.")}

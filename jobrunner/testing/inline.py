@@ -1,6 +1,8 @@
 """run_inline: runs a job in this process, with the real shuffle, for quick tests of its functions."""
 
+import logging
 import tempfile
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +13,7 @@ from jobrunner.api.job import Job, Step
 from jobrunner.api.side_files import read_side_files
 from jobrunner.ids import AttemptId, JobId, StageName, Token, job_id_from_number
 from jobrunner.planner.build import plan_shuffle
+from jobrunner.protocol.client import without_phases
 from jobrunner.shuffle.blocks import read_partition_bytes
 from jobrunner.shuffle.buffer import unzip
 from jobrunner.shuffle.columns import make_rows, value_column
@@ -23,6 +26,7 @@ from jobrunner.shuffle.total_order import TotalOrder, cut_points
 from jobrunner.shuffle.user_function import BadPair, combiner_of, function_name, ready_map
 from jobrunner.shuffle.writer import MapOutputWriter
 from jobrunner.spec.formats import Text
+from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputPlan
 from jobrunner.spec.settings import LimitsSection, Settings, ShuffleSection
 from jobrunner.storage.bad_records import BadRecords
@@ -30,12 +34,15 @@ from jobrunner.storage.input_formats import BatchSource, RecordSource
 from jobrunner.storage.object_reuse import copy_if_mutable
 from jobrunner.storage.text_writer import BadOutput, as_pair
 from jobrunner.storage.value_batches import batches_of
-from jobrunner.worker.context import Task, running
+from jobrunner.worker.context import SplitInfo, Task, running
 from jobrunner.worker.map_task import MapRunner
 from jobrunner.worker.reduce_task import CurrentKey, reduced_pairs
 from jobrunner.worker.side_files import files_here
 from jobrunner.worker.user_code import name_function_in_errors
 
+logger = logging.getLogger(__name__)
+
+_SPLIT = SplitInfo("<records>", 0, 0)
 _JOB: JobId = job_id_from_number(0)
 _MAP, _REDUCE = StageName("map"), StageName("reduce")
 _SHUFFLE = plan_shuffle(
@@ -81,6 +88,8 @@ class _InlineJob:
         self._params = {name: str(value) for name, value in params.items()}
         self._mappers, self._reducers = max(1, mappers), reducers
         self._counters = counters
+        self._all_counters: Counter[str] = Counter()  # With the internal ones.
+        self._split: SplitInfo | None = _SPLIT
         self._bad = BadRecords(InputPlan(Text(), "strict", 0, on_error=job.on_error))
 
     def run(self, records: Iterable[Any]) -> list[tuple[Any, Any]]:
@@ -90,7 +99,11 @@ class _InlineJob:
             inputs = [(step, list(some)) for step, some in zip(steps, records, strict=True)]
         for step in self._job.chain[1:]:
             inputs = [(step, _stored(self._run_step(inputs)))]
-        return self._run_step(inputs)
+            self._split = None
+        pairs = self._run_step(inputs)
+        for warning in unread_warnings(self._all_counters):
+            logger.warning("%s", warning)
+        return pairs
 
     def _run_step(self, inputs: list[tuple[Step, list[Any]]]) -> list[tuple[Any, Any]]:
         """Run one step. Each input has its records, and the step with the map function for them."""
@@ -115,7 +128,8 @@ class _InlineJob:
         return sorted(pairs, key=lambda pair: encode_key(pair[0])) if _are_sortable(pairs) else pairs
 
     def _task(self, stage: StageName, partition: int, scratch: Path) -> Task:
-        return Task(AttemptId(_JOB, stage, partition, 0), self._params, f"{scratch}/{stage}-{partition}")
+        split = self._split if stage == _MAP else None
+        return Task(AttemptId(_JOB, stage, partition, 0), self._params, f"{scratch}/{stage}-{partition}", split)
 
     def _mapper(self, step: Step, records: list[Any], task: Task) -> MapRunner:
         function = ready_map(step)
@@ -173,7 +187,9 @@ class _InlineJob:
         return copied
 
     def _add_counters(self, task: Task) -> None:
-        for name, amount in task.counted().items():
+        counted = task.counted()
+        self._all_counters.update(counted)
+        for name, amount in without_phases(counted).items():
             self._counters[name] = self._counters.get(name, 0) + amount
 
 

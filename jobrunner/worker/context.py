@@ -7,16 +7,18 @@ A process has at most one current task. Map and reduce tasks set it while user c
 import importlib.util
 import os
 import random
+import re
 import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
+from numbers import Number
 from types import ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -24,11 +26,16 @@ from jobrunner.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId, TaskId
+from jobrunner.spec.params import MISSING, TaskParams
 
 PROGRESS_S = 0.2  # Between two messages to the agent at least.
 COUNTERS_MAX = 500  # All of them must fit into one message.
 NAME_CHARS_MAX = 200
-_MISSING: Any = object()
+_BUILT_IN = re.compile(  # The names of jobrunner's own counters.
+    r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|bad_records_kept)"
+    r"|input\.(undecodable_lines|bad_records)(: .*)?",
+    re.DOTALL,
+)
 
 
 class OutsideTask(JobrunnerError):
@@ -43,14 +50,40 @@ class SplitInfo(msgspec.Struct, frozen=True):
     length: int
 
 
+class SharedSplit(msgspec.Struct, frozen=True):
+    """Takes the place of SplitInfo while a task that reads several files is at none of their records."""
+
+    files: int
+
+    def _refuse(self) -> NoReturn:
+        raise Fatal(
+            f"task().split: this task reads {self.files} files, and is at none of their records now; ask for it with "
+            "each record, or give each file a task of its own with --set input.split_files_max=1"
+        )
+
+    path = start = length = property(_refuse)
+
+
 class Counter(msgspec.Struct):
-    """A number that is summed over all tasks of the job. Attempts whose output does not count are left out."""
+    """A whole number that is summed over all tasks of the job. Attempts whose output does not count are left out."""
 
     name: str
     value: int = 0
 
     def add(self, amount: int = 1) -> None:
-        self.value += int(amount)
+        """Add a whole number. Raises Fatal for a fraction."""
+        self.value += amount if type(amount) is int else self.whole(amount)
+
+    def whole(self, amount: Any) -> int:
+        """Return an amount as an int. Raises Fatal if that would drop a fraction."""
+        whole = int(amount)
+        is_number = isinstance(amount, Number)  # Text and Arrow's scalars never equal an int.
+        if whole == amount or (not is_number and float(whole) == float(amount)):
+            return whole
+        raise Fatal(
+            f"counter {self.name!r}: found {amount!r:.100}, allowed: whole numbers; count in a smaller unit, such as "
+            "round(seconds * 1000), or yield the amounts to Sum()"
+        )
 
 
 @dataclass(slots=True)
@@ -58,16 +91,23 @@ class Task:
     """The attempt that runs in this process."""
 
     attempt_id: AttemptId
-    params: dict[str, str]
+    param_texts: InitVar[dict[str, str]]
     scratch: str  # Path of `scratch_directory`, which is made when it is first used.
-    split: SplitInfo | None = None  # None in a reduce task.
+    split: SplitInfo | SharedSplit | None = None  # None in a reduce task and in a later step.
     on_progress: Callable[[], None] = lambda: None
     counters: dict[str, Counter] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
+    parameters: TaskParams = field(init=False)
     _progress_at: float = field(default=0.0, init=False)
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, param_texts: dict[str, str]) -> None:
+        self.parameters = TaskParams(param_texts)
         self._progress_at = self.clock()  # The agent knows that the attempt has just begun.
+
+    @property
+    def params(self) -> dict[str, str]:
+        """All parameters of the job, as text."""
+        return self.parameters.read_all()
 
     @property
     def job(self) -> JobId:
@@ -116,28 +156,37 @@ class Task:
 
     def counter(self, name: str) -> Counter:
         """Return the counter `name`. Raises SpecError if there are too many, or if the name is not allowed."""
+        if type(name) is not str:
+            if not isinstance(name, str):
+                found = f"found a name of type {type(name).__name__}"
+                raise SpecError(f"counter {name!r:.100}: {found}, allowed: text, such as str(name)")
+            name = str.__str__(name)  # Messages cannot carry a subclass, such as numpy's str_.
         known = self.counters.get(name)
         if known is None:
-            if name.startswith("jobrunner."):
-                raise SpecError(f"counter {name!r:.100}: names that begin with jobrunner. are ours")
+            if _BUILT_IN.fullmatch(name):
+                raise SpecError(f"counter {name!r:.100}: the name is reserved for a built-in counter; choose another")
             if len(self.counters) >= COUNTERS_MAX or len(name) > NAME_CHARS_MAX:
                 raise SpecError(
                     f"counter {name!r:.100}: at most {COUNTERS_MAX} counters, with names of {NAME_CHARS_MAX} characters"
                 )
             if name != name.encode(errors="replace").decode():
-                raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8")
+                raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8; use ascii(name)")
             known = self.counters[name] = Counter(name)
         return known
 
     def counted(self) -> dict[str, int]:
-        """Return the counters that are not 0, by name. Raises Fatal if one does not fit 64 bits."""
+        """Return the counters that are not 0, by name, and those that record which parameters were read.
+
+        Raises Fatal if a counter does not fit 64 bits.
+        """
         for name, one in self.counters.items():
-            if int(one.value) not in MSGPACK_INTEGERS:
+            if one.whole(one.value) not in MSGPACK_INTEGERS:
                 raise Fatal(
                     f"counter {name!r}: found a value of {int(one.value).bit_length()} bits in one task, "
                     "allowed: -2**63 to 2**64 - 1; count in a larger unit"
                 )
-        return {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
+        counted = {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
+        return counted | self.parameters.counters()
 
 
 _current: Task | None = None
@@ -162,34 +211,13 @@ def counter(name: str) -> Counter:
     return task().counter(name)
 
 
-def param(name: str, default: Any = _MISSING) -> Any:
-    """Return the job's parameter `name`, converted to the type of `default` if there is one.
+def param(name: str, default: Any = MISSING) -> Any:
+    """Return the job's parameter `name`: text, or a value of the type of `default` if there is one.
 
+    If `default` is a list, tuple or set, the text is `us,uk` or JSON. If it is a dict, the text is JSON.
     Raises SpecError if the parameter is not set and has no default, or cannot be converted.
     """
-    params = task().params
-    if name not in params:
-        if default is _MISSING:
-            known = ", ".join(sorted(params)) or "none"
-            raise SpecError(f"param {name!r} is not set and has no default (set: {known})", key=f"params.{name}")
-        return default
-    text = params[name]
-    if default is _MISSING or default is None or isinstance(default, str):
-        return text
-    return _convert(name, text, type(default))
-
-
-def _convert(name: str, text: str, kind: type) -> Any:
-    if kind is bool:
-        if text.lower() in ("1", "true", "yes", "on"):
-            return True
-        if text.lower() in ("0", "false", "no", "off"):
-            return False
-        raise SpecError(f"param {name!r} is {text!r}, not true or false", key=f"params.{name}")
-    try:
-        return kind(text)
-    except (TypeError, ValueError) as error:
-        raise SpecError(f"param {name!r} is {text!r}, not a {kind.__name__}", key=f"params.{name}") from error
+    return task().parameters.read(name, default)
 
 
 @contextmanager

@@ -16,13 +16,13 @@ from jobrunner.shuffle.fetch import FetchedRuns, fetch_runs
 from jobrunner.shuffle.reduce import pairs_of
 from jobrunner.shuffle.runs import Run
 from jobrunner.shuffle.timing import stopwatch
-from jobrunner.spec.plan_values import InputPlan, Piece
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.input_formats import BatchSource, RecordSource, open_batches, open_records
 from jobrunner.storage.urls import is_local, local_path
 from jobrunner.storage.value_batches import NoColumns, batches_of
 from jobrunner.worker import ipc
-from jobrunner.worker.context import SplitInfo, Task
+from jobrunner.worker.context import SharedSplit, SplitInfo, Task
 
 
 class MapInput(Protocol):
@@ -45,6 +45,9 @@ class Split:
     def __init__(self, plan: JobPlan, pieces: list[Piece], task: Task, bad: BadRecords) -> None:
         self._plan, self._pieces, self._task, self.bad = plan, pieces, task, bad
         self._counters: dict[str, int] = {}
+        if files := len({piece.file for piece in pieces}):  # For setup() and close(), which are at no record.
+            whole = Piece(pieces[0].file, pieces[0].start, self.bytes)
+            task.split = split_info(plan.inputs, whole) if files == 1 else SharedSplit(files)
 
     @property
     def bytes(self) -> int:
@@ -64,10 +67,15 @@ class Split:
     def _enter_pieces(self) -> Iterator[tuple[Piece, InputPlan]]:
         """Give out each piece with the plan of its file, after setting `task().split` and the rules for bad records."""
         for piece in self._pieces:
-            url = self._plan.inputs[piece.file].url
-            self._task.split = SplitInfo(local_path(url) if is_local(url) else url, piece.start, piece.length)
+            self._task.split = split_info(self._plan.inputs, piece)
             input_plan = self.bad.plan = self._plan.input_of(piece.file)
             yield piece, input_plan
+
+
+def split_info(files: Sequence[InputFile], piece: Piece) -> SplitInfo:
+    """Describe a piece for `task().split`."""
+    url = files[piece.file].url
+    return SplitInfo(local_path(url) if is_local(url) else url, piece.start, piece.length)
 
 
 class StepOutput:

@@ -140,6 +140,7 @@ class MapRunner:
         self.task = task
         self.bad = records.bad
         self._input = records
+        self._whole_split = task.split  # The input sets `task.split` to each piece while it is read.
         self._cursor = RecordCursor()
         self._meter = ProgressMeter(task.progress)
         self._records = 0
@@ -207,8 +208,13 @@ class MapRunner:
         watch = ProgressMeter(self.task.progress).watch
         yield watch(self.function.opening())
         yield from map(watch, self._map_split()) if self.function.whole else self._map_records(watch)
-        self._cursor.leave()
+        self._leave_input()
         yield watch(self.function.closing())
+
+    def _leave_input(self) -> None:
+        """From now on the function is at no record, so the last file must not pass for the task's only one."""
+        self._cursor.leave()
+        self.task.split = self._whole_split
 
     def _map_split(self) -> Iterator[Iterable[Any]]:
         """Call a function that takes all records of the split at once."""
@@ -249,6 +255,7 @@ class MapRunner:
                 self._cursor.leave()
                 self._records += count_lines(batch) if isinstance(batch, bytes) else len(batch)
                 self.task.progress()
+        self._leave_input()
 
     def _steps(self) -> Iterator[Iterator[Any]]:
         """Give out the input's records in steps, and report progress after each step."""
@@ -267,3 +274,4 @@ class MapRunner:
                     self.task.progress()
                     size = next_step(size, clock() - began)
                 self._cursor.leave()
+        self._leave_input()

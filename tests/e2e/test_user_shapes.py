@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from jobrunner import Count, Job, JobrunnerError, Sum, whole_split
+from jobrunner import Count, Job, JobrunnerError, Sum, open_output, param, whole_split
 from jobrunner.spec.load import load_settings
 from jobrunner.testing import LocalCluster, run_inline
 from jobrunner.worker.user_code import describe_failure
@@ -238,3 +238,28 @@ def test_a_task_starts_from_the_state_that_the_import_left(cluster: LocalCluster
     cluster.client.submit(job, input=[tmp_path / "in"], output=tmp_path / "out", reducers=1).wait(120)
     (part,) = (tmp_path / "out").glob("part-*")
     assert part.read_text() == "word\t80\nword in a class\t80\nword in a closure\t80\n"
+
+
+def test_cluster_keeps_numpy_values_and_reports_unread_param(
+    cluster: LocalCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Only the counters that the masters have summed tell that no task of any stage has read a parameter."""
+
+    def nearest(line: str) -> Any:
+        vector = np.array(line.split(), "float32") * param("scales", [1.0])[0]
+        yield np.argmax(vector), vector
+        return [(2, np.zeros(1))]
+
+    def first(key: Any, vectors: Any) -> Any:
+        return [(key, next(vectors) + param("shift", 0) + param("length", 0))]
+
+    (tmp_path / "in").write_text("1 2\n4 3\n")
+    job = Job(map=nearest, reduce=first, output_format="parquet")
+    params = {"scales": [0.5], "shift": 1, "lenght": 3}
+    result = cluster.client.submit(job, input=tmp_path / "in", output=tmp_path / "out", params=params).wait(60)
+    output = open_output(tmp_path / "out")
+    assert dict(output) == {0: [3.0, 2.5], 1: [1.5, 2.0], 2: [1.0]}
+    assert [message for message in caplog.messages if message.startswith("param ")] == [
+        "param 'lenght' had no effect, because no function of the job has read it; did you mean 'length'?"
+    ]
+    assert not [name for name in (*result.counters, *output.counters) if "param" in name]

@@ -1,0 +1,147 @@
+"""The parameters of a job: converts their text to values, and finds those that no function has read.
+
+    param(name) ──► TaskParams ──► counters `jobrunner.param.NAME` ──► summed by the masters ──► unread_warnings
+
+An unread parameter is a warning and no error, because a function may read a parameter only for some input.
+"""
+
+import json
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import date, time
+from typing import Any
+
+from jobrunner.errors import SpecError
+
+MISSING: Any = object()
+
+_SET, _UNSET = "jobrunner.param.", "jobrunner.unset_param."  # Prefixes of counters.
+_SET_MAX = 200  # TaskParams that a task reports. All of its counters must fit into one message.
+_UNSET_MAX = 20  # Names that a task reports although they are not set. They only serve as suggestions.
+_NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
+_LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or what str() makes of a collection.
+_BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+
+
+class TaskParams:
+    """The parameters as one task reads them."""
+
+    def __init__(self, texts: dict[str, str]) -> None:
+        self._texts = texts
+        self._read: set[str] = set()
+        self._unset: set[str] = set()
+        self._values: dict[str, tuple[Any, Any]] = {}  # By name: a default that is a collection, and the value for it.
+
+    def read(self, name: str, default: Any = MISSING) -> Any:
+        """Return a parameter as a value of the type of `default`. Raises SpecError."""
+        if name not in self._texts:
+            if default is MISSING:
+                known = ", ".join(sorted(self._texts)) or "none"
+                raise SpecError(f"param {name!r} is not set and has no default (set: {known})", key=f"params.{name}")
+            if self._texts and len(self._unset) < _UNSET_MAX:
+                self._unset.add(name)
+            return default
+        self._read.add(name)
+        text, kind = self._texts[name], type(default)
+        if default is MISSING or default is None or isinstance(default, str):
+            return text
+        if kind is int or kind is float or not _is_collection(default):
+            return _scalar(name, text, kind)
+        known_default, value = self._values.get(name, (None, None))  # Parsing is too slow for each record.
+        if type(known_default) is not kind or not _has_same_types(known_default, default):
+            value = _collection(name, text, default)
+            self._values[name] = default, value
+        return value
+
+    def read_all(self) -> dict[str, str]:
+        """Return the texts of all parameters, which then count as read."""
+        self._read.update(self._texts)
+        return self._texts
+
+    def counters(self) -> dict[str, int]:
+        """Return a counter for each parameter, 1 if it was read and else 0, and one for each unset name."""
+        names = [name for name in self._texts if _NAME.fullmatch(name)][:_SET_MAX]
+        unset = sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name))
+        return {_SET + name: int(name in self._read) for name in names} | {_UNSET + name: 1 for name in unset}
+
+
+def unread_warnings(counters: Mapping[str, int]) -> Iterator[str]:
+    """Yield a message for each parameter that no task has read, given the counters of a job that has succeeded."""
+    unset = [name.removeprefix(_UNSET) for name in counters if name.startswith(_UNSET)]
+    for name in (name.removeprefix(_SET) for name, count in counters.items() if name.startswith(_SET) and not count):
+        from difflib import get_close_matches
+
+        similar = get_close_matches(name, unset, n=1)
+        hint = f"; did you mean {similar[0]!r}?" if similar else ""
+        yield f"param {name!r} had no effect, because no function of the job has read it{hint}"
+
+
+def _is_collection(value: Any) -> bool:
+    return isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray)
+
+
+def _has_same_types(one: Iterable[Any], other: Iterable[Any]) -> bool:
+    return one is other or list(map(type, one)) == list(map(type, other))
+
+
+def _wrong(name: str, text: str, expected: str) -> SpecError:
+    return SpecError(f"param {name!r} is {text!r:.200}, not {expected}", key=f"params.{name}")
+
+
+def _scalar(name: str, text: str, kind: Any) -> Any:
+    if kind.__name__ in ("bool", "bool_"):  # Python's and numpy's, for which any text would be true.
+        if text.lower() not in _BOOLS:
+            raise _wrong(name, text, "true or false")
+        return _BOOLS[text.lower()]
+    try:
+        return kind.fromisoformat(text) if issubclass(kind, (date, time)) else kind(text)
+    except (TypeError, ValueError, ArithmeticError) as error:
+        raise _wrong(name, text, f"a {kind.__name__}") from error
+
+
+def _collection(name: str, text: str, default: Any) -> Any:
+    """Convert text to a collection like `default`."""
+    kind: Any = type(default)
+    if isinstance(default, Mapping):
+        return _literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
+    if kind not in (list, tuple, set, frozenset):
+        raise _wrong(name, text, f"a {kind.__name__}: make the default a list, tuple, set or dict")
+    expected = 'a list in JSON, such as ["a", "b"]'
+    if _LITERAL.fullmatch(text.strip()):
+        items = _literal(name, text, (list, tuple, set), expected)
+    else:
+        texts = [item.strip() for item in text.split(",")] if text.strip() else []
+        kinds = _item_kinds(default, len(texts))
+        if kinds is None:
+            raise _wrong(name, text, f"{expected}, which a default with nested or mixed items needs")
+        items = [_scalar(name, *item) for item in zip(texts, kinds, strict=True)]
+    try:
+        return kind(items)
+    except TypeError as error:  # A set cannot hold lists.
+        raise _wrong(name, text, f"a {kind.__name__}: {error}") from error
+
+
+def _item_kinds(default: Any, count: int) -> list[type] | None:
+    """Return the types of `count` items, or None if the default does not tell them."""
+    if count and any(map(_is_collection, default)):
+        return None
+    kinds = set(map(type, default)) or {str}
+    if len(kinds) == 1:
+        return list(kinds) * count
+    if kinds == {int, float}:
+        return [float] * count
+    return list(map(type, default)) if type(default) is tuple and len(default) == count else None
+
+
+def _literal(name: str, text: str, kinds: tuple[type, ...], expected: str) -> Any:
+    """Parse JSON, or a Python literal: `Job.run(params=...)` sends str() of each value."""
+    from ast import literal_eval
+
+    for parse in (json.loads, literal_eval):
+        try:
+            value = parse(text.strip())
+        except (ValueError, SyntaxError, TypeError):
+            continue
+        if isinstance(value, kinds):
+            return value
+    raise _wrong(name, text, expected)
