@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
-from jobrunner.errors import SpecError
+from jobrunner.errors import SpecError, TaskError
 from jobrunner.spec.plan_values import UNSIZED
 from jobrunner.storage.content import HEAD_BYTES, Content, recognise  # The functions that tasks use, too.
-from jobrunner.storage.filesystem import is_file_server, read_head
+from jobrunner.storage.filesystem import has_ranges, is_file_server, read_head
 from jobrunner.storage.urls import compression_of, is_local, shown_url
 
 if TYPE_CHECKING:
+    from jobrunner.spec.formats import Csv
     from jobrunner.spec.plan_values import InputFile
 
 logger = logging.getLogger(__name__)
@@ -63,6 +64,35 @@ def check_sequence_files(files: "Sequence[InputFile]") -> None:
     check_binary_files(files)
     reasons = [(file, refusal(read_head(file.url, _HEADER_BYTES))) for file in _sample(files) if file.bytes]
     _refuse([f"{shown_url(file.url)} is {reason}" for file, reason in reasons if reason], "SequenceFiles")
+
+
+def check_csv_types(files: "Sequence[InputFile]", shape: "Csv", *, encoding: str, line_bytes_max: int) -> None:
+    """Refuse types of columns that no file has. Usually this reads one header. Raises SpecError."""
+    from jobrunner.storage.csv_rows import read_column_names
+    from jobrunner.storage.path_columns import file_columns
+
+    files = [file for file in files if file.bytes]
+    sample = _sample(files[::-1])  # Newer files tend to sort last, and to have more columns.
+    found: dict[str, object] = {}
+    for file in sample:
+        try:
+            names = read_column_names(file.url, shape, encoding=encoding, line_bytes_max=line_bytes_max)
+        except (OSError, TaskError):  # The task that reads the file reports this.
+            return
+        found |= dict.fromkeys([*names, *file_columns(file)] if names else ())
+        if found.keys() >= shape.types.keys():
+            return
+    if found:
+        unknown = ", ".join(repr(name) for name in shape.types if name not in found)
+        text = f"Csv: found types for {unknown}, allowed: columns of the input ({', '.join(map(repr, found)):.500})"
+        if len(sample) == len(files):
+            raise SpecError(text)
+        logger.warning("%s, judging by %d of %d files", text, len(sample), len(files))
+
+
+def without_ranges(files: "Sequence[InputFile]", *, split_bytes: int) -> set[int]:
+    """Return the numbers of large files that their server only sends whole. Each split would download all of one."""
+    return {number for number, file in enumerate(files) if file.bytes > split_bytes and not has_ranges(file.url)}
 
 
 def _sample(files: "Sequence[Any]") -> "Sequence[Any]":

@@ -160,6 +160,7 @@ def prepare(
     Raises SpecError, for example for missing input (all of it at once), an existing output, or a function that cannot
     be pickled.
     """
+    from jobrunner.api.input_directories import check_directories
     from jobrunner.planner.build import build_job
     from jobrunner.storage.filesystem import use_config_dir
     from jobrunner.storage.listing import list_sources
@@ -171,6 +172,7 @@ def prepare(
     spec = check(job, request, settings)
     output_url, promises = _check_output(spec, settings)
     listing = list_sources([source.urls for source in spec.sources])
+    listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
     _refuse_non_utf8("input", [file.url for file in listing.files])
     input_bytes = sum(file.bytes for file in listing.files)
     settings = _with_split_bytes(job, input_bytes, settings, slots)
@@ -354,10 +356,16 @@ def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settin
 
     Without this check, a word count of a ZIP archive would succeed, with nonsense as its output.
     """
-    from jobrunner.api.input_check import check_binary_files, check_sequence_files, check_text_files
+    from jobrunner.api.input_check import (
+        check_binary_files,
+        check_csv_types,
+        check_sequence_files,
+        check_text_files,
+        without_ranges,
+    )
     from jobrunner.storage.content import check_encoding
 
-    whole: set[int] = set()
+    whole = without_ranges(files, split_bytes=settings.input.split_bytes)
     for index, source in enumerate(spec.sources):
         numbers = [number for number, file in enumerate(files) if file.source == index]
         own = [files[number] for number in numbers]
@@ -368,6 +376,8 @@ def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settin
             whole |= {numbers[position] for position in unsplittable}
             if isinstance(source.format, Csv) and source.format.multiline:
                 whole |= set(numbers)
+            if isinstance(source.format, Csv) and source.format.types:
+                check_csv_types(own, source.format, encoding=encoding, line_bytes_max=settings.input.line_bytes_max)
         else:
             (check_sequence_files if isinstance(source.format, SequenceFile) else check_binary_files)(own)
     return frozenset(whole)

@@ -65,7 +65,7 @@ class Csv(Format, tag="csv", frozen=True):
     - `columns`: names of the columns. Without them, the first row of each file has the names.
     - `header`: whether the first row is a header. None means yes, unless there are `columns`. Without a header and
       `columns`, the names are f0, f1 and so on.
-    - `types`: columns of numbers, such as {"amount": "float64"}. All others are text.
+    - `types`: columns of numbers, such as {"amount": "float64"}. All others are text. Unknown names are refused.
     - `quote`: "" means that quotes are ordinary text.
     - `escape`: makes the character after it ordinary text.
     - `multiline`: do not cut files into splits. Otherwise a large file is refused if a cut falls into a quoted field.

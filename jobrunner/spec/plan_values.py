@@ -21,7 +21,7 @@ class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A part of a plan."""
 
 
-class InputFile(PlanValue, frozen=True):
+class InputFile(PlanValue, frozen=True, omit_defaults=True):
     """An input file with its size and version. The job fails if they change while it runs."""
 
     url: str
@@ -29,6 +29,7 @@ class InputFile(PlanValue, frozen=True):
     mtime_ns: int  # -1 if the store has none.
     etag: str = ""
     source: int = 0  # Index of the job's input that the file belongs to. Inputs have their own format and map function.
+    link: str = ""  # The path through symbolic links by which the file was found, if that path has other columns.
 
 
 class Piece(PlanValue, array_like=True, frozen=True):

@@ -197,6 +197,13 @@ class InputSection(Section, frozen=True):
     ] = 33_554_432
     split_files_max: Annotated[int, about("small files packed into one split", ge=1)] = 10_000
     locality: Annotated[bool, about("find the hosts on whose disks the input lies, and run maps there first")] = True
+    directory_checks: Annotated[
+        Literal["fail", "warn"],
+        about(
+            "directories that are unfinished, belong to a table with a log (Delta, Iceberg, Hudi) or disagree with "
+            "their manifest: the job is refused; or their files are read as they are, with a warning"
+        ),
+    ] = "fail"
     errors: Annotated[
         Literal["surrogateescape", "replace", "strict"],
         about("bytes that are no text: kept, so that they come out as they came in; replaced; or the job fails"),

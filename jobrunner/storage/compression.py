@@ -36,12 +36,14 @@ except ImportError:  # There is no wheel for this machine.
     _igzip, _DAMAGED = gzip, (EOFError, ValueError, lzma.LZMAError, zlib.error)
 
 MEMBER_BYTES = 1 << 20
+_READ_ALL_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
 _LENGTH = struct.Struct(">I")
+_PADDING = b"\0\r\n"  # xz allows null bytes after each stream. Some tools end whatever they write with a line end.
 
 _OPEN: dict[str, Callable[[BinaryIO], Any]] = {
     "gzip": _igzip.open,
-    "bz2": bz2.BZ2File,
-    "xz": lzma.LZMAFile,
+    "bz2": lambda file: _PaddedStreams(file, bz2.BZ2Decompressor),
+    "xz": lambda file: _PaddedStreams(file, lzma.LZMADecompressor),
     "zstd": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "zstd"),
     "lz4": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "lz4"),
     "lz4_hadoop": lambda file: _HadoopBlocks(file, _decompress_lz4),
@@ -65,6 +67,9 @@ class DecompressedFile:
         self._file = self._call(lambda: _OPEN[kind](file))
 
     def read(self, size: int = -1) -> bytes:
+        """Return at most `size` bytes, and sometimes fewer. -1: read all."""
+        if size < 0:  # Arrow's streams take no negative size.
+            return b"".join(iter(lambda: self.read(_READ_ALL_BYTES), b""))
         return bytes(self._call(lambda: self._file.read(size)))
 
     def _call(self, action: Callable[[], Any]) -> Any:
@@ -75,6 +80,32 @@ class DecompressedFile:
                 raise  # An error of the system. Libraries raise OSError without an errno for damaged data.
             text = f"{shown_url(self._url)}: not to be unpacked, it is damaged or cut off: {error}"
             raise BadCompression(text, url=self._url) from error
+
+
+class _PaddedStreams:
+    """Reads xz or bzip2 streams that follow each other. Raises EOFError and the errors of the decompressor.
+
+    LZMAFile and BZ2File do not skip padding, and they take a later stream that is damaged for the end of the file.
+    """
+
+    def __init__(self, file: BinaryIO, decompressor: Callable[[], Any]) -> None:
+        self._file, self._decompressor = file, decompressor
+        self._stream = decompressor()
+
+    def read(self, size: int) -> bytes:
+        while size:
+            data = b""
+            if self._stream.eof:
+                data = self._stream.unused_data
+                while not (data := data.lstrip(_PADDING)):
+                    if not (data := self._file.read(MEMBER_BYTES)):
+                        return b""
+                self._stream = self._decompressor()
+            elif self._stream.needs_input and not (data := self._file.read(MEMBER_BYTES)):
+                raise EOFError("it ends in the middle of a stream")
+            if text := self._stream.decompress(data, size):
+                return cast(bytes, text)
+        return b""
 
 
 def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
@@ -145,10 +176,8 @@ class _HadoopBlocks:
         self._missing = 0  # Bytes of the current block's text that were not read yet.
         self._data = memoryview(b"")
 
-    def read(self, size: int = -1) -> bytes:
+    def read(self, size: int) -> bytes:
         """Return at most `size` bytes, and fewer at the end of a chunk."""
-        if size < 0:
-            return b"".join(iter(lambda: self.read(MEMBER_BYTES), b""))
         while not self._data:
             if not self._missing:
                 length = read_exactly(self._file, _LENGTH.size)
@@ -183,10 +212,8 @@ class _ZlibStreams:
         self._stream = zlib.decompressobj()
         self._data = b""
 
-    def read(self, size: int = -1) -> bytes:
+    def read(self, size: int) -> bytes:
         """Return at most `size` bytes, and sometimes fewer."""
-        if size < 0:
-            return b"".join(iter(lambda: self.read(MEMBER_BYTES), b""))
         while True:
             self._data = self._data or self._file.read(MEMBER_BYTES)
             if self._stream.eof:

@@ -96,7 +96,10 @@ class _CsvReaderBase(LineReader):
             yield b"".join(held)
 
     def _columns(self) -> tuple[str, ...]:
-        """Return the column names of the current file. Raises BadInput if its first row names a column twice."""
+        """Return the column names of the current file.
+
+        Raises BadInput if its first row names a column twice, or spells a column of `shape.types` differently.
+        """
         if self.shape.columns:
             return self.shape.columns
         if self._named != self.url:
@@ -104,8 +107,17 @@ class _CsvReaderBase(LineReader):
             self._names = tuple(row) if self.shape.has_header else tuple(f"f{number}" for number in range(len(row)))
             if len(set(self._names)) < len(self._names):
                 raise BadInput(f"{self.url}: the first line names a column twice", url=self.url, offset=0)
+            self._refuse_misspelt_types()
             self._named = self.url
         return self._names
+
+    def _refuse_misspelt_types(self) -> None:
+        """A file may lack a column that other files have. But under another spelling, the column would stay text."""
+        untyped = {_letters(name): name for name in self._names if name not in self.shape.types}
+        for name in self.shape.types:
+            if name not in self._names and (found := untyped.get(_letters(name))):
+                why = f"Csv(types=...) names {name!r}, but the file spells it {found!r}; add that spelling to the types"
+                raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
 
     def _first_row(self) -> list[str]:
         """Return the first row that is not blank. It may be longer than a block."""
@@ -314,6 +326,17 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             return None
         progress.skipped, progress.is_header_due = int(progress.is_header_due), False
         return [column.combine_chunks() for column in table.columns]
+
+
+def read_column_names(url: str, shape: Csv, *, encoding: str, line_bytes_max: int) -> tuple[str, ...]:
+    """Return the column names of a file. Raises BadInput, BadCompression, OSError."""
+    reader = CsvReader((), (), errors="replace", line_bytes_max=line_bytes_max, counters={}, encoding=encoding)
+    reader.url, reader.shape = url, msgspec.structs.replace(shape, types={})
+    return reader._columns()
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).casefold()
 
 
 def _is_clean(data: bytes, shape: Csv) -> bool:

@@ -11,12 +11,13 @@ import os
 import stat
 import sys
 from collections.abc import Iterable
+from contextlib import ExitStack
 from datetime import datetime
 from typing import Any, BinaryIO, cast
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.urls import is_local, local_path, scheme_of, server_of, shown_url
+from jobrunner.storage.urls import is_http, is_local, local_path, scheme_of, server_of, shown_url
 
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
@@ -119,10 +120,19 @@ def open_input(url: str) -> BinaryIO:
     from jobrunner.storage.readahead import RangedFile
 
     filesystem, path = open_filesystem(url)
-    file = stat_info(_info(filesystem, path), url)
-    if file.bytes == UNSIZED:
-        return _fetched(filesystem, path)
+    info = file_info(filesystem, path)
+    file = stat_info(info, url)
+    if file.bytes == UNSIZED or not info.get("has_ranges", True):
+        return _fetched(filesystem, path, file.bytes)
     return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, file_server=url if is_file_server(url) else ""))
+
+
+def has_ranges(url: str) -> bool:
+    """Return False for a file on a web server that ignores range requests."""
+    try:
+        return not is_http(url) or bool(file_info(*open_filesystem(url))["has_ranges"])
+    except OSError:  # Reading the file whole works with any server.
+        return False
 
 
 def read_head(url: str, size: int) -> bytes:
@@ -139,21 +149,38 @@ def read_head(url: str, size: int) -> bytes:
 
 def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
     """Return bytes [start, end) of a file in a store. Raises the errors of the store's library."""
+    if is_http(path):
+        from jobrunner.storage import http_files
+
+        return http_files.read_range(filesystem, path, start=start, end=end)
     # For start=0, fsspec's wrapper of pyarrow opens a stream that cannot seek, and then seeks.
     options = {"seekable": True} if getattr(filesystem, "protocol", "") == "hdfs" else {}
     return bytes(filesystem.cat_file(path, start=start, end=end, **options))
 
 
-def _fetched(filesystem: Any, path: str) -> BinaryIO:
-    """Copy a file of unknown size to a temporary file, which can be read from any position."""
+def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:
+    """Copy a file to a temporary file, which can be read from any position. `size` may be UNSIZED. Raises OSError."""
     import shutil
     import tempfile
 
-    file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - the caller closes it
-    with filesystem.open(path, "rb") as source:
-        shutil.copyfileobj(source, file, _COPY_BYTES)
-    file.seek(0)
-    return cast(BinaryIO, file)
+    from jobrunner.storage import http_files
+
+    with ExitStack() as on_error:
+        file = on_error.enter_context(tempfile.TemporaryFile())
+        if is_http(path):
+            http_files.download(filesystem, path, file)
+        else:
+            with filesystem.open(path, "rb") as source:
+                shutil.copyfileobj(source, file, _COPY_BYTES)
+        if file.tell() < size:
+            raise cut_short(path, received=file.tell(), size=size)
+        file.seek(0)
+        on_error.pop_all()
+    return cast(BinaryIO, file.detach())
+
+
+def cut_short(path: str, *, received: int, size: int) -> OSError:
+    return OSError(errno.EIO, f"the download was cut short at byte {received} of {size}", shown_url(path))
 
 
 def stat_input(url: str) -> InputFile:
@@ -162,7 +189,7 @@ def stat_input(url: str) -> InputFile:
         return stat_local(os.stat(local_path(url)), url)
     filesystem, path = open_filesystem(url)
     filesystem.invalidate_cache()
-    return stat_info(_info(filesystem, path), url)
+    return stat_info(file_info(filesystem, path), url)
 
 
 def stat_local(status: os.stat_result, url: str) -> InputFile:
@@ -187,7 +214,12 @@ def stat_info(info: dict[str, Any], url: str) -> InputFile:
 _MTIMES = ("mtime", "LastModified", "last_modified", "updated", "created")
 
 
-def _info(filesystem: Any, path: str) -> dict[str, Any]:
+def file_info(filesystem: Any, path: str) -> dict[str, Any]:
+    """Return the result of fsspec's `info`. Raises OSError."""
+    if is_http(path):
+        from jobrunner.storage import http_files
+
+        return http_files.info(filesystem, path)
     try:
         return cast("dict[str, Any]", filesystem.info(path))
     except OSError:

@@ -1,7 +1,7 @@
 """Pick the reader for an input format. Readers give Python values to record functions, or batches to batch
 functions."""
 
-from collections.abc import Iterator, MutableMapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Protocol, cast
 
 from jobrunner.ids import RecordPosition
@@ -99,7 +99,7 @@ def _open(
     if isinstance(shape, Parquet):
         from jobrunner.storage.parquet import ParquetReader  # This import is slow.
 
-        return _with_path_columns(ParquetReader(inputs, pieces, shape), inputs, pieces, shape.columns)
+        return _with_path_columns(ParquetReader(inputs, pieces, shape), inputs, pieces, shape.columns, {})
     reader = line_reader(
         inputs,
         pieces,
@@ -112,14 +112,14 @@ def _open(
     if isinstance(shape, Text):
         return reader
     reader.shape = shape
-    return _with_path_columns(reader, inputs, pieces) if isinstance(shape, Csv) else reader
+    return _with_path_columns(reader, inputs, pieces, (), shape.types) if isinstance(shape, Csv) else reader
 
 
 def _with_path_columns(
-    reader: Any, inputs: Sequence[InputFile], pieces: Sequence[Piece], wanted: Sequence[str] = ()
+    reader: Any, inputs: Sequence[InputFile], pieces: Sequence[Piece], wanted: Sequence[str], types: Mapping[str, str]
 ) -> Any:
-    if not any("=" in inputs[piece.file].url for piece in pieces):
+    if not any("=" in inputs[piece.file].url or inputs[piece.file].link for piece in pieces):
         return reader
     from jobrunner.storage.path_columns import WithPathColumns
 
-    return WithPathColumns(reader, wanted)
+    return WithPathColumns(reader, wanted, types)

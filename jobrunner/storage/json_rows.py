@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import JsonLines
-from jobrunner.storage.path_columns import path_columns
+from jobrunner.storage.path_columns import file_columns
 from jobrunner.storage.text_batches import BatchReader
 from jobrunner.storage.text_reader import LineReader
 from jobrunner.storage.value_batches import NoColumns, batches_of
@@ -33,7 +33,7 @@ class JsonReader(LineReader):
 
     def _decode(self, data: bytes) -> list[Any]:
         values = self._values(data)
-        if columns := path_columns(self.url):
+        if columns := file_columns(self.file):
             values = [{**columns, **value} if type(value) is dict else value for value in values]
         for name, kind in self.shape.types.items():
             for number, value in enumerate(values):

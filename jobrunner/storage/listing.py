@@ -4,8 +4,11 @@
     directory  all files below it, sorted by path, except names that begin with `_` or `.`
     glob       all matches, except such names, unless the pattern spells the first character
 
+As in Spark, a name such as `_day=1` is a partition and is not hidden.
+
 The files are in the order of the inputs. A file that is named twice is listed once. One SpecError reports all inputs
-that are missing or cannot be read.
+that are missing or cannot be read. The listing also has the directories in and around the input, with their hidden
+names, which tell if the files are a complete data set.
 """
 
 import glob
@@ -13,7 +16,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
@@ -23,9 +26,11 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import FILE_SERVERS, is_file_server, open_filesystem, stat_info
+from jobrunner.storage.filesystem import FILE_SERVERS, file_info, is_file_server, open_filesystem, stat_info
+from jobrunner.storage.path_columns import file_columns, path_columns
 from jobrunner.storage.urls import (
     canonical_url,
+    is_http,
     is_local,
     is_text,
     local_path,
@@ -42,8 +47,28 @@ _REQUESTS_MAX = 16  # At once, for one listing.
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec lists paths of these stores without their server.
 
 
+class InputDirectory(msgspec.Struct, frozen=True):
+    """A directory that was searched for input, or that lies above one."""
+
+    url: str
+    names: Sequence[str] | None = None  # All entries, also hidden ones. None if they were not listed.
+    pattern: str = ""  # Matches the names that the input asks for. "" if it asks for none directly.
+    has_input: bool = True  # False if a glob has matched nothing in or below this directory.
+    named: frozenset[str] = frozenset()  # Files in it that were named one by one. Only for local directories.
+    source: int = 0
+
+
 class Listing(msgspec.Struct, frozen=True):
     files: tuple[InputFile, ...]
+    directories: tuple[InputDirectory, ...] = ()
+
+
+class _Notes(msgspec.Struct):
+    """Collects what a listing finds besides files."""
+
+    problems: list[str] = []
+    directories: list[InputDirectory] = []
+    named: dict[str, set[str]] = {}  # Names of files, by directory.
 
 
 def list_sources(sources: Sequence[Sequence[str]]) -> Listing:
@@ -52,48 +77,85 @@ def list_sources(sources: Sequence[Sequence[str]]) -> Listing:
     if len(sources) == 1:
         return list_inputs(sources[0])
     files: list[InputFile] = []
+    directories: list[InputDirectory] = []
     problems: list[str] = []
     for number, inputs in enumerate(sources):
         try:
-            files += (msgspec.structs.replace(file, source=number) for file in list_inputs(inputs).files)
+            listing = list_inputs(inputs)
+            files += (msgspec.structs.replace(file, source=number) for file in listing.files)
+            directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
         except SpecError as error:
             problems += error.fields["problems"]
-    _refuse(problems)
-    return Listing(tuple(files))
+    refuse_inputs(problems)
+    return Listing(tuple(files), tuple(directories))
 
 
 def list_inputs(inputs: Sequence[str]) -> Listing:
     """List the files of one input. Runs in the client before the job starts. Raises SpecError for all bad URLs at
     once."""
-    problems: list[str] = []
-    files: dict[str, InputFile] = {}
+    notes = _Notes()
+    files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
     with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
         requests = {text: pool.submit(_remote, text) for text in remotes}
     for text in inputs:
-        listed: Iterable[InputFile]
         if is_local(text):
-            listed = _local(text, problems)
+            files += _local(text, notes)
         else:
-            listed, wrong = requests[text].result()
-            problems += wrong
-        for file in listed:
-            files.setdefault(file.url, file)
-    _refuse(problems)
-    return Listing(tuple(files.values()))
+            listed, more = requests[text].result()
+            files += listed
+            notes.problems += more.problems
+            notes.directories += more.directories
+    refuse_inputs(notes.problems)
+    named = (InputDirectory(os.path.realpath(path), named=frozenset(names)) for path, names in notes.named.items())
+    return Listing(_distinct(files), (*notes.directories, *named))
+
+
+def list_names(url: str) -> list[str]:
+    """Return all names in a directory, or none if it is missing or may not be listed. Raises OSError."""
+    try:
+        if is_local(url):
+            return os.listdir(url or "/")
+        filesystem, path = open_filesystem(url)
+        paths = [entry["name"].rstrip("/") for entry in filesystem.ls(path, detail=True)]
+        return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return []
+    except Exception as error:  # Each library has its own errors.
+        raise OSError(shown_url(f"{type(error).__name__}: {error}")) from error
+
+
+def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
+    """Return each file once. Links from different partitions to one file, as in a cache, are different input."""
+    kept: list[InputFile] = []
+    first: dict[str, int] = {}
+    seen: set[tuple[str, frozenset[object]]] = set()
+    for file in files:
+        number = first.setdefault(file.url, len(kept))
+        if number == len(kept):
+            kept.append(file)
+            continue
+        old, new = file_columns(kept[number]).items(), file_columns(file).items()
+        if old < new:
+            kept[number] = file
+        elif not new <= old and (file.url, frozenset(new)) not in seen:
+            seen.add((file.url, frozenset(new)))
+            kept.append(file)
+    return tuple(kept)
 
 
 def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
     """Return at most `count` files of an input, and the problems met. Hidden files alone count as no files."""
-    problems: list[str] = []
+    notes = _Notes()
     if is_local(text):
-        files = list(islice(_local(text, problems), count))
+        files = list(islice(_local(text, notes), count))
     else:
-        files, problems = _remote(text, count)
-    return files[:count], [problem for problem in problems if _ALL_HIDDEN not in problem]
+        files, notes = _remote(text, count)
+    return files[:count], [problem for problem in notes.problems if _ALL_HIDDEN not in problem]
 
 
-def _refuse(problems: list[str]) -> None:
+def refuse_inputs(problems: list[str]) -> None:
+    """Raise one SpecError for all problems, if there are any."""
     if problems:
         shown = problems[:_PROBLEMS_SHOWN]
         more = len(problems) - len(shown)
@@ -101,52 +163,88 @@ def _refuse(problems: list[str]) -> None:
         raise SpecError("input: " + "; ".join(lines), problems=problems)
 
 
-def _hidden(name: str) -> bool:
-    return name.startswith(("_", "."))
+def is_hidden(name: str) -> bool:
+    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)
 
 
-def _local(text: str, problems: list[str]) -> Iterator[InputFile]:
+def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
     path = local_path(text)
     if not path:
-        problems.append("'' is no path")
+        notes.problems.append("'' is no path")
         return
     if os.path.lexists(path) or not glob.has_magic(path):
-        yield from _named(path, path, problems)
+        directory, name = os.path.split(path)
+        if not is_hidden(name) and os.path.isfile(path):
+            notes.named.setdefault(directory, set()).add(name)
+        yield from _named(path, notes)
         return
     matches = sorted(match for match in glob.iglob(path, recursive=True) if _wanted(match, path))
     if not matches:
-        problems.append(f"{text}: nothing matches")
+        notes.problems.append(f"{text}: nothing matches")
+    notes.directories += _searched(
+        path, matches, lambda pattern: glob.iglob(f"{pattern}/", recursive=True), os.path.realpath
+    )
     for match in matches:
-        yield from _named(match, match, problems)
+        yield from _named(match, notes)
+
+
+def _searched(
+    pattern: str, matches: Sequence[str], expand: Callable[[str], Iterable[str]], url_of: Callable[[str], str]
+) -> list[InputDirectory]:
+    """Return the directories that a glob has searched. `expand` returns the directories that match a pattern."""
+    parent, name = os.path.split(pattern.rstrip("/"))
+    top = parent
+    while glob.has_magic(top):
+        top = os.path.dirname(top)
+    above: set[str] = set()
+    for path in (match.rstrip("/") for match in matches):
+        while len(path) > len(top) and not is_hidden(
+            os.path.basename(path)
+        ):  # Hidden names are not their parent's data.
+            path = os.path.dirname(path)
+            if path in above:
+                break
+            above.add(path)
+    # A directory in which nothing matches may be one that has lost its files.
+    last = {parent} if parent == top else {path.rstrip("/") for path in expand(parent) if _wanted(path, pattern)}
+    if parent != top and parent.endswith("**") and os.path.dirname(parent) == top:  # Also matches no directory at all.
+        last.add(top)
+    return [
+        InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in above)
+        for path in sorted(above | last)
+    ]
 
 
 def _wanted(match: str, pattern: str) -> bool:
     """True if no wildcard has matched a hidden name."""
+    if "/_" not in f"/{match}" and "/." not in f"/{match}":
+        return True
     spelt = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
     dots = tuple(part[0] for part in pattern.split(os.sep) if glob.has_magic(part) and part[0] in "_.")
     return not any(
-        _hidden(part) and part not in spelt and not part.startswith(dots) for part in match.split(os.sep) if part
+        is_hidden(part) and part not in spelt and not part.startswith(dots) for part in match.split(os.sep) if part
     )
 
 
-def _named(path: str, text: str, problems: list[str]) -> Iterator[InputFile]:
+def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
     """Yield a file that the user has named, or all files below a directory."""
-    real = os.path.realpath(path)
+    real, problems = os.path.realpath(path), notes.problems
+    link = real if path == real else os.path.abspath(path)
     try:
         status = os.stat(real)
     except OSError as error:
-        problems.append(f"{text}: {error.strerror}")
+        problems.append(f"{path}: {error.strerror}")
         return
     if stat.S_ISDIR(status.st_mode):
         is_empty, before = True, len(problems)
-        for file in _below(real, {(status.st_dev, status.st_ino)}, problems):
+        for file in _below(real, link, {(status.st_dev, status.st_ino)}, notes):
             is_empty = False
             yield file
         if is_empty and len(problems) == before:
             names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in os.walk(real) for name in some]
-            _refuse_hidden(names, text, problems)
+            _refuse_hidden(names, path, problems)
     else:
-        yield from _file(real, status, problems)
+        yield from _file(real, link, status, problems)
 
 
 def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None:
@@ -159,17 +257,20 @@ def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None
         problems.append(f"{text}: {_ALL_HIDDEN} (as {min(names)}), {hint}")
 
 
-def _file(real: str, status: os.stat_result, problems: list[str]) -> Iterator[InputFile]:
-    if not is_text(real):
-        problems.append(f"{real!a}: the name is not UTF-8")
+def _file(real: str, link: str, status: os.stat_result, problems: list[str]) -> Iterator[InputFile]:
+    """Yield the file at `real`, which was found as `link`, or report why it cannot be read."""
+    if link == real or path_columns(link).items() <= path_columns(real).items():
+        link = ""
+    if not is_text(real + link):
+        problems.append(f"{link if is_text(real) else real!a}: the name is not UTF-8")
     elif not stat.S_ISREG(status.st_mode):
         problems.append(f"{real}: not a regular file")
     elif not os.access(real, os.R_OK):
         problems.append(f"{real}: no permission to read")
     elif status.st_size == 0 and _has_bytes(real):
-        yield InputFile(real, UNSIZED, -1)
+        yield InputFile(real, UNSIZED, -1, link=link)
     else:
-        yield InputFile(real, status.st_size, status.st_mtime_ns)
+        yield InputFile(real, status.st_size, status.st_mtime_ns, link=link)
 
 
 def _has_bytes(path: str) -> bool:
@@ -181,15 +282,20 @@ def _has_bytes(path: str) -> bool:
         return False
 
 
-def _below(directory: str, above: set[tuple[int, int]], problems: list[str]) -> Iterator[InputFile]:
-    """Yield the files below a directory, sorted by path. `above` are the directories around it, to detect cyclic
-    links."""
+def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes) -> Iterator[InputFile]:
+    """Yield the files below a directory that was found as `link`, sorted by path.
+
+    `above` are the directories around it, to detect cyclic links.
+    """
+    problems = notes.problems
     try:
-        with os.scandir(directory) as entries:
-            wanted = [entry for entry in entries if not _hidden(entry.name)]
+        with os.scandir(directory) as scan:
+            entries = list(scan)
     except OSError as error:
         problems.append(f"{directory}: {error.strerror}")
         return
+    notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
+    wanted = [entry for entry in entries if not is_hidden(entry.name)]
     # A directory sorts by its name with a slash. So the files of the whole tree are sorted by path.
     ordered = sorted((entry.name + ("/" if _is_dir(entry) else ""), entry) for entry in wanted)
     for _, entry in ordered:
@@ -200,11 +306,11 @@ def _below(directory: str, above: set[tuple[int, int]], problems: list[str]) -> 
             continue
         real = os.path.realpath(entry.path) if entry.is_symlink() else entry.path
         if not stat.S_ISDIR(status.st_mode):
-            yield from _file(real, status, problems)
+            yield from _file(real, f"{link}/{entry.name}", status, problems)
             continue
         identity = (status.st_dev, status.st_ino)
         if identity not in above:
-            yield from _below(real, above | {identity}, problems)
+            yield from _below(real, f"{link}/{entry.name}", above | {identity}, notes)
 
 
 def _is_dir(entry: "os.DirEntry[str]") -> bool:
@@ -214,34 +320,43 @@ def _is_dir(entry: "os.DirEntry[str]") -> bool:
         return False
 
 
-def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], list[str]]:
-    """Return the files of an input on a store, sorted by path, and the problems. `enough`: see `_list_below`."""
+def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Notes]:
+    """Return the files of an input on a store, sorted by path, and the notes. `enough`: see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
+    notes = _Notes()
+
+    def url_of(path: str) -> str:
+        return server_of(url) + path if scheme_of(url) in _ON_SERVERS else str(filesystem.unstrip_protocol(path))
+
+    def expand(pattern: str) -> dict[str, dict[str, Any]]:
+        pattern = _without_directory_prefix(filesystem, pattern) if scheme_of(url) == "s3" else pattern
+        return dict(filesystem.glob(pattern, detail=True))
+
+    def expand_directories(pattern: str) -> list[str]:
+        return [path for path, info in expand(pattern).items() if info["type"] == "directory"]
+
     try:
         refuse_password(url, "input")
         filesystem, path = open_filesystem(url)
         roots = [path]
         if glob.has_magic(path) and not filesystem.exists(path):
-            pattern = _without_directory_prefix(filesystem, path) if scheme_of(url) == "s3" else path
-            roots = sorted(match for match in filesystem.glob(pattern) if _wanted(match, path))
+            roots = sorted(match for match in expand(path) if _wanted(match, path))
             if not roots:
-                return [], [f"{shown}: nothing matches"]
-        entries = sorted(_list_below(filesystem, roots, enough, on_file_server=is_file_server(url)).items())
+                return [], _Notes([f"{shown}: nothing matches"])
+            notes.directories += _searched(path, roots, expand_directories, url_of)
+        files, directories = _list_below(filesystem, roots, enough, url)
     except SpecError as error:
-        return [], [error.message.removeprefix("input: ")]
+        return [], _Notes([error.message.removeprefix("input: ")])
     except FileNotFoundError:
-        return [], [f"{shown}: No such file or directory"]
+        return [], _Notes([f"{shown}: No such file or directory"])
     except Exception as error:  # Each library has its own errors. All of them mean that this input cannot be read.
-        return [], [shown_url(f"{shown}: {type(error).__name__}: {error}")]
-    if not entries:
-        problems: list[str] = []
+        return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
+    notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
+    if not files:
         names = [name.rpartition("/")[2] for root in roots for name in filesystem.find(root)]
-        _refuse_hidden(names, shown, problems)
-        return [], problems
-    if scheme_of(url) in _ON_SERVERS:
-        return [stat_info(info, server_of(url) + name) for name, info in entries], []
-    return [stat_info(info, filesystem.unstrip_protocol(name)) for name, info in entries], []
+        _refuse_hidden(names, shown, notes.problems)
+    return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
 
 
 def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
@@ -262,27 +377,44 @@ def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
 
 def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
     """Do what `ls` of other stores does. These servers list only directories, and tell the size of a link itself."""
-    entries = [filesystem.info(path or "/")]
+    entries, hidden = [filesystem.info(path or "/")], []
     if entries[0]["type"] == "directory":
-        listed = (one for one in filesystem.ls(path or "/", detail=True) if not _hidden(one["name"].rpartition("/")[2]))
-        entries = [filesystem.info(one["name"]) if one["type"] == "link" else one for one in listed]
+        listed = filesystem.ls(path or "/", detail=True)
+        hidden = [one for one in listed if is_hidden(one["name"].rpartition("/")[2])]
+        visible = (one for one in listed if not is_hidden(one["name"].rpartition("/")[2]))
+        entries = [filesystem.info(one["name"]) if one["type"] == "link" else one for one in visible]
     for one in entries:
         # For a link on FTP, fsspec gives 0 bytes or the length of the target's name, and reads no more than that.
         if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
             raise OSError(f"the server does not tell the size of {one['name']}: if it is a link, name its target")
-    return entries
+    return entries + hidden
+
+
+def _list_on_web_server(filesystem: Any, url: str) -> list[dict[str, Any]]:
+    """Do what `ls` of other stores does. fsspec takes every URL for an index page, and lists the links in it."""
+    info = file_info(filesystem, url)
+    links = filesystem.ls(url, detail=True) if info["may_be_index"] else []
+    if not links and not info["is_index"]:
+        return [info]
+    # Index pages escape the = in day=1, and link to themselves in other sort orders.
+    return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
 
 
 def _list_below(
-    filesystem: Any, roots: Sequence[str], enough: int, *, on_file_server: bool
-) -> dict[str, dict[str, Any]]:
+    filesystem: Any, roots: Sequence[str], enough: int, url: str
+) -> tuple[dict[str, dict[str, Any]], dict[str, list[str]]]:
     """Return the roots that are files, and the files below the others, except hidden ones. Lists each level at once.
 
-    The listing may stop when it has `enough` files. Raises FileNotFoundError if a root is not there.
+    Also returns all names in each directory. The listing may stop when it has `enough` files.
+    Raises FileNotFoundError if a root is not there.
     """
     files: dict[str, dict[str, Any]] = {}
+    directories: dict[str, list[str]] = {}
+    on_file_server = is_file_server(url)
     level = [root.rstrip("/") for root in roots]
     ls = partial(_list_on_file_server, filesystem) if on_file_server else partial(filesystem.ls, detail=True)
+    if is_http(url):
+        ls = partial(_list_on_web_server, filesystem)
     with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
         while level and len(files) < enough:
             below = level[enough:]
@@ -291,11 +423,15 @@ def _list_below(
                 for info in entries:
                     name = info["name"].rstrip("/")
                     is_directory = info["type"] == "directory"
-                    if (name == directory and is_directory) or (name != directory and _hidden(name.rpartition("/")[2])):
+                    if name != directory:
+                        directories.setdefault(directory, []).append(name.rpartition("/")[2])
+                    if (name == directory and is_directory) or (
+                        name != directory and is_hidden(name.rpartition("/")[2])
+                    ):
                         continue
                     if is_directory:
                         below.append(name)
                     else:
                         files[name] = info
             level = below
-    return files
+    return files, directories

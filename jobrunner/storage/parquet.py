@@ -14,7 +14,7 @@ from jobrunner.arrow import NoPythonValue, in_microseconds, python_values
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import Parquet
 from jobrunner.spec.plan_values import InputFile, Piece
-from jobrunner.storage.path_columns import path_columns
+from jobrunner.storage.path_columns import file_columns
 from jobrunner.storage.text_reader import BadInput, check_unchanged, open_planned
 
 BATCH_ROWS = 1 << 17
@@ -26,6 +26,7 @@ class ParquetReader:
 
     def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], shape: Parquet) -> None:
         self.url = ""
+        self.file: InputFile  # The file at `url`.
         self._inputs, self._pieces = inputs, pieces
         self._columns = list(shape.columns) or None
         self._drops = shape.nanoseconds == "drop"
@@ -45,6 +46,11 @@ class ParquetReader:
     def _rows(self, batch: pa.RecordBatch) -> list[Any]:
         if not batch.num_columns:
             return [{} for _ in range(len(batch))]
+        if repeated := _repeated_name(list(batch.schema)):
+            raise self._bad(
+                f"has two columns named {repeated}, and a row can hold only one; rename one, leave both out with "
+                "Parquet(columns=...), or read them by position in a @batch function"
+            )
         columns = []
         for name, column in zip(batch.schema.names, batch.columns, strict=True):
             try:
@@ -56,7 +62,7 @@ class ParquetReader:
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         for piece in self._pieces:
             planned = self._inputs[piece.file]
-            self.url, self._offset = planned.url, piece.start
+            self.file, self.url, self._offset = planned, planned.url, piece.start
             if piece.length:
                 with open_planned(planned) as file:
                     yield from self._row_groups(file, piece, rows)
@@ -64,7 +70,7 @@ class ParquetReader:
 
     def _row_groups(self, file: Any, piece: Piece, rows: int) -> Iterator[pa.RecordBatch]:
         try:
-            source = pa.parquet.ParquetFile(file, coerce_int96_timestamp_unit="us")
+            source = pa.parquet.ParquetFile(file, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
             columns = self._columns_of(source.schema_arrow.names)
             for number in range(source.metadata.num_row_groups):
                 self._offset = _first_byte(source.metadata.row_group(number))
@@ -103,12 +109,24 @@ class ParquetReader:
 
     def _columns_of(self, names: list[str]) -> list[str] | None:
         """Return the columns to read from a file with these names. None: all. Raises BadInput for a missing column."""
-        missing = [name for name in self._columns or () if name not in names and name not in path_columns(self.url)]
+        missing = [name for name in self._columns or () if name not in names and name not in file_columns(self.file)]
         if missing:
             raise BadInput(
                 f"{self.url}: has no column {', '.join(missing)} (it has {', '.join(names)})", url=self.url, offset=0
             )
         return None if self._columns is None else [name for name in self._columns if name in names]
+
+
+def _repeated_name(fields: list[Any]) -> str:
+    """Return the quoted name that two fields share, at any depth, or ""."""
+    names = set()
+    for field in fields:
+        if field.name in names:
+            return repr(field.name)
+        names.add(field.name)
+        if inner := _repeated_name([field.type.field(number) for number in range(field.type.num_fields)]):
+            return f"{inner} in {field.name!r}"
+    return ""
 
 
 def _numbers(table: Any) -> Iterator[Any]:

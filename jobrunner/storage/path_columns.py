@@ -1,11 +1,13 @@
 """Columns from names of directories, as Hive and Spark write them: `orders/day=2026-12-20/part-0.parquet`.
 
-Their values are always text. If the file has a column of the same name, that one counts.
+Their values are text, unless `Csv.types` names them. A column of the same name in the file comes first.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
+
+from jobrunner.spec.plan_values import InputFile
 
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 
@@ -21,12 +23,17 @@ def path_columns(url: str) -> dict[str, str | None]:
     return {unquote(name): None if value == _NULL else unquote(value) for name, _, value in pairs}
 
 
+def file_columns(file: InputFile) -> dict[str, str | None]:
+    """Return the columns in the path of a file. Those in the path of a link override those of its target."""
+    return path_columns(file.url) | path_columns(file.link) if file.link else path_columns(file.url)
+
+
 class WithPathColumns:
     """Adds the columns of paths to a source of dicts or record batches."""
 
-    def __init__(self, source: Any, wanted: Sequence[str]) -> None:
-        """`wanted` limits the columns, unless it is empty."""
-        self._source, self._wanted = source, wanted
+    def __init__(self, source: Any, wanted: Sequence[str], types: Mapping[str, str]) -> None:
+        """`wanted` limits the columns, unless it is empty. `types` names the columns that are numbers."""
+        self._source, self._wanted, self._types = source, wanted, types
         self.position = source.position
 
     @property
@@ -35,18 +42,33 @@ class WithPathColumns:
 
     def __iter__(self) -> Iterator[list[Any]]:
         for records in self._source:
-            columns = self._columns()
+            columns = self._columns(records[0]) if records else {}
             yield [{**columns, **record} for record in records] if columns else records
 
     def batches(self) -> Iterator[Any]:
         import pyarrow as pa
 
         for batch in self._source.batches():
-            for name, value in self._columns().items():
-                if name not in batch.schema.names:
-                    batch = batch.append_column(name, pa.repeat(pa.scalar(value, pa.string()), len(batch)))
+            for name, value in self._columns(batch.schema.names).items():
+                scalar = pa.scalar(value, self._types.get(name, "string"))
+                batch = batch.append_column(name, pa.repeat(scalar, len(batch)))
             yield batch
 
-    def _columns(self) -> dict[str, str | None]:
-        columns = path_columns(self.url)
-        return {name: value for name, value in columns.items() if not self._wanted or name in self._wanted}
+    def _columns(self, own: Container[str]) -> dict[str, Any]:
+        """Return the columns to add to the file's `own`."""
+        return {
+            name: self._typed(name, value) if name in self._types else value
+            for name, value in file_columns(self._source.file).items()
+            if name not in own and (not self._wanted or name in self._wanted)
+        }
+
+    def _typed(self, name: str, text: str | None) -> Any:
+        import pyarrow as pa
+
+        from jobrunner.storage.text_reader import BadInput
+
+        try:
+            return pa.scalar(text or None, "string").cast(self._types[name]).as_py()
+        except ValueError as error:
+            why = f"column {name} in its path: {text!r} is no {self._types[name]}"
+            raise BadInput(f"{self.url}: {why}", url=self.url, offset=0) from error

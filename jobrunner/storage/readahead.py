@@ -2,8 +2,8 @@
 
     read() ◄── current range ◄── next range, fetched by a thread
 
-So reading a piece of a large file transfers at most two ranges too much. A range is short if the file has changed; the
-readers of records detect this.
+So reading a piece of a large file transfers at most two ranges too much. After a short range, the next one begins where
+it ended. An empty range before the end of the file is an error.
 """
 
 import errno
@@ -11,7 +11,7 @@ import io
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from jobrunner.storage.filesystem import open_filesystem, read_range
+from jobrunner.storage.filesystem import cut_short, open_filesystem, read_range
 from jobrunner.storage.urls import shown_url
 
 RANGE_BYTES = 4 << 20
@@ -81,6 +81,8 @@ class RangedFile(io.RawIOBase):
         ahead, self._ahead = self._ahead, None
         self._data = ahead[1].result() if ahead is not None and ahead[0] == start else self._range(start)
         self._start = start
+        if not self._data:
+            raise cut_short(self._path, received=start, size=self._size)
         after = start + len(self._data)
         if not self._file_server and self._data and after < self._size and (follows or start == 0):
             if self._thread is None:

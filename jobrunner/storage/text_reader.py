@@ -70,6 +70,7 @@ class LineReader:
         self._inputs, self._pieces = inputs, pieces
         self._errors, self._line_bytes_max, self._counters = errors, line_bytes_max, counters
         self._encoding = encoding
+        self.file: InputFile  # The file at `url`.
         self._text: TextFile
         self._data = b""  # Whole lines that are being decoded.
         self._offset = 0  # Position of `_data` in the file.
@@ -138,7 +139,7 @@ class LineReader:
     def _read_pieces(self) -> Iterator[bytes]:
         for piece in self._pieces:
             planned = self._inputs[piece.file]
-            self.url = planned.url
+            self.file, self.url = planned, planned.url
             if piece.length == 0:
                 check_unchanged(planned)
                 continue

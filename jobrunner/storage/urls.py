@@ -64,6 +64,10 @@ def is_local(url: str) -> bool:
     return ("://" not in url or url.startswith(_LOCAL)) and not url.startswith(_ONE_SLASH)
 
 
+def is_http(url: str) -> bool:
+    return url.startswith(("http://", "https://"))
+
+
 def compression_of(url: str) -> str:
     """Return the compression that a file's name shows, or ""."""
     return _COMPRESSED.get(url[url.rfind(".") :].lower(), "")

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from jobrunner.api.input_directories import check_directories
 from jobrunner.commit.store_checks import check_store_output
 from jobrunner.errors import CommitRefused, SpecError
 from jobrunner.ids import job_id_from_number
@@ -177,6 +178,23 @@ def test_inputs_are_listed_read_by_ranges_and_compared(
     assert stat_input("s3://test/in/b.txt").etag != listed[1].etag
     with pytest.raises(SpecError, match=r"s3://test/nowhere.*No such file"):
         list_inputs(["s3://test/nowhere", "s3://test/in"])
+
+
+def test_input_directories_are_checked_on_s3(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, path = open_store("s3://test/checked")
+    for name in ("delta/_delta_log/0.json", "delta/day=1/a", "ice/metadata/v1.metadata.json", "ice/data/a"):
+        store.put(f"{path}/{name}", b"x")
+    for way in ("delta", "delta/day=1", "d*/*/a", "ice/data"):
+        with pytest.raises(SpecError, match=r"(Delta|Iceberg) table"):
+            check_directories(list_inputs([f"s3://{path}/{way}"]), refuses=True)
+    for name, kind in (("released", store), ("kept", ManifestStore(store))):
+        run_job(make_commit(kind, 1, path=f"{path}/{name}"))
+        _, second = check_directories(list_inputs([f"s3://{path}/{name}"]), refuses=True).files
+        store.delete(second.url.removeprefix("s3://"))
+        with pytest.raises(SpecError, match=r"part-00001\.txt is missing"):
+            check_directories(list_inputs([f"s3://{path}/{name}"]), refuses=True)
 
 
 def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,104 @@
+"""Read files from web servers, with the session and the options of fsspec's HTTP filesystem.
+
+fsspec's own reads do not notice a server that ignores `Range` and sends the file from its start. Its `info` reports
+every failure as a missing file. All functions here raise OSError, also for a response that is cut short.
+"""
+
+import errno
+import re
+from collections.abc import Awaitable, Callable
+from typing import IO, Any, TypeVar, cast
+
+from jobrunner.storage.urls import shown_url
+
+T = TypeVar("T")
+_CONNECT_TIMEOUT_S = 30
+_READ_TIMEOUT_S = 300  # For the next bytes. A whole download may take any time.
+_CONTENT_RANGE = re.compile(r"bytes (?:(?P<start>\d+)-\d+|\*)/(?P<size>\d+)")
+_ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 410: errno.ENOENT}
+_PARTIAL, _BEYOND_END = 206, 416
+
+
+def info(filesystem: Any, url: str) -> dict[str, Any]:
+    """Return what fsspec's `info` returns, and `has_ranges`, `is_index` and `may_be_index`.
+
+    Asks for the first byte, because only that shows if ranges work, and because signed URLs do not allow HEAD.
+    """
+
+    async def describe(response: Any) -> dict[str, Any]:
+        part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        size = response.content_length
+        if response.status == _PARTIAL:
+            size = int(part["size"]) if part else None
+            await response.read()  # Frees the connection for the next request.
+        elif response.status == _BEYOND_END:
+            size = 0
+        has_ranges = response.status == _PARTIAL
+        is_html, path = response.content_type == "text/html", response.url.path
+        return {
+            "name": url,
+            "type": "file",
+            "size": size,
+            # A server without ranges may generate the file, with a new version for each request.
+            "ETag": has_ranges and (response.headers.get("ETag") or response.headers.get("Last-Modified")),
+            "has_ranges": has_ranges,
+            "is_index": is_html and path.endswith("/"),
+            "may_be_index": path.endswith("/") or (is_html and not path.endswith((".html", ".htm"))),
+        }
+
+    return _get(filesystem, url, describe, {"Range": "bytes=0-0"})
+
+
+def read_range(filesystem: Any, url: str, *, start: int, end: int) -> bytes:
+    """Return bytes [start, end) of a file, or fewer at its end."""
+
+    async def read(response: Any) -> bytes:
+        if response.status == _BEYOND_END:
+            return b""
+        part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        if start != (int(part["start"] or 0) if part else 0):
+            raise OSError(errno.EIO, f"the server did not send the range that begins at byte {start}", shown_url(url))
+        data = bytearray()
+        while len(data) < end - start and (more := await response.content.read(end - start - len(data))):
+            data += more
+        return bytes(data)
+
+    return _get(filesystem, url, read, {"Range": f"bytes={start}-{end - 1}"})
+
+
+def download(filesystem: Any, url: str, file: IO[bytes]) -> None:
+    """Write the whole content at a URL to a file."""
+
+    async def copy(response: Any) -> None:
+        async for data in response.content.iter_any():
+            file.write(data)
+
+    _get(filesystem, url, copy, {})
+
+
+def _get(filesystem: Any, url: str, handle: Callable[[Any], Awaitable[T]], headers: dict[str, str]) -> T:
+    import aiohttp
+    from fsspec.asyn import sync
+
+    options = dict(filesystem.kwargs)
+    options["headers"] = {**options.get("headers", {}), "Accept-Encoding": "identity", **headers}
+    if "timeout" not in filesystem.client_kwargs:
+        options.setdefault("timeout", aiohttp.ClientTimeout(sock_connect=_CONNECT_TIMEOUT_S, sock_read=_READ_TIMEOUT_S))
+
+    async def request() -> T:
+        session = await filesystem.set_session()
+        # Sizes and ranges count encoded bytes. Readers recognise gzip and zstd, and notice if a stream is cut off.
+        async with session.get(filesystem.encode_url(url), **{**options, "auto_decompress": False}) as response:
+            if response.status >= 400 and not (response.status == _BEYOND_END and headers):
+                code = _ERRNOS.get(response.status, errno.EIO)
+                raise OSError(code, f"HTTP {response.status} {response.reason}", shown_url(url))
+            if (encoding := response.headers.get("Content-Encoding")) in ("br", "deflate", "compress"):
+                raise OSError(errno.EIO, f"the server sends Content-Encoding {encoding}: copy the file", shown_url(url))
+            return await handle(response)
+
+    try:
+        return cast(T, sync(filesystem.loop, request))
+    except aiohttp.ClientPayloadError as error:
+        raise OSError(errno.EIO, shown_url(f"the download was cut short: {error}"), shown_url(url)) from error
+    except (aiohttp.ClientError, TimeoutError) as error:
+        raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), shown_url(url)) from error
