@@ -5,10 +5,18 @@
                          multipart, move, manifest  ─► ObjectStoreCommitter                S3, GCS and all other stores
 
 The masters only say which step is due. Any worker may run or repeat any step at any time.
+
+A worker may lack a mount, or reach another store under the same URL. To such a worker every file of the job looks
+deleted. So an outcome that rests on a missing file is reported only with a proof of access: the worker finds the
+sentinel that the submitter has made, or the job's own output. Otherwise the step raises StageGone.
 """
 
+import errno
+import os
 import time
-from collections.abc import Callable
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Literal, Protocol
 
@@ -17,12 +25,12 @@ from jobrunner.commit.attempt import AttemptOutput, OutputWriter, open_attempt
 from jobrunner.commit.disk import Disk, PosixDisk, RetryPolicy
 from jobrunner.commit.manifest import record_of
 from jobrunner.commit.paths import staging_paths, staging_paths_at
-from jobrunner.commit.publish import Publisher, retract
+from jobrunner.commit.publish import Publisher, inspect_output, retract
 from jobrunner.commit.store_attempt import StoreAttempt, discard_attempt, open_store_attempt
-from jobrunner.commit.store_lock import unlock_output
 from jobrunner.commit.store_paths import StorePaths
-from jobrunner.commit.store_publish import StorePublisher, retract_store
-from jobrunner.commit.store_staging import clean_up_store, set_up_store
+from jobrunner.commit.store_publish import StorePublisher, clean_up_store, retract_store
+from jobrunner.commit.store_staging import inspect_store_output, set_up_store
+from jobrunner.errors import CommitRefused, CorruptData, StageGone
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan
@@ -52,12 +60,16 @@ class AttemptFiles(Protocol):
 class OutputCommitter(Protocol):
     """The steps of one job's commit. DirectoryCommitter describes them."""
 
+    def write_sentinel(self) -> None: ...
+    def delete_sentinel(self) -> None: ...
+    def prove_access(self) -> None: ...
+    def check_writable(self, *, thorough: bool) -> None: ...
     def set_up(self) -> None: ...
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptFiles: ...
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None: ...
     def publish(self, winners: Winners) -> None: ...
     def retract(self) -> Literal["withdrawn", "published"]: ...
-    def clean_up(self) -> None: ...
+    def clean_up(self) -> bool: ...
 
 
 def committer_for(plan: CommitPlan) -> OutputCommitter:
@@ -72,6 +84,26 @@ def committer_for(plan: CommitPlan) -> OutputCommitter:
         return DirectoryCommitter(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
 
     return ObjectStoreCommitter(plan)
+
+
+@contextmanager
+def _proving_refusals(committer: OutputCommitter) -> Iterator[None]:
+    """Raise StageGone instead of a refusal if this host does not see the job's storage."""
+    try:
+        yield
+    except (CommitRefused, CorruptData):
+        committer.prove_access()
+        raise
+
+
+def _set_up(committer: OutputCommitter, action: Callable[[], None], plan: CommitPlan) -> None:
+    """Run a set-up between two proofs of access. Without a sentinel nothing can be proved before set-up."""
+    if not plan.output.has_sentinel:
+        return action()
+    committer.prove_access()
+    with _proving_refusals(committer):
+        action()
+    return committer.prove_access()
 
 
 _tested_devices: set[int | None] = set()  # A process may set up many jobs.
@@ -95,14 +127,58 @@ class DirectoryCommitter:
         self._tested = _tested_devices if disk is None else None
         self._retry = RetryPolicy(plan.publish_tries_max, plan.retry_ms, sleep)
 
-    def set_up(self) -> None:
-        """Make the staging directory, and what is missing above the output. Raises CommitRefused if this is impossible.
+    def write_sentinel(self) -> None:
+        """Make the sentinel. The client does this before it submits the job. Raises OSError."""
+        staging.write_sentinel(self.paths, self._disk)
 
-        If the masters then answer that the job is over, run `clean_up`.
+    def delete_sentinel(self) -> None:
+        """Delete the sentinel of a job that no worker will clean up. Raises OSError."""
+        staging.delete_sentinel(self.paths, self._disk)
+
+    def prove_access(self) -> None:
+        """Raise StageGone unless this host sees the storage that the submitter saw. Raises OSError."""
+        paths, disk = self.paths, self._disk
+        if self._plan.output.has_sentinel:
+            is_seen = staging.find_sentinel(paths, disk) is not None
+        else:
+            is_seen = disk.stat(paths.staging) is not None or disk.stat(paths.trash) is not None
+        if not is_seen and inspect_output(paths.output, disk).job != paths.job:
+            what = (
+                "does not exist" if disk.stat(paths.parent) is None else "is not the directory that the submitter saw"
+            )
+            raise StageGone(f"{paths.parent} {what}", url=paths.output)
+
+    def check_writable(self, *, thorough: bool) -> None:
+        """Raise OSError if this host may not write the output.
+
+        `thorough`: also test the staging directory, and send requests to a remote store. Do not ask for that before
+        set-up, because NFS clients cache that a path is missing.
         """
-        self._retry.run(
-            lambda: staging.set_up(self.paths, self._disk, self._tested), what="set up", url=self.paths.output
-        )
+        paths, disk = self.paths, self._disk
+        places = [os.path.dirname(staging.find_sentinel(paths, disk) or paths.output)]
+        if thorough and disk.stat(paths.temporary) is not None:
+            places += [paths.parent, paths.temporary]
+        if isinstance(disk, PosixDisk):
+            for place in places:
+                if not os.access(place, os.W_OK | os.X_OK):
+                    number = errno.EROFS if os.statvfs(place).f_flag & os.ST_RDONLY else errno.EACCES
+                    raise OSError(number, os.strerror(number), place)
+        elif thorough:
+            probe = os.path.join(places[-1], f".probe-{uuid.uuid4().hex}")
+            disk.mkdir(probe)
+            disk.remove_tree(probe)
+
+    def set_up(self) -> None:
+        """Make the staging directory, and what is missing above the output.
+
+        Raises CommitRefused if this is impossible, and StageGone if this host does not see the sentinel. If the masters
+        then answer that the job is over, run `clean_up`.
+        """
+
+        def action() -> None:
+            staging.set_up(self.paths, self._disk, self._tested)
+
+        _set_up(self, lambda: self._retry.run(action, what="set up", url=self.paths.output), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
         """Begin an attempt. Raises Refused if it has run before, StageGone if the staging directory is gone."""
@@ -117,24 +193,29 @@ class DirectoryCommitter:
         """Make the winners' files visible, durably. Without winners, the output is _SUCCESS alone.
 
         Call this only after CommitJob is applied. Raises CommitRefused for a definite error, or one that persists for
-        `publish_tries_max` tries, and CorruptData if a winner's file is lost or has another size.
+        `publish_tries_max` tries, and CorruptData if a winner's file is lost or has another size. Raises StageGone
+        instead if this host does not see the job's storage.
         """
         publisher = Publisher(self.paths, record_of(self._plan, winners), self._disk)
-        self._retry.run(publisher.publish, what="publish", url=self.paths.output)
+        with _proving_refusals(self):
+            self._retry.run(publisher.publish, what="publish", url=self.paths.output)
 
     def retract(self) -> Literal["withdrawn", "published"]:
         """Make publication impossible after a refusal, and put a replaced output back, unless the job was published.
 
-        Raises StorageFailed if the answer is not known yet.
+        Raises StorageFailed or StageGone if the answer is not known yet.
         """
         published = self._retry.run_unrefusable(
-            lambda: retract(self.paths, self._disk), what="retract", url=self.paths.output
+            lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
         )
         return "published" if published else "withdrawn"
 
-    def clean_up(self) -> None:
-        """Delete everything of the job except its output. Raises StorageFailed if something is left."""
-        self._retry.run_unrefusable(
+    def clean_up(self) -> bool:
+        """Delete everything of the job except its output. Raises StorageFailed if something is left.
+
+        Return True if the sentinel was among it, which proves that this host has seen the job's storage.
+        """
+        return self._retry.run_unrefusable(
             lambda: staging.clean_up(self.paths, self._disk), what="clean up after", url=self.paths.output
         )
 
@@ -156,13 +237,34 @@ class ObjectStoreCommitter:
         self._retry = RetryPolicy(plan.publish_tries_max, plan.retry_ms, sleep)
         self._shown = shown_url(output.url)
 
+    def write_sentinel(self) -> None:
+        self.store.put(self.paths.sentinel, self.paths.job.encode())
+
+    def delete_sentinel(self) -> None:
+        self.store.delete(self.paths.sentinel)
+
+    def prove_access(self) -> None:
+        paths, store = self.paths, self.store
+        if self._plan.output.has_sentinel:
+            is_seen = store.head(paths.sentinel) is not None
+        else:
+            is_seen = bool(store.list_files(paths.staging))
+        if not is_seen and inspect_store_output(paths, store).job != paths.job:
+            raise StageGone(f"{self._shown} is not in the store that the submitter saw", url=paths.url)
+
+    def check_writable(self, *, thorough: bool) -> None:
+        if thorough:
+            probe = f"{self.paths.staging}/probe-{uuid.uuid4().hex}"
+            self.store.put(probe, b"probe")
+            self.store.delete(probe)
+
     def set_up(self) -> None:
         def action() -> None:
             output = self._plan.output
             can_withdraw = self.store.can_withdraw and output.can_withdraw
             set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw)
 
-        self._retry.run(action, what="set up", url=self._shown)
+        _set_up(self, lambda: self._retry.run(action, what="set up", url=self._shown), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
         return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
@@ -172,17 +274,17 @@ class ObjectStoreCommitter:
 
     def publish(self, winners: Winners) -> None:
         publisher = StorePublisher(self.paths, record_of(self._plan, winners), self.store)
-        self._retry.run(publisher.publish, what="publish", url=self._shown)
+        with _proving_refusals(self):
+            self._retry.run(publisher.publish, what="publish", url=self._shown)
 
     def retract(self) -> Literal["withdrawn", "published"]:
         def action() -> bool:
+            self.prove_access()
             return retract_store(self.paths, self.store, can_swap=self._plan.output.can_swap)
 
         return "published" if self._retry.run_unrefusable(action, what="retract", url=self._shown) else "withdrawn"
 
-    def clean_up(self) -> None:
-        def action() -> None:
-            clean_up_store(self.paths, self.store)
-            unlock_output(self.paths, self.store)
-
-        self._retry.run_unrefusable(action, what="clean up after", url=self._shown)
+    def clean_up(self) -> bool:
+        return self._retry.run_unrefusable(
+            lambda: clean_up_store(self.paths, self.store), what="clean up after", url=self._shown
+        )

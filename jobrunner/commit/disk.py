@@ -191,6 +191,9 @@ class PosixDisk:
             os.close(descriptor)
 
     def remove_tree(self, path: str) -> None:
+        with contextlib.suppress(OSError):  # rmtree cannot delete an empty directory that only its owner may list.
+            os.rmdir(path)
+            return
         for _ in range(_ROUNDS_MAX):
             try:
                 shutil.rmtree(path)

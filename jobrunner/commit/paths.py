@@ -8,6 +8,10 @@
         commit/<instance>/old/output/            the output that this job replaces
         COMMIT.json                              the winners
     <parent>/.<name>.jr-<job>-trash/             the staging directory after the job, so that late steps find nothing
+    <parent>/.<name>.jr-<job>-check/             the sentinel: an empty directory that the submitter makes
+
+Only a host that finds the sentinel sees the same storage as the submitter. If `<parent>` does not exist yet, the
+sentinel is in the nearest directory above it: parents that the submitter made might not be writable for workers.
 
 The set-up that makes the staging directory draws `<instance>`. A set-up that wakes up after clean-up makes the
 directory again, but with another instance. So a publisher that wakes up too finds neither source nor target of its
@@ -16,6 +20,7 @@ renames.
 
 import posixpath
 import re
+from collections.abc import Iterator
 
 import msgspec
 
@@ -28,7 +33,7 @@ BAD_RECORDS = "_bad_records"  # Directory in an output for records that the job 
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
-_STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?P<trash>-trash)?", re.DOTALL)
+_STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
 
 
 class Instance(msgspec.Struct, frozen=True):
@@ -62,6 +67,13 @@ class StagingPaths(msgspec.Struct, frozen=True):
     @property
     def trash(self) -> str:
         return self.staging + "-trash"
+
+    def sentinels(self) -> Iterator[str]:
+        """Yield each path where the sentinel may be, the nearest to the output first."""
+        name, below = f"{posixpath.basename(self.staging)}-check", self.output
+        while (directory := posixpath.dirname(below)) != below:
+            yield posixpath.join(directory, name)
+            below = directory
 
     @property
     def set_aside(self) -> str:
@@ -109,7 +121,10 @@ def staging_paths_at(path: str, job: JobId) -> StagingPaths:
 
 
 def parse_staging_path(path: str) -> tuple[StagingPaths, bool] | None:
-    """Return the paths of the job that a staging directory belongs to, and True if it is trash. None: neither."""
+    """Return the paths of the job that a staging directory, its trash or a sentinel belongs to, and True for trash.
+
+    Return None for any other path.
+    """
     match = _STAGING_NAME.fullmatch(posixpath.basename(path))
     if match is None:
         return None

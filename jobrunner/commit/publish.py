@@ -14,11 +14,14 @@ A publisher may lose the staging directory at any point, because another process
 cleaned up. The publisher then gets FileNotFoundError and looks again: first at the staging directory, then at the
 output. If the staging directory is gone at the first look, and the output is not ours at the second, this can never
 change.
+
+All this assumes that the host sees the job's storage. The committer proves that before it reports a refusal.
 """
 
 import errno
 import os
 import uuid
+from collections.abc import Callable
 
 import msgspec
 
@@ -40,7 +43,7 @@ from jobrunner.commit.paths import (
     attempt_directory,
     staged_name,
 )
-from jobrunner.commit.staging import find_instance, find_trashed_instance, move_to_trash
+from jobrunner.commit.staging import find_instance, move_to_trash, restore_old_output
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import JobId
@@ -260,35 +263,31 @@ def _describe(winner: Winner) -> str:
     return f"{winner.attempt} of partition {winner.partition}"
 
 
-def retract(paths: StagingPaths, disk: Disk) -> bool:
+def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = lambda: None) -> bool:
     """Make publication impossible after a refusal. Return True if the output had been published before.
 
     False means that it is not published and never will be, and that an output that was moved away is back.
-    The result is durable. Clean up only after this returns: until then the old output may be in the trash.
+    The result is durable. `prove_access` raises if this host does not see the job's storage.
     """
-    move_to_trash(paths, disk)
-    failpoint("commit.retract.trash")
-    published = inspect_output(paths.output, disk).job == paths.job
-    if not published:
-        instance = find_trashed_instance(paths, disk)
-        if instance is not None:
-            _put_back(paths, instance, disk)
+    is_published = _retract_once(paths, disk)
+    if is_published is None:  # Either somebody has deleted the job's files, or a mount was missing.
+        prove_access()
+        is_published = _retract_once(paths, disk)
+        prove_access()
     if disk.stat(paths.parent) is not None:
         disk.sync_directory(paths.parent)
     failpoint("commit.retract.after")
-    return published
+    return bool(is_published)
 
 
-def _put_back(paths: StagingPaths, instance: Instance, disk: Disk) -> None:
-    """Give the old output its path again. If that is taken by somebody else's output, give it one beside it.
-
-    If `final` is gone, the new output was published, whatever happened to it later. Then the old output stays replaced:
-    a clean-up may have begun to delete it.
-    """
+def _retract_once(paths: StagingPaths, disk: Disk) -> bool | None:
+    """Return whether the job is published, or None if no file shows it."""
+    move_to_trash(paths, disk)
+    failpoint("commit.retract.trash")
     try:
-        if disk.stat(instance.final) is None or disk.list(instance.old) == [PLACEHOLDER]:
-            return
-        if not rename_unless_occupied(disk, instance.old, paths.output):
-            rename_unless_occupied(disk, instance.old, paths.set_aside)
+        is_withdrawn = restore_old_output(paths, disk)
     except FileNotFoundError:
-        return  # Nothing was moved away, or another retraction has put it back.
+        is_withdrawn = False
+    if inspect_output(paths.output, disk).job == paths.job:
+        return True
+    return False if is_withdrawn else None

@@ -16,11 +16,10 @@ from jobrunner.commit.hdfs_disk import RenameDisk
 from jobrunner.commit.manifest import CommitRecord, decode_record
 from jobrunner.commit.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
 from jobrunner.commit.publish import Publisher, inspect_output, retract
-from jobrunner.commit.staging import clean_up, find_instance, move_to_trash
-from jobrunner.commit.store_lock import unlock_output
+from jobrunner.commit.staging import clean_up, delete_sentinel, find_instance, move_to_trash
 from jobrunner.commit.store_paths import ROOT, StorePaths, check_store_url, job_of_staging_path
-from jobrunner.commit.store_publish import StorePublisher
-from jobrunner.commit.store_staging import clean_up_store, inspect_store_output, withdraw_all
+from jobrunner.commit.store_publish import StorePublisher, clean_up_store
+from jobrunner.commit.store_staging import inspect_store_output, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
 from jobrunner.storage.capabilities import open_store
@@ -70,6 +69,9 @@ class OutputLocation(Protocol):
         ...
 
     def recover(self) -> list[Recovered]: ...
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        """Delete the sentinel of an ended job, unless the job has other files here."""
+        ...
 
 
 def open_location(url: str) -> OutputLocation:
@@ -98,7 +100,8 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
         leftovers = []
         for job, paths in sorted(_staging_of(self.path, self.disk).items()):
             files = self._count_files(paths.staging) + self._count_files(paths.trash)
-            path = paths.trash if self.disk.stat(paths.staging) is None else paths.staging
+            places = (paths.staging, paths.trash, next(paths.sentinels()))
+            path = next((place for place in places if self.disk.stat(place) is not None), paths.staging)
             leftovers.append(Leftover(job, files, is_decided=self._is_decided(paths), path=path))
         return leftovers
 
@@ -135,6 +138,11 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
             return self.disk.list(directory)
         except (FileNotFoundError, NotADirectoryError):
             return []
+
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        paths = staging_paths_at(self.path, job)
+        if self.disk.stat(paths.staging) is None and self.disk.stat(paths.trash) is None:
+            delete_sentinel(paths, self.disk)
 
     def _count_files(self, path: str) -> int:
         """Count files below a directory, even while others change it."""
@@ -244,7 +252,6 @@ class StoreOutput(msgspec.Struct, frozen=True):
         """Withdraw and delete. The job must not run. Raises OSError."""
         if leftover.job:
             clean_up_store(self._paths(leftover.job), self.store)
-            unlock_output(self._paths(leftover.job), self.store)
         for upload in leftover.uploads:
             self.store.withdraw(upload)
 
@@ -262,6 +269,11 @@ class StoreOutput(msgspec.Struct, frozen=True):
         """Publish every decided job. The result is sorted by job id. Safe to repeat. Raises CorruptData, OSError."""
         return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
 
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        paths = self._paths(job)
+        if self.store.list_files(paths.staging) == [paths.sentinel]:
+            self.store.delete(paths.sentinel)
+
     def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> Recovered:
         job, paths = leftover.job, self._paths(leftover.job)
         if not leftover.is_decided:
@@ -278,7 +290,6 @@ class StoreOutput(msgspec.Struct, frozen=True):
         except CommitRefused as error:
             return Recovered(job, self.url, RecoveryOutcome.REFUSED, error.message)
         clean_up_store(paths, store)
-        unlock_output(paths, store)
         return Recovered(job, self.url, RecoveryOutcome.PUBLISHED)
 
     def _paths(self, job: JobId) -> StorePaths:

@@ -1,18 +1,43 @@
 """The staging directory of a job: made by set-up, deleted by clean-up. Runs in worker processes.
 
-Each function may run twice, at once with itself, or long after the job has ended.
+Each function may run twice, at once with itself, or long after the job has ended. A mount may disappear between any two
+operations. So nothing is deleted because a path is missing, only because of what a successful listing shows.
 """
 
+import contextlib
 import errno
 import os
 import uuid
 
 from jobrunner.commit.disk import Disk, is_directory, mkdir_unless_there, rename_unless_occupied
-from jobrunner.commit.paths import Instance, StagingPaths
+from jobrunner.commit.paths import PLACEHOLDER, Instance, StagingPaths
 from jobrunner.errors import CommitRefused, StageGone
 from jobrunner.failpoints import failpoint
 
 _ROUNDS_MAX = 20  # Tries to clean up while set-ups wake up and make the directory again.
+
+
+def write_sentinel(paths: StagingPaths, disk: Disk) -> None:
+    """Make the sentinel in the nearest existing directory above the output. Runs in the client. Raises OSError."""
+    for path in paths.sentinels():
+        with contextlib.suppress(FileNotFoundError):
+            mkdir_unless_there(disk, path)
+            return
+    raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), paths.parent)
+
+
+def find_sentinel(paths: StagingPaths, disk: Disk) -> str | None:
+    """Return the path of the sentinel, or None if it was deleted or this host does not see it."""
+    return next((path for path in paths.sentinels() if disk.stat(path) is not None), None)
+
+
+def delete_sentinel(paths: StagingPaths, disk: Disk) -> bool:
+    """Return False if there was none."""
+    path = find_sentinel(paths, disk)
+    if path is not None:
+        with contextlib.suppress(PermissionError):  # In a sticky directory, such as /tmp, only its owner may delete it.
+            disk.remove_tree(path)
+    return path is not None
 
 
 def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = None) -> None:
@@ -54,24 +79,55 @@ def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
 
 def find_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
     """Return the instance that counts, or None if the staging directory is gone."""
-    return _instance_in(paths.commit, disk)
+    try:
+        names = disk.list(paths.commit)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if len(names) > 1:  # Some stores move a second set-up's directory into this one. Its instance is one level deeper.
+        names = [name for name in names if disk.stat(os.path.join(paths.commit, name, "old")) is not None]
+    path = os.path.join(paths.commit, names[0]) if len(names) == 1 else ""
+    return Instance(path) if path and is_directory(disk.stat(path)) else None
 
 
-def find_trashed_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
-    return _instance_in(paths.trashed(paths.commit), disk)
+def clean_up(paths: StagingPaths, disk: Disk) -> bool:
+    """Delete everything of the job except its output. Return True if the sentinel was among it.
 
-
-def clean_up(paths: StagingPaths, disk: Disk) -> None:
-    """Delete everything of the job except its output. A rename comes first, so that late steps find nothing."""
+    A rename comes first, so that late steps find nothing. An old output that was never replaced is put back.
+    """
     for _ in range(_ROUNDS_MAX):
         if disk.stat(paths.staging) is not None:
             move_to_trash(paths, disk)
         failpoint("commit.cleanup.trash")
-        disk.remove_tree(paths.trash)
-        if disk.stat(paths.staging) is None:
+        with contextlib.suppress(FileNotFoundError):
+            restore_old_output(paths, disk)
+            disk.remove_tree(paths.trash)
+        if disk.stat(paths.staging) is None and disk.stat(paths.trash) is None:
             failpoint("commit.cleanup.after")
-            return
+            return delete_sentinel(paths, disk)
     raise OSError(errno.EBUSY, "somebody keeps making it again", paths.staging)
+
+
+def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
+    """Put back the old output that is in the trash of an unpublished job. Return True if the trash shows such a job.
+
+    `final` exists until the rename that publishes it. If it is gone, the old output stays replaced, whatever happened
+    to the new one since. If the output's path is taken, the old output gets one beside it.
+
+    Raises FileNotFoundError if there is no trash, or if it changes meanwhile. Otherwise the trash may be deleted.
+    """
+    commit = paths.trashed(paths.commit)
+    is_unpublished = False
+    for name in disk.list(commit) if os.path.basename(commit) in disk.list(paths.trash) else ():
+        instance = Instance(os.path.join(commit, name))
+        entries = disk.list(instance.path)
+        if "final" not in entries or "old" not in entries:
+            continue
+        is_unpublished = True
+        if disk.list(os.path.dirname(instance.old)) and disk.list(instance.old) not in ([], [PLACEHOLDER]):
+            if not rename_unless_occupied(disk, instance.old, paths.output):
+                disk.rename(instance.old, paths.set_aside)
+            disk.sync_directory(paths.parent)
+    return is_unpublished
 
 
 def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:
@@ -120,14 +176,3 @@ def _test_renames(paths: StagingPaths, disk: Disk) -> None:
     if rename_unless_occupied(disk, probe, paths.commit) or disk.list(paths.commit) != before:
         raise CommitRefused(f"{paths.parent}: a rename there replaces a directory that is not empty", url=paths.output)
     disk.remove_tree(probe)
-
-
-def _instance_in(directory: str, disk: Disk) -> Instance | None:
-    try:
-        names = disk.list(directory)
-    except (FileNotFoundError, NotADirectoryError):
-        return None
-    if len(names) > 1:  # Some stores move a second set-up's directory into this one. Its instance is one level deeper.
-        names = [name for name in names if disk.stat(os.path.join(directory, name, "old")) is not None]
-    path = os.path.join(directory, names[0]) if len(names) == 1 else ""
-    return Instance(path) if path and is_directory(disk.stat(path)) else None

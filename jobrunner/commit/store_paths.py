@@ -4,6 +4,7 @@
 <output>/_SUCCESS                            the manifest; the output counts from the moment that this file exists
 <output>/_jobrunner/LOCK                     the job that may release files here now (store_lock.py)
 <output>/_jobrunner/<job>/                   staging files; readers skip names that begin with `_`
+    SUBMITTED                                the sentinel: only who finds it sees the same store as the submitter
     STAGE.json                               what set-up reserved; a step that does not find this file is late
     attempts/<partition>-<attempt>-<token>/  `claim`; `<file>.begun`, to withdraw a file; `sealed.json`, to release it
     data/<partition>-<attempt>-<token>/      files before they are moved; with `manifest` they stay here
@@ -41,6 +42,10 @@ class StorePaths(msgspec.Struct, frozen=True):
     @property
     def staging(self) -> str:
         return f"{self.root}/{self.job}"
+
+    @property
+    def sentinel(self) -> str:
+        return f"{self.staging}/SUBMITTED"
 
     @property
     def marker(self) -> str:

@@ -18,19 +18,35 @@ To release a file is to give it its final path. Any process may do or repeat any
 With `manifest` no other file is released: files keep the paths where attempts wrote them.
 
 Readers that wait for _SUCCESS see the whole output or nothing. Whoever lists the directory sees files appear one by
-one. While one output replaces another there is no _SUCCESS for a time, except with `manifest`.
+one. While one output replaces another there is no _SUCCESS for a time, except with `manifest`. New files overwrite the
+old ones of the same name. From the first of them on there is no way back, so a retraction finishes the publication.
 """
 
+import contextlib
 import errno
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from jobrunner.commit.manifest import CommitRecord, Part, decode_manifest, encode_manifest, encode_record, make_manifest
+from jobrunner.commit.manifest import (
+    CommitRecord,
+    Part,
+    decode_manifest,
+    decode_record,
+    encode_manifest,
+    encode_record,
+    make_manifest,
+)
 from jobrunner.commit.store_attempt import JOB, TOKEN, read_sealed
 from jobrunner.commit.store_lock import lock_output, unlock_output
 from jobrunner.commit.store_paths import StorePaths, kept_path
-from jobrunner.commit.store_staging import StoreOutputState, inspect_store_output, read_reservation, withdraw_all
+from jobrunner.commit.store_staging import (
+    StoreOutputState,
+    delete_staging_files,
+    inspect_store_output,
+    read_reservation,
+    withdraw_all,
+)
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import JobId
@@ -255,6 +271,10 @@ def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> b
     If the store cannot withdraw a reservation, a publisher that was paused before its last request can still create
     _SUCCESS. It then lists files that do not exist; open_output and verify_output refuse it.
     """
+    if _is_half_replaced(paths, store):
+        record = decode_record(store.read(paths.record)[0], where=paths.record)
+        with contextlib.suppress(CommitRefused, CorruptData):  # Then neither output can be made whole.
+            StorePublisher(paths, record, store).publish()
     withdraw_all(paths, store)
     store.delete(paths.marker)
     failpoint("commit.retract.trash")
@@ -264,6 +284,32 @@ def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> b
         published = not _restore_old_success(paths, store)
     failpoint("commit.retract.after")
     return published
+
+
+def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
+    """Delete everything of the job except its output, and release its lock. Return True if the sentinel was among it.
+
+    Raises OSError, also if the staged files are needed to finish a replacement.
+    """
+    if _is_half_replaced(paths, store):
+        advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
+        raise OSError(errno.EPERM, f"the job has replaced a part of the old output; {advice}", paths.output)
+    delete_staging_files(paths, store)
+    unlock_output(paths, store)
+    if store.head(paths.sentinel) is None:
+        return False
+    store.delete(paths.sentinel)
+    return True
+
+
+def _is_half_replaced(paths: StorePaths, store: ObjectStore) -> bool:
+    """Return True if the job has overwritten files of the old output, and can still publish its own."""
+    return (
+        store.head(paths.success) is None
+        and store.head(paths.replaced) is not None
+        and read_reservation(paths, store) is not None
+        and _read_replaced_manifest(paths, store) is None
+    )
 
 
 def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:

@@ -101,8 +101,8 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
         withdraw_begun(store, store.list_files(paths.attempts))
 
 
-def clean_up_store(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete everything of the job except the files of its output, and what is left of an output that it replaced."""
+def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
+    """Delete the job's files but for its sentinel and output, and what is left of an output that it replaced."""
     withdraw_all(paths, store)
     failpoint("commit.cleanup.trash")
     current = inspect_store_output(paths, store)
@@ -112,7 +112,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> None:
         _delete_replaced(paths, store)
     for _ in range(_ROUNDS_MAX):
         # Delete the marker first: without it no attempt and no publisher begins.
-        left = [path for path in store.list_files(paths.staging) if path not in kept]
+        left = [path for path in store.list_files(paths.staging) if path not in kept and path != paths.sentinel]
         for path in sorted(left, key=lambda path: path != paths.marker):
             store.delete(path)
         if not left:

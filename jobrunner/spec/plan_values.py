@@ -90,6 +90,7 @@ class OutputPlan(PlanValue, frozen=True):
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
+    has_sentinel: bool = False  # The submitter has made the sentinel (see commit/paths.py). Older clients make none.
 
 
 class ShufflePlan(PlanValue, frozen=True):

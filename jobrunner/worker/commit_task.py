@@ -35,7 +35,8 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
             outcome = committer.retract()
         else:
             assert start.kind is TaskKind.CLEANUP, start.kind
-            committer.clean_up()
+            if not committer.clean_up() and plan.output.has_sentinel:
+                committer.prove_access()
     except CommitRefused as error:
         outcome, detail = "refused", str(error)
     return CommitTaskDone(start.attempt, start.token, outcome, detail)

@@ -51,7 +51,9 @@ class Replay(msgspec.Struct):
 
         Raises any error of the job's functions, and of importing, reading and writing.
         """
-        output = msgspec.structs.replace(plan.output, url=str(self.home / "output"), commit="directory")
+        output = msgspec.structs.replace(
+            plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False
+        )
         plan = msgspec.structs.replace(plan, output=output)
         self._specs = {spec.name: spec for spec in plan.stages}
         self._code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps).by_stage()

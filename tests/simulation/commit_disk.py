@@ -60,7 +60,7 @@ class CommitDisk:
         """Without `rng` a power cut takes all that is not durable."""
         self.operations_left: int | None = None
         self._rng = rng
-        self._root = Node()
+        self.root = Node()
         self._pending: list[Change] = []
 
     def restart(self) -> None:
@@ -73,7 +73,7 @@ class CommitDisk:
                 self._make_durable(change)
         self._pending.clear()
         self.operations_left = None
-        self._forget(self._root)
+        self._forget(self.root)
 
     def _forget(self, node: Node) -> None:
         node.seen, node.data = dict(node.durable), node.durable_data
@@ -96,7 +96,7 @@ class CommitDisk:
             self.operations_left -= 1
 
     def _find(self, path: str) -> Node | None:
-        node: Node | None = self._root
+        node: Node | None = self.root
         for name in path.strip("/").split("/") if path != "/" else ():
             if node is None:
                 return None

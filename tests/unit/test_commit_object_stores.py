@@ -206,7 +206,7 @@ def test_a_publisher_that_wakes_late_changes_nothing(store: FakeStore, until: st
             if until in ("cleaned up", "replaced"):
                 assert not [name for name in files(store) if "/data/" not in name and name.startswith("_jobrunner/")]
             assert until == "retracted" or after[0] != "damaged"
-        assert zombie.error is None or isinstance(zombie.error, CommitRefused | CorruptData), zombie.error
+        assert zombie.error is None or isinstance(zombie.error, CommitRefused | CorruptData | StageGone), zombie.error
         store.objects.clear()
         store.pending.clear()
         index += 1
@@ -252,7 +252,7 @@ def test_a_refused_publication_is_withdrawn_and_its_files_are_gone(store: FakeSt
     commit.clean_up()
     assert files(store) == ["_SUCCESS"] and store.read(f"{OUTPUT}/_SUCCESS")[0] == b"foreign"
     store.delete(f"{OUTPUT}/_SUCCESS")
-    with pytest.raises(CommitRefused, match="gone"):
+    with pytest.raises(StageGone):
         commit.publish(winners)
     assert files(store) == []
 

@@ -76,7 +76,7 @@ def test_a_publisher_that_wakes_late_changes_nothing(output: Path, before: str, 
         assert contents(output) == expected, zombie.next_call
         replacing(output, 2).clean_up()
         assert beside(output) == []
-        assert zombie.error is None or isinstance(zombie.error, CommitRefused | CorruptData)
+        assert zombie.error is None or isinstance(zombie.error, CommitRefused | CorruptData | StageGone)
         shutil.rmtree(output)
         index += 1
     assert total > 15
