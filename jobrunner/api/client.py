@@ -17,6 +17,7 @@ from jobrunner.api.job import Job, Urls
 from jobrunner.api.kv import Kv
 from jobrunner.api.locks import Lock, OnDoubt, make_lock_handle
 from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_settings
+from jobrunner.api.sentinel import submitting
 from jobrunner.api.sessions import Sessions
 from jobrunner.errors import OutputBusy, Refused, SpecError, Unavailable, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
@@ -109,12 +110,13 @@ class Client:
     ) -> "Client":
         """Return a client of the cluster that `jobrunner cluster up --dir DIRECTORY` started.
 
-        `settings` None: those of the cluster. Raises SpecError if there is no cluster in `directory`.
+        `settings` None: those of the cluster. A dict overrides some of them.
+        Raises SpecError if there is no cluster in `directory`.
         """
-        from jobrunner.cluster.directory import ClusterDir  # Slow to import, and not needed with addresses.
+        from jobrunner.cluster.directory import SETTINGS_FILE, ClusterDir  # Slow, and not needed with addresses.
 
         cluster = ClusterDir.read(Path(directory))
-        settings = cluster.settings() if settings is None else settings
+        settings = cluster.settings() if settings is None else resolve_settings(settings, cluster.path / SETTINGS_FILE)
         client = cls(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings)
         client._connection.options = f"--dir {quote(str(directory))}"
         return client
@@ -203,7 +205,8 @@ class Client:
         message = SubmitWithBlobs(built.submit, small)
         self._upload_missing(built, message)
         try:
-            answer = self._submit_uploaded(built, message)
+            with submitting(built.plan):
+                answer = self._submit_uploaded(built, message)
         except Unknown as error:
             job = built.submit.job
             raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
@@ -331,6 +334,13 @@ class Client:
 
         checked = check_arguments([urls] if isinstance(urls, str) else urls, timeout)
         return self._connection.run(Doctor(self._connection, self.settings, timeout).run(checked))
+
+    def is_shared(self, url: str, *, timeout: float = 10.0) -> bool:
+        """Return whether most hosts with a worker see the same storage at `url` as this machine. Raises SpecError."""
+        from jobrunner.api.doctor import Doctor, check_arguments
+
+        (checked,) = check_arguments([url], timeout)
+        return self._connection.run(Doctor(self._connection, self.settings, timeout).is_shared(checked))
 
     def transfer(self, master: int | None = None) -> int:
         """Make another master the leader and return its number. None: the master with the most complete log.

@@ -2,6 +2,7 @@
 
 import asyncio
 import posixpath
+import random
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -43,6 +44,7 @@ from jobrunner.worker.inspection import CreateMarker, DeleteMarkers, SampleUrl
 _PACKAGES = ("pyarrow", "numpy", "cloudpickle", "msgspec", "fsspec")
 _STORE_PACKAGES = {"s3": "s3fs", "gs": "gcsfs", "abfs": "adlfs", "sftp": "paramiko", "ssh": "paramiko"}
 _CHECKS_MAX = 32  # In flight.
+_SAMPLE_MAX = 7
 _ANSWER_MS = 5_000  # For the answer to a check that has used all its time.
 
 _Outcome = TypeVar("_Outcome", bound=msgspec.Struct)
@@ -111,6 +113,18 @@ class Doctor:
         problems += await self._check_links(masters)
         problems = [*diagnosis.daemon_problems(cluster), *diagnosis.silence_problems(self._silent), *problems]
         return DoctorReport(not problems, len(masters), len(self._workers), checked, problems)
+
+    async def is_shared(self, url: str) -> bool:
+        """Return whether this machine sees the same storage at `url` as most of a sample of hosts with a worker."""
+        cluster = await self._connection.ask(GetCluster(), ClusterInfo)
+        hosts = {
+            one.host: Node("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
+        }
+        if len(hosts) < 2:
+            return True
+        await self._check_clocks(random.sample(sorted(hosts.values()), min(len(hosts), _SAMPLE_MAX)), None)
+        _, problems = await self._check_url(url)
+        return 2 * len({id for problem in problems for id in problem.workers}) < max(1, len(self._workers))
 
     @property
     def _workers(self) -> list[Node]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from jobrunner.api.cluster_connection import ClusterConnection, wait_for
+from jobrunner.api.sentinel import delete_unseen_sentinel
 from jobrunner.commit.reader import open_output
 from jobrunner.errors import CorruptData, JobEnded, JobKilled, SpecError, TaskError
 from jobrunner.ids import JobId, RecordPosition, TaskId
@@ -134,6 +135,7 @@ class JobHandle:
             question = WaitJob(self.id, _NO_VERSION, wait_ms, tidy)
             status = self._connection.call(question, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not tidy):
+                delete_unseen_sentinel(status)
                 return status
             if deadline is not None and time.monotonic() >= deadline:
                 raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
@@ -152,6 +154,7 @@ class JobHandle:
                 status = wait_for(end) if end.done() else self.status()
                 if (version := (status.version, status.waiting_for)) != seen:
                     seen = version
+                    delete_unseen_sentinel(status)
                     yield status
                 if status.state in ENDED:
                     return

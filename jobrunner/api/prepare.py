@@ -37,6 +37,7 @@ from jobrunner.spec.settings import InputSection, Settings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
     from jobrunner.planner.build import BuiltJob
     from jobrunner.spec.job import JobSpec
@@ -217,7 +218,7 @@ def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     from jobrunner.planner.locations import with_locations
     from jobrunner.storage.locations import locate_files
 
-    extents = locate_files(built.plan.inputs, built.plan.output.url)
+    extents = locate_files(built.plan.inputs)
     return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)
 
 
@@ -313,13 +314,13 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
     return url, promises
 
 
-def resolve_settings(settings: "Settings | Mapping[str, object] | None") -> Settings:
-    """Return Settings. A dict {"section.key": value} goes over the environment and the defaults. Raises SpecError."""
+def resolve_settings(settings: "Settings | Mapping[str, object] | None", file: "Path | None" = None) -> Settings:
+    """Return Settings. A dict {"section.key": value} overrides the environment, then `file`. Raises SpecError."""
     if isinstance(settings, Settings):
         return settings
     from jobrunner.spec.load import load_settings
 
-    return load_settings(None, [f"{key}={value}" for key, value in (settings or {}).items()])
+    return load_settings(file, [f"{key}={value}" for key, value in (settings or {}).items()])
 
 
 def _sources(job: Job, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:

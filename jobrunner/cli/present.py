@@ -150,6 +150,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
         *_moved_lines(status),
     ]
     lines += [f"but        {text}" for text in status.not_promised]
+    lines += [f"excluded   {worker}" for worker in status.excluded]
     sharing = [f"queue {status.queue}"] if status.queue != DEFAULT_QUEUE else []
     sharing += [f"priority {status.priority.value}"] if status.priority != Priority.NORMAL else []
     sharing += [f"at most {_count(status.slots_max, 'slot')}"] if status.slots_max else []

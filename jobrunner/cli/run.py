@@ -329,7 +329,12 @@ def _run_on_cluster(
 
     with open_client(where, config=config, sets=sets) as client:
         job, request = _load(arguments)
-        tidy_output(request.output, request.job_id, client.settings, lambda: {one.id for one in client.jobs()})
+        tidy_output(
+            request.output,
+            request.job_id,
+            client.settings,
+            lambda: {one.id for one in client.jobs() if not one.cleaned_up},
+        )
         shape = output_format(job.output_format)
         _follow(client.submit_request(job, request), where, timeout=None, as_json=as_json, shape=shape)
 

@@ -10,6 +10,7 @@ from jobrunner.errors import LogTooNew
 from jobrunner.guards.table import GuardAnswer
 from jobrunner.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
+from jobrunner.master.job_lifecycle import JobPhase
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
@@ -49,6 +50,10 @@ class EndSession(Command, frozen=True):
     reason: str
 
 
+class LeaveSession(EndSession, frozen=True):
+    """End the session of a worker that has announced its stop. The loss counts against no task."""
+
+
 class PutPiece(Command, frozen=True):
     hash: Hash
     offset: int
@@ -74,6 +79,8 @@ class PutAndSubmit(Submit, frozen=True):
 
 def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
     """Return the job without what masters of this log level do not know."""
+    if level < HOSTS_LEVEL:
+        job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
     is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
     return job.located(Hash("")) if is_too_new else job
 
@@ -144,6 +151,19 @@ class CommitJob(Command, frozen=True):
     """Publish the output, if every partition is sealed. From then on the job cannot be killed."""
 
     job: JobId
+
+
+class Recheck(Command, frozen=True):
+    """Let the workers that are excluded from a job try again."""
+
+    job: JobId
+
+
+class GiveUp(Command, frozen=True):
+    """End a job, or its clean-up, if still no live worker may run one of its tasks."""
+
+    job: JobId
+    phase: JobPhase  # In which the leader has decided it. Other phases wait for different times.
 
 
 class ForgetJobs(Command, frozen=True):
@@ -274,6 +294,7 @@ class RecordEvent(Command, frozen=True):
 AnyCommand = (
     RegisterSession
     | EndSession
+    | LeaveSession
     | PutPiece
     | DropBlobs
     | Submit
@@ -287,6 +308,8 @@ AnyCommand = (
     | Offer
     | LoseOutput
     | CommitJob
+    | Recheck
+    | GiveUp
     | ForgetJobs
     | ForgetWorkers
     | DrainWorkers

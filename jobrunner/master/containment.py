@@ -69,6 +69,7 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     id, blank = job.submit.job, JobRecord(job.submit)
     state.locks.forget(id, list(job.stages))
     job.stages, job.commit_stages, job.written = blank.stages, blank.commit_stages, OutputTotals()
+    job.exclusions, job.losses = blank.exclusions, blank.losses
     job.version += 1
     others = [
         (session, [token for token, one in attempts.items() if one.attempt.job != id])

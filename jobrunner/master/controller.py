@@ -6,13 +6,14 @@ goes through the log as a command.
 """
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 
 from jobrunner.clock import update_median
 from jobrunner.ids import Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
+from jobrunner.master.access_watch import AccessWatch
 from jobrunner.master.commands import (
     AnyCommand,
     Assign,
@@ -120,6 +121,7 @@ class Controller:
         self._stragglers = StragglerFinder(limits.slow_ms_min)
         self._preemptor = Preemptor(self._room, self._sharing, self._failures)
         self.health = WorkerHealth(limits.avoid_s)
+        self._access = AccessWatch(self._room, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # What workers have said last about their hosts.
         self._blob_seen: dict[Hash, float] = {}  # When each unused blob came, or was asked for.
         self._blobs_due = now
@@ -159,7 +161,7 @@ class Controller:
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:
             if isinstance(item, Failed):
-                if item.cause in CHARGED and item.cause != EndCause.INPUT_CHANGED:  # No worker is to blame for that.
+                if item.cause in CHARGED and not item.denials:
                     self._failures.add(session, item.attempt, now)
                 continue
             task = item.attempt
@@ -292,7 +294,7 @@ class Controller:
                 yield Proposal("assign", preemption)  # With this key, nothing is assigned until the slots are free.
             elif self._stragglers and (extras := self._second_attempts(state)):
                 yield Proposal("speculate", Speculate(extras))
-        for key, command in self.lock_timers.proposals(state.service, now):
+        for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
             yield Proposal(key, command)
         yield from self._housekeeping(state, now)
 
@@ -327,6 +329,8 @@ class Controller:
         if state.assigned.follows(running):
             return False
         task = running.attempt
+        if next is None and state.jobs[task.job].exclusions.has_any:
+            return False  # The free slots may be on workers that the job cannot use.
         return self._failures.of(task.job, task.stage, task.partition) is None
 
     def _placer(self, state: MasterState, now: float) -> Placer:
@@ -369,11 +373,14 @@ class Controller:
         return proposals
 
     def _attempts_ahead(self, job: JobRecord, stage: Stage) -> int:
-        """Return how many attempts of a stage may wait for each slot: about AHEAD_MS of work, if attempts are short."""
+        """Return how many attempts of a stage may wait for each slot: about AHEAD_MS of work, if attempts are short.
+
+        None may wait while tasks of a lost worker run again: the masters must know which ones run at the next loss.
+        """
         ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
-        return (
-            0 if ms > LONG_MS or stage.is_pinned else min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
-        )
+        if ms > LONG_MS or stage.spec.name in job.losses:
+            return 0
+        return min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
 
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_recorded:

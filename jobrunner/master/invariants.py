@@ -168,6 +168,22 @@ def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
         for running in stage.attempts():
             yield from _order(state, job, stage, running)
     yield from _waits(state, job)
+    yield from _exclusions(state, job)
+
+
+def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
+    id, exclusions = job.submit.job, job.exclusions
+    sources = {source.id for reader in exclusions.cut_off.values() for source in reader.sources}
+    if not sources.issuperset(exclusions.unreachable):
+        yield f"{id}: workers {exclusions.unreachable} are unreachable, but no reader says so"
+    if not job.cleaned_up and (
+        lost := {*exclusions.denied, *exclusions.cut_off, *sources} - state.sessions.live.keys()
+    ):
+        yield f"{id}: lost workers {sorted(lost)} are excluded"
+    for name, losses in job.losses.items():
+        stage = job.stage(name)
+        if stage is None or any(stage.state_of(partition) == TaskState.DONE for partition in losses):
+            yield f"{id}/{name}: losses are counted against finished tasks"
 
 
 def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:

@@ -11,7 +11,8 @@
 
 COMMIT is the point of no return. Before COMMIT nothing is published. After it, FAIL and KILL are refused. So the order
 of the log decides which came first. Only a publication that waits for a lock is given up for a kill: it counts as
-refused, and the retraction decides between KILLED and COMMITTED.
+refused, and the retraction decides between KILLED and COMMITTED. GIVE_UP fails a job in any phase before its end, when
+no worker can access its paths: see access.py for what the error then says about the output.
 
 In COMMITTED, FAILED and KILLED the job has ended, and those who wait for it are told. The job keeps its output path
 until it is cleaned up, so that the next job at this path finds nothing of the old one.
@@ -55,6 +56,7 @@ class JobEvent(StrEnum):
     PUBLISHED_AFTER_ALL = "published_after_all"  # The retraction found a _SUCCESS of this job.
     FAIL = "fail"  # A task has no try left, or a rule of the job was broken.
     KILL = "kill"  # A person asked for it.
+    GIVE_UP = "give_up"  # No worker can run the task that is due.
     CLEANED_UP = "cleaned_up"  # The staging directory is deleted.
 
 
@@ -75,6 +77,10 @@ TRANSITIONS: dict[tuple[JobPhase, JobEvent], JobPhase] = {
     (JobPhase.RETRACTING, JobEvent.WITHDRAWN): JobPhase.FAILED,
     (JobPhase.RETRACTING, JobEvent.WITHDRAWN_AFTER_KILL): JobPhase.KILLED,
     (JobPhase.RETRACTING, JobEvent.PUBLISHED_AFTER_ALL): JobPhase.COMMITTED,
+    (JobPhase.QUEUED, JobEvent.GIVE_UP): JobPhase.FAILED,
+    (JobPhase.RUNNING, JobEvent.GIVE_UP): JobPhase.FAILED,
+    (JobPhase.COMMITTING, JobEvent.GIVE_UP): JobPhase.FAILED,
+    (JobPhase.RETRACTING, JobEvent.GIVE_UP): JobPhase.FAILED,
     (JobPhase.COMMITTED, JobEvent.CLEANED_UP): JobPhase.COMMITTED_CLEAN,
     (JobPhase.FAILED, JobEvent.CLEANED_UP): JobPhase.FAILED_CLEAN,
     (JobPhase.KILLED, JobEvent.CLEANED_UP): JobPhase.KILLED_CLEAN,
@@ -100,7 +106,7 @@ def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
     pairs |= {(phase, event) for phase in _ENDED for event in _RETRACTED}
     # A job that has ended can be killed without effect. Late failures have no effect either.
     for phase in _ENDED:
-        pairs |= {(phase, JobEvent.FAIL), (phase, JobEvent.KILL)}
+        pairs |= {(phase, JobEvent.FAIL), (phase, JobEvent.KILL), (phase, JobEvent.GIVE_UP)}
     # A second clean-up reports late.
     pairs |= {(phase, JobEvent.CLEANED_UP) for phase in _CLEAN}
     return frozenset(pairs)

@@ -1,10 +1,11 @@
 """One job in the masters' state: its stages, counters and errors, and which tasks may run now."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 import msgspec
 
 from jobrunner.ids import AttemptId, SessionId, StageName
+from jobrunner.master.exclusions import Exclusions
 from jobrunner.master.job_lifecycle import (
     NEEDS_LOCK,
     JobEvent,
@@ -31,6 +32,7 @@ from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.spec.file_counts import BAD_RECORDS
 
 CAUSE_CHARS_MAX = 500
+ALONE_AFTER_LOSSES = 2
 KILL_ERROR = "killed"  # The kind of the JobError that tells why a job was killed.
 
 
@@ -101,6 +103,16 @@ def _commit_stages() -> dict[StageName, Stage]:
     return {spec.name: Stage(spec) for spec in _COMMIT_SPECS}
 
 
+class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
+    """A worker that was lost without notice while it ran a task."""
+
+    directory: str
+    worker: str  # Its name for people.
+
+
+TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
+
+
 class JobRecord(msgspec.Struct):
     """`stages` run the user's functions. Each of `commit_stages` has one task, which works on the output directory."""
 
@@ -123,6 +135,9 @@ class JobRecord(msgspec.Struct):
     unsuccessful_count: int = 0  # Attempts ever added to `unsuccessful`.
     written: OutputTotals = OutputTotals()  # Of all sealed partitions.
     lacks_lock: bool = False  # The job has a guard, and no lock there now. See guard_locks.py.
+    exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
+    # Unfinished tasks that were assigned to a worker when it was lost. The list is empty if they only waited there.
+    losses: TaskLosses = msgspec.field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if not self.stages:
@@ -155,6 +170,18 @@ class JobRecord(msgspec.Struct):
     def running_count(self) -> int:
         """Number of attempts that run or wait at a worker, without commit tasks."""
         return sum(len(stage.running) + len(stage.extra) for stage in self.stages.values())
+
+    @property
+    def has_host_records(self) -> bool:
+        return bool(self.losses) or self.exclusions != Exclusions()
+
+    def losses_of(self, stage: Stage, partition: int) -> Sequence[WorkerLoss]:
+        return self.losses.get(stage.spec.name, {}).get(partition, ())
+
+    def runs_alone(self, stage: Stage, partition: int) -> bool:
+        """Return whether a task gets a whole worker, so that the next loss shows whether the task causes it."""
+        losses = len(self.losses_of(stage, partition)) if self.losses else 0
+        return losses > 0 and losses >= min(ALONE_AFTER_LOSSES, self.submit.rules.losses_max - 1)
 
     def move(self, event: JobEvent) -> bool:
         """Change the phase. Return whether it is another one now. Raises Refused, ImpossibleEvent."""

@@ -2,7 +2,9 @@
 
 1. A map that has failed goes first, so that a job with a bug fails early.
 2. A worker with a free slot gets a map whose input lies on its host.
-3. Otherwise the least loaded worker gets the next map. Only a pinned map waits for its host (see located_maps.py).
+3. Otherwise the least loaded worker gets the next map.
+
+No map goes to a worker that cannot access its input (see access.py).
 
 Only the next WINDOW open maps are looked at. So neither a tick nor the rows of a stage grow with the size of the job.
 Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
@@ -12,12 +14,13 @@ from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
 
 from jobrunner.ids import JobId, SessionId
+from jobrunner.master.access import allows, others_may_differ, same_requirement_until
 from jobrunner.master.jobs import JobRecord
-from jobrunner.master.located_maps import is_too_small, worker_keys
+from jobrunner.master.located_maps import worker_keys
 from jobrunner.master.resources import slots_for
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage, TaskState
-from jobrunner.master.wide_tasks import FittingWorkers
+from jobrunner.master.wide_tasks import FittingWorkers, unfit_workers
 from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.spec.plan_values import DataHost
@@ -109,6 +112,7 @@ class NearbyMaps:
         self._rest = self._in_order()
         self._next = next(self._rest, None)
         self._passed = 0
+        self._blocked = range(0)  # Maps that are excluded from all workers with room.
         self._has_held = False
 
     @property
@@ -141,8 +145,10 @@ class NearbyMaps:
         """Return the next map whose input lies on a worker's host."""
         for partitions in self._local.get(id, ()):
             while partitions:
-                if self._is_open(partitions[-1]) and partitions[-1] not in self._failures:
-                    return partitions[-1]
+                if self._is_open(partitions[-1]) and self._is_ordinary(partitions[-1]):
+                    if allows(self._job, self._stage, partitions[-1], id):
+                        return partitions[-1]
+                    break  # Another worker of the same host may have access.
                 partitions.pop()  # If its placement is never applied, `_take_next` still finds the map.
         return None
 
@@ -162,42 +168,43 @@ class NearbyMaps:
     def _take_next(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Place the first open map for which there is room."""
         while (partition := self._next) is not None and self._passed < _PASSED_MAX:
-            if partition not in self._placed:
+            if partition in self._blocked:
+                self._passed += 1
+            elif partition not in self._placed:
                 taken = self._take_task(partition, places, slots_max)
-                is_ordinary = not (
-                    partition in self._failures or partition in self._stage.memory or self._pinned_to(partition)
-                )
+                is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
                 if taken and places is not None and is_ordinary and (local := self._local_map(taken[1])) is not None:
                     return local, taken[1], 1  # The map will wait at that worker.
-                if taken or is_ordinary or (places is not None and not places):
+                if taken or (places is not None and not places):
                     return taken
+                if is_ordinary:
+                    if not others_may_differ(self._job, self._stage, partition):
+                        return None
+                    self._blocked = range(partition, same_requirement_until(self._job, self._stage, partition))
                 self._passed += 1
             self._next = next(self._rest, None)
         return None
 
-    def _pinned_to(self, partition: int) -> DataHost | None:
-        return self._locations.private_host(partition) if self._stage.is_pinned else None
+    def _is_ordinary(self, partition: int) -> bool:
+        return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
 
     def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, first on its hosts. Avoid workers where it has failed, if there are others."""
-        room, fitting, pinned = self._room, self._fitting, self._pinned_to(partition)
+        room, fitting = self._room, self._fitting
         needs = fitting.needs_of(self._job, self._stage, partition)
-        if pinned and is_too_small(self._state, self._hosts.workers_on(pinned), needs):
-            pinned = None
-        hosts = [pinned] if pinned else self._locations.of(partition)
-        near = [id for host in hosts for id in self._hosts.workers_on(host) if id in room.slots_of]
-        able = (id for id in (near if pinned else room.slots_of) if slots_for(needs, self._state.assigned.shape_of(id)))
-        avoided = workers_to_avoid(self._failures.get(partition, set()), among=able)
+        near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
+        able = (id for id in room.slots_of if slots_for(needs, self._state.assigned.shape_of(id)))
+        barred = unfit_workers(self._state, self._job, self._stage, partition, room)
+        avoided = workers_to_avoid(self._failures.get(partition, set()), among=able, barred=barred)
         for id in near:
             if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):
                 return partition, id, slots
         if places is not None:
-            chosen = None if pinned else places.take(avoided.__contains__)
+            chosen = places.take(avoided.__contains__)
             return None if chosen is None else (partition, chosen, 1)
-        if not pinned and (found := fitting.take(needs, slots_max, avoided.__contains__)):
+        if found := fitting.take(needs, slots_max, avoided.__contains__):
             return partition, *found
         if not self._has_held:
-            task = HeldWorker(self._job.submit.job, self._stage.spec.name, partition)
-            fitting.hold(task, needs, slots_max, near if pinned else None)
+            fitting.hold(HeldWorker(self._job.submit.job, self._stage.spec.name, partition), needs, slots_max, barred)
             self._has_held = True
         return None

@@ -25,6 +25,7 @@ from jobrunner.master.resources import needs_more, slots_for, task_needs
 from jobrunner.master.scheduler import FailureTracker
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import AssignedAttempt
+from jobrunner.master.wide_tasks import unfit_workers
 from jobrunner.master.worker_room import HeldWorker, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.values import EndCause, Needs
 
@@ -129,8 +130,6 @@ class VictimSearch:
         return [self._use(path, 1) for path in _paths_of(self._state.jobs[id])]
 
     def _is_below(self, job: JobRecord) -> bool:
-        if job.first_stage.is_pinned and not job.first_stage.complete:
-            return False  # The slots might be on hosts where the job cannot use them.
         wants = self._open[job.submit.job] > 0 or bool(self._ahead.get(job.submit.job))
         return wants and self._may_have(job, 1) and any(self._rivals(job))
 
@@ -167,12 +166,13 @@ class VictimSearch:
         """Return the attempts to take back for the next task of a job, or None if the task can get no room."""
         id, shapes = job.submit.job, self._state.assigned.shapes
         if self._open[id] <= 0:  # The task waits at a worker, maybe not at the one that gets a free slot.
-            tokens = None if needs_more(job, shapes) else self._free_one_slot(job, set())
+            tokens = None if needs_more(job, shapes) or job.exclusions.has_any else self._free_one_slot(job, set())
             return None if tokens is None else [self._ahead[id].pop(), *tokens]
         stage = job.open_stages()[0]
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
-        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._room.slots_of)
+        barred = unfit_workers(self._state, job, stage, partition, self._room)
+        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._room.slots_of, barred=barred)
         if not needs_more(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)

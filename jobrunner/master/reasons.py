@@ -12,12 +12,14 @@ from itertools import islice
 import msgspec
 
 from jobrunner.ids import SessionId, StageName
+from jobrunner.master import access
+from jobrunner.master.exclusions import Requirement
 from jobrunner.master.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.reconciler import WorkerReconciler
 from jobrunner.master.resources import NO_NEEDS, describe_workers, fits_any, needs_more
 from jobrunner.master.state import MasterState
-from jobrunner.master.tasks import Stage
+from jobrunner.master.tasks import Stage, TaskState
 from jobrunner.protocol.client import GuardLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
@@ -55,6 +57,8 @@ def wait_reason(
         return WaitReason("a worker: none is alive", since_ms)
     if _all_drain(state) and not any(stage.running for stage in job.all_stages()):
         return WaitReason("a worker: all are draining", since_ms)
+    if (needed := access.unmet_requirement(state, job)) is not None:
+        return _access_reason(job, needed, since_ms)
     due = commit_task_due(job.phase)
     if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
         return _lock_reason(state, job)
@@ -66,12 +70,10 @@ def wait_reason(
     if not fits_any(needs, shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
     room = _room_for(job) if needs != NO_NEEDS and needs_more(job, shapes) else ""
+    room = _whole_worker_for(job) or room
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
-        if job.first_stage.is_pinned:
-            from jobrunner.master.located_maps import awaited_host  # Few jobs are pinned.
-
-            if host := awaited_host(state, job):
-                room = f"{room or _slot_of(job)} on host {host.name}: other hosts do not see its input"
+        if job.exclusions.has_any:
+            room = f"{room or _slot_of(job)} on a worker that is not excluded"
         return _behind_others(state, room or _slot_of(job), since_ms, queue="" if room else _full_queue(state, job))
     return WaitReason(_progress(job, room or _slot_of(job)))
 
@@ -92,6 +94,12 @@ def without_majority(status: JobStatus) -> JobStatus:
 def _all_drain(state: MasterState) -> bool:
     sessions = state.sessions
     return len(sessions.draining) >= len(sessions.live) and all(map(sessions.is_draining, sessions.live.values()))
+
+
+def _access_reason(job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
+    purpose = ", to finish or undo its publication" if access.is_outcome_open(job) else ""
+    text = f"a worker that can {access.describe_requirement(job, needed)}{purpose}"
+    return WaitReason(text, since_ms, access.describe_lacking(job, needed))
 
 
 def guard_lock_status(state: MasterState, job: JobRecord) -> GuardLockStatus | None:
@@ -119,7 +127,8 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since
     stage = job.commit_stages[StageName(due.value)]
     if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
         return _behind_others(state, "its turn: the workers have jobs before it", since_ms)
-    return WaitReason(_COMMIT_TASKS[due] + _failures(job, stage), since_ms)
+    where = " on a worker that is not excluded" if job.exclusions.denied and not stage.running else ""
+    return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
 
 
 def _failures(job: JobRecord, stage: Stage) -> str:
@@ -159,6 +168,15 @@ def _slot_of(job: JobRecord) -> str:
 def _room_for(job: JobRecord) -> str:
     queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
     return f"room for {job.submit.needs} {queue}at one worker"
+
+
+def _whole_worker_for(job: JobRecord) -> str:
+    """Name an open task that has to run alone, if there is one."""
+    for name, stage in job.stages.items():
+        for partition in islice(job.losses.get(name, ()), _LOOKED_MAX):
+            if job.runs_alone(stage, partition) and stage.state_of(partition) == TaskState.OPEN:
+                return f"an idle worker: {name}/{partition} runs alone, because workers were lost while it ran"
+    return ""
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:

@@ -14,6 +14,8 @@ from typing import TypeVar
 import msgspec
 
 from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token
+from jobrunner.master.access import paths_to_check
+from jobrunner.master.commands import HOSTS_LEVEL
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause
@@ -24,6 +26,8 @@ from jobrunner.protocol.worker import (
     HeldAttempt,
     Instruct,
     Instruction,
+    MapDone,
+    OutputDone,
     Start,
     Stop,
     WorkerHeartbeat,
@@ -52,6 +56,8 @@ class WorkerReconciler(msgspec.Struct):
     beats_unreceived: int = 0
     # Number of heartbeats in which an attempt had no slot.
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
+    # Jobs of which the worker has finished a task, so it has checked their paths.
+    checked: dict[JobId, None] = msgspec.field(default_factory=dict)
 
     def beat(self, beat: WorkerHeartbeat, epoch: Epoch) -> None:
         self.heard = True
@@ -72,6 +78,8 @@ class WorkerReconciler(msgspec.Struct):
         """Remove attempts whose reports were answered. The worker does not have them any more."""
         for item in items:
             self.held.pop(item.token, None)
+            if isinstance(item, MapDone | OutputDone):
+                self.checked[item.attempt.job] = None
 
     def stuck(self) -> list[Token]:
         """Return the attempts that have waited long for a slot."""
@@ -125,7 +133,7 @@ class WorkerReconciler(msgspec.Struct):
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in over]
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
-            start = _start(state, running)
+            start = _start(state, running, is_first=running.attempt.job not in self.checked)
             items_max -= len(start.schema.encode()) // _START_BYTES  # A wide table takes the room of other items.
             if items and len(items) >= items_max:
                 break
@@ -143,6 +151,7 @@ class WorkerReconciler(msgspec.Struct):
         if self.forgotten.keys() == forgettable.keys():  # The usual case. This check is quick.
             return []
         _keep_only(self.forgotten, forgettable)
+        self.checked = dict.fromkeys(filterfalse(forgettable.__contains__, self.checked))
         jobs = list(islice(filterfalse(self.forgotten.__contains__, forgettable), count_max))
         self.forgotten |= dict.fromkeys(jobs, sequence)
         return [Forget(job) for job in jobs]
@@ -158,7 +167,7 @@ def _input_gone(state: MasterState, running: AssignedAttempt) -> bool:
     return stage is not None and job.input_lost(stage, running.attempt.partition)
 
 
-def _start(state: MasterState, running: AssignedAttempt) -> Start:
+def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
     job = state.jobs[running.attempt.job]
     stage = job.stage(running.attempt.stage)
     assert stage is not None
@@ -167,8 +176,11 @@ def _start(state: MasterState, running: AssignedAttempt) -> Start:
     share = job.share(stage, running.attempt.partition)
     schema = job.schema if stage.spec.final else ""
     after = running.after if state.assigned.follows(running) else Token(0)
+    check = (
+        paths_to_check(job, running.kind, running.session, is_first=is_first) if state.level >= HOSTS_LEVEL else None
+    )
     plan, size = job.submit.plan, running.size
-    return Start(running.attempt, running.token, running.kind, plan, reads, version, share, schema, size, after)
+    return Start(running.attempt, running.token, running.kind, plan, reads, version, share, schema, size, after, check)
 
 
 def _drop_above(sent: dict[Key, int], received: int) -> None:

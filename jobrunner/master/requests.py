@@ -15,12 +15,14 @@ from jobrunner.ids import AttemptId, Hash, JobId, SessionId
 from jobrunner.master import task_views, views
 from jobrunner.master.changes import ChangeLog
 from jobrunner.master.commands import (
+    HOSTS_LEVEL,
     TINY_JOBS_LEVEL,
     AnyCommand,
     DrainWorkers,
     EndAttempts,
     ForgetWorkers,
     Kill,
+    LeaveSession,
     LoseOutput,
     Offer,
     Prioritize,
@@ -86,6 +88,7 @@ from jobrunner.protocol.worker import (
     Ended,
     GetMapOutputs,
     GetWinners,
+    LeaveCluster,
     LossKind,
     MapDone,
     MapOutputs,
@@ -148,6 +151,7 @@ class Requests:
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
             WorkerHeartbeat: self._beat,
+            LeaveCluster: self._leave,
             Report: self._report,
             OfferBlocks: self._offer,
             ReportLostOutput: self._lost_output,
@@ -212,6 +216,12 @@ class Requests:
             controller.epoch, beat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
         )
 
+    async def _leave(self, message: LeaveCluster) -> Ack:
+        self._master.leading()
+        if self._master.state.level >= HOSTS_LEVEL:
+            await self._master.propose(LeaveSession(message.session, "it was told to stop"))
+        return Ack()
+
     async def _check_session(self, session: SessionId) -> None:
         """Raise SessionEnded if the session has ended.
 
@@ -250,12 +260,13 @@ class Requests:
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
         """Have lost map output made again.
 
-        Missing or damaged output is believed at once. An unreachable worker may be alive, so a second report is needed.
+        Missing or damaged output is believed at once. An unreachable worker may be alive. Below log level 3, which
+        tracks broken links in the state, that needs a second report.
         """
         controller = self._master.leading()
         await self._check_session(message.session)
         lost = message.lost
-        if message.kind == LossKind.UNREACHABLE:
+        if message.kind == LossKind.UNREACHABLE and self._master.state.level < HOSTS_LEVEL:
             sources = self._sources(message)
             believed = {source for source in {*sources.values()} if controller.unreachable(source, message.session)}
             lost = [attempt for attempt, source in sources.items() if source in believed]

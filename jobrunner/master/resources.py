@@ -11,7 +11,7 @@ All functions follow from their arguments, because every master must reach the s
 
 from collections.abc import Iterable
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master.jobs import JobRecord
@@ -24,6 +24,10 @@ ONE_SLOT = AttemptSize()
 _NAMED_MAX = 3  # Sizes of workers that a message names.
 
 
+class WholeWorker(Needs, frozen=True):
+    """The needs of a task that must run alone: it takes all slots of any worker that it fits."""
+
+
 def slots_for(needs: Needs, shape: WorkerShape) -> int:
     """Return the slots that a task takes at a worker of this shape, or 0 if it does not fit."""
     slots, capacity = shape
@@ -32,7 +36,9 @@ def slots_for(needs: Needs, shape: WorkerShape) -> int:
         _share(needs.milli_cpus, capacity.milli_cpus, slots),
         _share(needs.memory_bytes, capacity.memory_bytes, slots),
     )
-    return taken if taken <= slots and needs.gpus <= capacity.gpus else 0
+    if taken > slots or needs.gpus > capacity.gpus:
+        return 0
+    return slots if isinstance(needs, WholeWorker) else taken
 
 
 def _share(needed: int, available: int, slots: int) -> int:
@@ -49,7 +55,10 @@ def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     needs = job.submit.needs
     if needs != NO_NEEDS and (needs.gpus or any(slots_for(needs, shape) != 1 for shape in shapes)):
         return True
-    return any(stage.memory for stage in job.stages.values())
+    return any(
+        stage.memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
+        for name, stage in job.stages.items()
+    )
 
 
 def task_needs(job: JobRecord, stage: Stage, partition: int, shapes: Iterable[WorkerShape]) -> Needs:
@@ -57,9 +66,9 @@ def task_needs(job: JobRecord, stage: Stage, partition: int, shapes: Iterable[Wo
     if stage.spec.kind in COMMIT_KINDS:
         return NO_NEEDS
     needs, grown = job.submit.needs, stage.memory.get(partition, 0)
-    if not grown:
-        return needs
-    return replace(needs, memory_bytes=max(needs.memory_bytes, min(grown, largest_memory(shapes, needs))))
+    if grown:
+        needs = replace(needs, memory_bytes=max(needs.memory_bytes, min(grown, largest_memory(shapes, needs))))
+    return WholeWorker(*astuple(needs)) if job.losses and job.runs_alone(stage, partition) else needs
 
 
 def largest_memory(shapes: Iterable[WorkerShape], needs: Needs) -> int:
@@ -74,7 +83,8 @@ def size_at(needs: Needs, session: WorkerSession) -> AttemptSize | None:
     taken = slots_for(needs, (session.slots, session.capacity))
     if not taken:
         return None
-    return AttemptSize(taken, needs.memory_bytes or _memory_of(taken, session), needs.gpus)
+    own = slots_for(Needs(*astuple(needs)), (session.slots, session.capacity))  # Running alone gives no more memory.
+    return AttemptSize(taken, needs.memory_bytes or _memory_of(own, session), needs.gpus)
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:

@@ -9,6 +9,7 @@
 - Commit tasks need no slot. So a job can be published while another one fills the cluster.
 - A task goes to the worker that has most of its input, if that worker has a free slot. No slot stays idle for that.
 - A task that has failed on a worker goes to another one, if there is any.
+- No task goes to a worker that cannot access its paths, or the workers that it depends on (see access.py).
 
 Only this leader knows on which workers a task has failed. The next one may try the same worker again: no harm.
 """
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName
+from jobrunner.master.access import barred_workers, others_may_differ, same_requirement_until
 from jobrunner.master.chains import followers_of, is_tiny
 from jobrunner.master.commands import Placement
 from jobrunner.master.fair_share import FairOrder, ShareMemory, SlotLimits, slots_left
@@ -31,7 +33,7 @@ from jobrunner.master.locality import InputLocator
 from jobrunner.master.resources import fits_any, needs_more
 from jobrunner.master.state import MasterState, line_of
 from jobrunner.master.tasks import Stage
-from jobrunner.master.wide_tasks import FittingWorkers, Refuses
+from jobrunner.master.wide_tasks import FittingWorkers, Refuses, unfit_workers
 from jobrunner.master.worker_room import HeldWorker, LeastLoaded, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import TaskKind
@@ -100,6 +102,7 @@ class OpenTasks:
         self._tasks: list[int] = []
         self._position = self._asked = 0
         self.passed = 0  # Tasks that must not run at the workers with room.
+        self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with room.
 
     def next(self, wanted: int = 1) -> int | None:
         """Return the next task of `stage`, or None if no stage has another one. `wanted` are as many as may follow."""
@@ -115,16 +118,12 @@ class OpenTasks:
         return self._tasks[self._position - 1]
 
     def leave_stage(self) -> None:
-        self.stage, self._tasks = next(self._stages, None), []
+        self.stage, self._tasks, self.blocked = next(self._stages, None), [], range(0)
         self._position = self._asked = 0
 
     def put_back(self) -> None:
         """Let `next` return the last task again."""
         self._position -= 1
-
-
-def _refuses_none(id: SessionId) -> bool:
-    return False
 
 
 class Placer:
@@ -270,17 +269,17 @@ class Placer:
             assert tasks.stage is not None
             name = tasks.stage.spec.name
             needs, failed = self._fitting.needs_of(job, tasks.stage, partition), self._failures.of(id, name, partition)
-            avoids = self._refuses(failed) if failed is not None else _refuses_none
-            taken = self._fitting.take(needs, most, avoids)
+            barred = unfit_workers(self._state, job, tasks.stage, partition, self._room)
+            taken = self._fitting.take(needs, most, self._refuses(failed, barred))
             if taken is None and failed is not None:  # No other worker may be large enough.
-                taken = self._fitting.take(needs, most, _refuses_none)
+                taken = self._fitting.take(needs, most, barred.__contains__)
             if taken is not None:
                 self.placements.append(Placement(id, name, partition, taken[0]))
                 return taken[1]
             if not holds:
-                self._fitting.hold(HeldWorker(id, name, partition), needs, most)
+                self._fitting.hold(HeldWorker(id, name, partition), needs, most, barred)
                 holds = True
-            if needs == job.submit.needs:
+            if needs == job.submit.needs and not others_may_differ(job, tasks.stage, partition):
                 return 0  # No other task needs less.
             tasks.passed += 1
         return 0
@@ -337,16 +336,24 @@ class Placer:
         failing = self._failures.count_of(id)
         while places and (partition := tasks.next(wanted)) is not None:
             assert tasks.stage is not None
+            if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
+                tasks.passed += 1
+                continue
             failed = self._failures.of(id, tasks.stage.spec.name, partition) if failing else None
-            refuses = self._refuses(failed) if failed is not None else None
+            refuses = None
+            if failed is not None or job.exclusions.has_any:
+                refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
             nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.reads else None
             session = places.take(refuses, first=nearest)
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
                 return True
-            if failed is None or not places or tasks.passed >= _PASSED_MAX:
+            may_pass = failed is not None or others_may_differ(job, tasks.stage, partition)
+            if not may_pass or not places or tasks.passed >= _PASSED_MAX:
                 tasks.put_back()
                 return False
+            if failed is None:
+                tasks.blocked = range(partition, same_requirement_until(job, tasks.stage, partition))
             tasks.passed += 1
         return False
 
@@ -368,8 +375,9 @@ class Placer:
         self.placements.append(Placement(id, name, partition, session))
         return slots
 
-    def _refuses(self, failed: TaskFailures) -> Refuses:
-        return workers_to_avoid(failed.sessions, among=self._room.slots_of).__contains__
+    def _refuses(self, failed: TaskFailures | None, barred: set[SessionId]) -> Refuses:
+        sessions = failed.sessions if failed is not None else set()
+        return workers_to_avoid(sessions, among=self._room.slots_of, barred=barred).__contains__
 
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
 
@@ -394,8 +402,10 @@ class Placer:
         order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)
         while room > 0 and (first := order.first()) is not None:
             assert first.job is not None
-            self._place_commit_task(first.job.job, first.job.stages[0])
-            self._place_followers(first.job.job.submit)
+            job = first.job.job
+            # Followers report late, so the masters could not tell which task runs when a worker is lost.
+            if self._place_commit_task(job, first.job.stages[0]) and not job.losses:
+                self._place_followers(job.submit)
             room -= 1
             order.give()
 
@@ -423,7 +433,9 @@ class Placer:
 
     def _may_set_up(self, job: JobRecord) -> bool:
         is_begun = job.submit.job in self._state.assigned.set_ups
-        return not (is_begun or job.lacks_lock or self._is_paused(job, _SETUP))
+        if is_begun or job.lacks_lock or self._is_paused(job, _SETUP):
+            return False
+        return not self._room.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
 
     def may_begin(self, proposed: int) -> bool:
         """Return whether a new job may be set up at once. `proposed` set-ups may not be in the state yet."""
@@ -441,15 +453,27 @@ class Placer:
         failed = self._failures.of(job.submit.job, stage, 0)
         return failed is not None and failed.pause_until > self._now
 
-    def _place_commit_task(self, job: JobRecord, stage: Stage) -> None:
+    def _place_commit_task(self, job: JobRecord, stage: Stage) -> bool:
+        """Place a commit task at the least loaded worker that may run it. Return False if there is none."""
         failed, by_session = self._failures.of(job.submit.job, stage.spec.name, 0), self._state.assigned.by_session
         if not self._commit_places:
             self._commit_places = [(len(by_session[id]), id) for id in self._room.slots_of]
             heapify(self._commit_places)
         load, chosen = self._commit_places[0]
-        if failed is not None and chosen in failed.sessions:
-            others = [entry for entry in self._commit_places if entry[1] not in failed.sessions]
-            _, chosen = min(others, default=(load, chosen))
+        refuses = self._refuses(failed, unfit_workers(self._state, job, stage, 0, self._room))
+        if job.exclusions.denied or refuses(chosen):
+            near = self._workers_near_input(job)
+            others = [(id not in near, load, id) for load, id in self._commit_places if not refuses(id)]
+            if not others:
+                return False
+            chosen = min(others)[-1]
         else:
             heapreplace(self._commit_places, (load + 1, chosen))
         self.placements.append(Placement(job.submit.job, stage.spec.name, 0, chosen))
+        return True
+
+    def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
+        """Return the workers on the hosts of the job's first split. If others lack access, these may have it."""
+        blob = job.first_stage.spec.locations
+        hosts = self._state.blobs.locations(blob).of(0) if blob else []
+        return {id for host in hosts for id in self._locator.hosts(self._state).workers_on(host)}

@@ -31,8 +31,9 @@ from jobrunner.locks.table import LockTable, PackedWinners
 from jobrunner.locks.worker_sessions import WorkerSession
 from jobrunner.master.chronicle import EventLog
 from jobrunner.master.commands import LEVEL
+from jobrunner.master.exclusions import Exclusions
 from jobrunner.master.job_lifecycle import JobPhase
-from jobrunner.master.jobs import JobRecord, SavedStoryLog, StoryLog
+from jobrunner.master.jobs import JobRecord, SavedStoryLog, StoryLog, TaskLosses
 from jobrunner.master.skew import PartitionSizes
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import RUN_FIELDS, AssignedAttempt, Stage
@@ -102,6 +103,13 @@ class _Job(_Part, frozen=True):
     lacks_lock: bool = False
 
 
+class _JobWithHosts(_Job, frozen=True):
+    """Written only if these fields are not empty, because masters below log level 3 refuse them."""
+
+    exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
+    losses: TaskLosses = msgspec.field(default_factory=dict)
+
+
 class _Lock(_Part, frozen=True):
     name: str
     holders: list[tuple[Ticket, LockRequest]]
@@ -153,7 +161,7 @@ class _State(_Part, frozen=True):
 
 _encoder = BigIntegerEncoder()
 _state_decoder = msgspec.msgpack.Decoder(_State, strict=False)
-_job_decoder = msgspec.msgpack.Decoder(_Job, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_JobWithHosts, strict=False)
 
 
 class SnapshotEncoder:
@@ -216,7 +224,7 @@ def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> Maste
 
 
 def _job(job: JobRecord) -> _Job:
-    return _Job(
+    saved = _Job(
         job.submit, job.phase, [_stage(stage) for stage in job.stages.values()],
         [_stage(stage) for stage in job.commit_stages.values()], job.counters, job.error, job.finished_ms,
         job.cleanup_error, job.unsuccessful, list(job.workers_used), job.version,
@@ -224,6 +232,9 @@ def _job(job: JobRecord) -> _Job:
         job.schema, job.has_mixed_schemas, job.is_counted, job.submitted_ms, job.unsuccessful_count, job.written,
         job.lacks_lock,
     )  # fmt: skip
+    if not job.has_host_records:
+        return saved
+    return _JobWithHosts(**msgspec.structs.asdict(saved), exclusions=job.exclusions, losses=job.losses)
 
 
 def _stage(stage: Stage) -> _Stage:
@@ -296,7 +307,7 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
             state.assigned.job_cleaned_up(id, job.workers_used)
 
 
-def _restore_job(saved: _Job) -> JobRecord:
+def _restore_job(saved: _JobWithHosts) -> JobRecord:
     return JobRecord(
         submit=saved.submit, phase=saved.phase, stages={one.spec.name: _restore_stage(one) for one in saved.stages},
         commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
@@ -305,7 +316,7 @@ def _restore_job(saved: _Job) -> JobRecord:
         story=StoryLog(saved.story.ordinary, saved.story.notable, saved.story.count),
         schema=saved.schema, has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
         submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
-        lacks_lock=saved.lacks_lock,
+        lacks_lock=saved.lacks_lock, exclusions=saved.exclusions, losses=saved.losses,
     )  # fmt: skip
 
 

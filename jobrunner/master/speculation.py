@@ -15,6 +15,7 @@ from collections.abc import Container, Iterable, Iterator
 from statistics import median
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.master.access import barred_workers
 from jobrunner.master.commands import Placement
 from jobrunner.master.fair_share import SharingRules, SlotLimits
 from jobrunner.master.job_lifecycle import NEEDS_LOCK
@@ -105,18 +106,20 @@ class StragglerFinder:
                 continue
             task = running.attempt
             job = state.jobs[task.job]
-            if task.stage in job.stages and job.stages[task.stage].is_pinned:
-                continue  # The idle slots are on hosts that may not see the input.
+            stage = job.stage(task.stage)
+            if stage is None or (running.kind not in COMMIT_KINDS and job.runs_alone(stage, task.partition)):
+                continue
             if job.lacks_lock and running.kind in NEEDS_LOCK:
                 continue
             budget = budgets.setdefault(task.job, _budget_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
             excluded = {running.session, *(failed.sessions if failed is not None else ())}
+            excluded |= barred_workers(job, stage, task.partition)
             chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
             if chosen is None or budget <= 0:
                 continue
             if running.kind not in COMMIT_KINDS:
-                needs = task_needs(job, job.stages[task.stage], task.partition, state.assigned.shapes)
+                needs = task_needs(job, stage, task.partition, state.assigned.shapes)
                 slots = slots_for(needs, state.assigned.shape_of(chosen))
                 if not limits.allows(job, slots):
                     continue

@@ -386,6 +386,20 @@ class MasterState:
             job.error = error
             self.move_job(job, JobEvent.FAIL)
 
+    def give_up_task(self, job: JobRecord, stage: Stage, error: JobError) -> None:
+        """Do what follows when a task has no try left."""
+        kind = stage.spec.kind
+        if kind == TaskKind.PUBLISH:
+            job.error = job.error or error
+            self.move_job(job, JobEvent.PUBLISH_REFUSED)
+        elif kind == TaskKind.CLEANUP:
+            job.cleanup_error = error.message
+            self.move_job(job, JobEvent.CLEANED_UP)
+        elif kind == TaskKind.RETRACT:
+            stage.faults.clear()  # Only a retraction can tell whether the output was published.
+        else:
+            self.fail_job(job, error)
+
     def move_job(self, job: JobRecord, event: JobEvent) -> None:
         """Change the phase of a job, and do what follows from the new phase."""
         if not job.move(event):
@@ -449,6 +463,7 @@ class MasterState:
             if maps is not None and maps.sizes is not None and stage.spec.kind == TaskKind.REDUCE:
                 maps.sizes.keep_shown(stage.spec.tasks)
         self.guards.finish(job.submit.job)
+        job.losses, job.exclusions = {}, job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()
         for hash in job.submit.blobs:

@@ -12,7 +12,7 @@ from typing import Any
 from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
 from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.locks.worker_sessions import WorkerSession
-from jobrunner.master import lost_output, transitions
+from jobrunner.master import access, lost_output, transitions
 from jobrunner.master.commands import (
     HOSTS_LEVEL,
     Assign,
@@ -28,8 +28,10 @@ from jobrunner.master.commands import (
     EndSession,
     ForgetJobs,
     ForgetWorkers,
+    GiveUp,
     HashState,
     Kill,
+    LeaveSession,
     LoseOutput,
     Offer,
     Placement,
@@ -37,6 +39,7 @@ from jobrunner.master.commands import (
     PutAndSubmit,
     PutPiece,
     RaiseLevel,
+    Recheck,
     RecordEvent,
     RecordGuard,
     RecordNotice,
@@ -112,7 +115,7 @@ def _end_session(state: MasterState, command: EndSession) -> Result:
     session = state.sessions.end(command.session)
     if session is None:
         return False
-    lost_output.worker_lost(state, session, command.reason)
+    lost_output.worker_lost(state, session, command.reason, is_announced=isinstance(command, LeaveSession))
     return True
 
 
@@ -231,6 +234,21 @@ def _prioritize(state: MasterState, command: Prioritize) -> Result:
 def _commit_job(state: MasterState, command: CommitJob) -> Result:
     with Containment(state, command.job):
         return transitions.commit(state, state.job(command.job))
+
+
+def _recheck(state: MasterState, command: Recheck) -> Result:
+    if command.job in state.active:
+        with Containment(state, command.job):
+            access.recheck(state, state.active[command.job])
+    return None
+
+
+def _give_up(state: MasterState, command: GiveUp) -> Result:
+    job = state.active.get(command.job)
+    if job is not None and job.phase == command.phase:
+        with Containment(state, command.job):
+            access.give_up(state, job)
+    return None
 
 
 def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
@@ -404,6 +422,7 @@ def _change_nothing(state: MasterState, command: HashState | StopMaster) -> Resu
 _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     RegisterSession: _register,
     EndSession: _end_session,
+    LeaveSession: _end_session,
     PutPiece: _put_piece,
     DropBlobs: _drop_blobs,
     Submit: _submit,
@@ -417,6 +436,8 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     Offer: _offer,
     LoseOutput: _lose_output,
     CommitJob: _commit_job,
+    Recheck: _recheck,
+    GiveUp: _give_up,
     ForgetJobs: _forget_jobs,
     ForgetWorkers: _forget_workers,
     DrainWorkers: _drain_workers,

@@ -103,7 +103,7 @@ class Stage(msgspec.Struct):
     extra: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Second attempts of running tasks.
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
     faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that are charged to the task.
-    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # How often its map output was damaged.
+    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times that its output was damaged or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0
     extras_started: int = 0  # The part of `started` that was a second attempt.
@@ -125,11 +125,6 @@ class Stage(msgspec.Struct):
     def reads_same_partition(self) -> bool:
         """Return whether task N reads only the output of task N: so do the maps of a later step."""
         return self.spec.kind == TaskKind.MAP and bool(self.spec.reads)
-
-    @property
-    def is_pinned(self) -> bool:
-        """Return whether some maps can run only on the host of their input. See located_maps.py."""
-        return bool(self.spec.locations) and EndCause.INPUT_CHANGED in self.ends
 
     @property
     def open_count(self) -> int:

@@ -7,7 +7,7 @@
 
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.table import SealedOutput
-from jobrunner.master import lost_output
+from jobrunner.master import access, lost_output
 from jobrunner.master.commands import HOSTS_LEVEL, LATE_KILL_LEVEL, Placement
 from jobrunner.master.counters import counters_error
 from jobrunner.master.job_lifecycle import JobEvent, JobPhase
@@ -18,8 +18,8 @@ from jobrunner.master.skew import PartitionSizes
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState
 from jobrunner.protocol.client import AttemptInfo, JobError
-from jobrunner.protocol.values import CHARGED, FAILS_JOB, EndCause, TaskKind
-from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Ended, Failed, MapDone, OutputDone, Verdict
+from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
+from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Verdict
 
 _COMMIT_EVENTS = {
     (TaskKind.SETUP, "done"): JobEvent.SET_UP,
@@ -37,11 +37,11 @@ def assign(
 ) -> Token:
     """Start the next attempt of a task at a live worker, or when the attempt `after` has a result.
 
-    Return its token, or 0 if the task does not fit there.
+    Return its token, or 0 if the task does not fit there or may not run there.
     """
     partition, session = placement.partition, placement.session
     size = size_at(task_needs(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
-    if size is None:
+    if size is None or not access.allows(job, stage, partition, session):
         return Token(0)
     attempt = AttemptId(placement.job, placement.stage, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms, after=after)
@@ -267,7 +267,8 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     running = state.assigned.by_token.get(item.token)
     if running is None or running.session != reporter:
         return Verdict.GONE
-    is_elsewhere = item.cause == EndCause.INPUT_CHANGED and _pin(state, job, stage, running)
+    is_tracked = state.level >= HOSTS_LEVEL
+    is_pinned = not is_tracked and item.cause == EndCause.INPUT_CHANGED and _pin(state, job, stage, running)
     state.end_running(job, stage, running, item.cause)
     worker, session = state.describe_worker(reporter), state.sessions.live[reporter]
     job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
@@ -277,7 +278,10 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
                     item.tail, item.place, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
                     worker_id=session.name, record=item.record)
     )  # fmt: skip
-    if item.cause not in CHARGED or is_elsewhere:
+    if is_tracked and access.deny(state, job, stage, item.attempt, session, item.denials):
+        lost_output.leave_unreachable(state, job)
+        return Verdict.ACCEPTED
+    if item.cause not in CHARGED or is_pinned:
         return Verdict.ACCEPTED
     if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED
@@ -285,16 +289,20 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     if stage.faults[partition] >= job.submit.faults_max or is_useless:
         error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
                          item.place, item.record)  # fmt: skip
-        _give_up(state, job, stage, error)
+        state.give_up_task(job, stage, error)
+        if is_tracked and stage.spec.kind == TaskKind.RETRACT:  # Other workers try, and then the job waits for access.
+            access.deny(
+                state, job, stage, item.attempt, session, [Denial(OUTPUT_PATH, DenialKind.TEMPORARY, item.message)]
+            )
     return Verdict.ACCEPTED
 
 
 def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> bool:
-    """Return whether an attempt has missed input that another host may have. The attempt's end then pins its stage."""
+    """Return whether an attempt has missed input that another host may have. Only below log level 3."""
     from jobrunner.master.located_maps import host_to_pin
 
     host = host_to_pin(state, job, stage, running.attempt.partition, running.session)
-    if host is not None and not stage.is_pinned:
+    if host is not None and EndCause.INPUT_CHANGED not in stage.ends:
         cause = f"{state.describe_worker(running.session)} does not see the input on the disk of {host.name}"
         job.add_event(state.at_ms, "maps pinned", cause=cause)
     return host is not None
@@ -317,21 +325,6 @@ def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: Ses
     )
 
 
-def _give_up(state: MasterState, job: JobRecord, stage: Stage, error: JobError) -> None:
-    """Do what follows when a task has no try left."""
-    kind = stage.spec.kind
-    if kind == TaskKind.PUBLISH:
-        job.error = job.error or error
-        state.move_job(job, JobEvent.PUBLISH_REFUSED)
-    elif kind == TaskKind.CLEANUP:
-        job.cleanup_error = error.message
-        state.move_job(job, JobEvent.CLEANED_UP)
-    elif kind == TaskKind.RETRACT:
-        stage.faults.clear()  # Only a retraction can tell whether the output was published. So try for ever.
-    else:
-        state.fail_job(job, error)
-
-
 # --- the task of an attempt ------------------------------------------------------------------------------------------
 
 
@@ -346,12 +339,18 @@ def _finish(
     for running in stage.attempts_of(item.attempt.partition):
         if running.token == item.token:
             own = running
+            if job.exclusions.denied:
+                access.confirm(job, stage, running.session)
             stage.end_running(running, EndCause.DONE)
             state.assigned.remove(running, job.submit)
         else:
             state.drop_attempt(running, EndCause.SUPERSEDED, f"attempt {item.attempt.attempt} has finished")
     stage.move(item.attempt.partition, TaskEvent.FINISHED)
     stage.memory.pop(item.attempt.partition, None)
+    if (losses := job.losses.get(stage.spec.name)) is not None:
+        losses.pop(item.attempt.partition, None)
+        if not losses:
+            del job.losses[stage.spec.name]
     job.add_attempt_event(item.attempt, state.at_ms, "done")
     job.version += 1
     return own

@@ -29,7 +29,7 @@ from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import COMMIT_KINDS
 from jobrunner.protocol.client import GetAttempts, KillJob, ListJobs, PutBlob, StageSpec, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.cluster import AddMaster, DrainWorker
-from jobrunner.protocol.values import KEYS_MAX, PARTITIONS_MAX, EndCause, TaskKind, Weights
+from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, TaskKind, Weights
 from jobrunner.protocol.worker import (
     BlockOffer,
     CommitTaskDone,
@@ -99,6 +99,8 @@ def _check_job(job: SubmitJob) -> None:
     _check_amounts("needs", job.needs)
     _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
     _check_stages(job)
+    for path in job.rules.inputs:
+        _check_lengths(URL_CHARS_MAX, {"input": path.url})
 
 
 def kills_of_invalid_jobs(state: MasterState) -> Iterator[Kill]:
@@ -187,8 +189,9 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
     if isinstance(item, Failed):
         place = item.place and replace(item.place, url=item.place.url[:URL_CHARS_MAX])
+        denials = tuple(replace(one, reason=one.reason[:NAME_CHARS_MAX]) for one in item.denials[: INPUT_PATHS_MAX + 1])
         return replace(item, message=item.message[:MESSAGE_CHARS_MAX], traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
-                       record=item.record[:MESSAGE_CHARS_MAX], place=place)  # fmt: skip
+                       record=item.record[:MESSAGE_CHARS_MAX], place=place, denials=denials)  # fmt: skip
     try:
         _check_files(item)
     except SpecError as error:

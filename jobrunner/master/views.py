@@ -16,6 +16,7 @@ from jobrunner import big_integers
 from jobrunner.errors import Refused, Unavailable, UnknownTask
 from jobrunner.ids import JobId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.worker_sessions import WorkerSession
+from jobrunner.master.access import excluded_workers
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.reasons import guard_lock_status, wait_reason, waiting_for
 from jobrunner.master.reconciler import WorkerReconciler
@@ -113,6 +114,7 @@ def job_status(
         ahead=reason.ahead if reason else (),
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
         lock=guard_lock_status(state, job) if job.submit.guard else None,
+        excluded=excluded_workers(job),
     )
 
 

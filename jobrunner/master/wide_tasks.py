@@ -11,20 +11,35 @@
 Only this leader knows which workers are held. The next one holds others: no harm.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from heapq import heapify, heappop, heappush, heapreplace
 
 from jobrunner.ids import JobId, SessionId
+from jobrunner.master.access import barred_workers
 from jobrunner.master.fair_share import SlotLimits
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.resources import WorkerShape, slots_for, task_needs
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage, TaskState
-from jobrunner.master.worker_room import HeldWorker, WorkerRoom
+from jobrunner.master.worker_room import HeldWorker, WorkerRoom, workers_to_avoid
 from jobrunner.protocol.values import Needs
 
 _HELD_PART = 4  # At most every fourth worker is held, and at least one.
 Refuses = Callable[[SessionId], bool]
+
+
+def unfit_workers(state: MasterState, job: JobRecord, stage: Stage, partition: int, room: WorkerRoom) -> set[SessionId]:
+    """Return the workers that are excluded from a task, and those that were lost under it if there are others.
+
+    Otherwise a host that keeps crashing could use up all losses that the task is allowed.
+    """
+    barred = barred_workers(job, stage, partition)
+    if not (job.losses and job.runs_alone(stage, partition)):
+        return barred
+    sessions, needs = state.sessions.by_directory, task_needs(job, stage, partition, state.assigned.shapes)
+    lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
+    fitting = (id for id in room.slots_of if slots_for(needs, state.assigned.shape_of(id)))
+    return workers_to_avoid(lost, among=fitting, barred=barred)
 
 
 class FittingWorkers:
@@ -104,7 +119,7 @@ class FittingWorkers:
 
     # --- held workers ------------------------------------------------------------------------------------------------
 
-    def hold(self, task: HeldWorker, needs: Needs, slots_max: float, among: Iterable[SessionId] | None = None) -> None:
+    def hold(self, task: HeldWorker, needs: Needs, slots_max: float, barred: Container[SessionId]) -> None:
         """Hold the worker where the task will probably fit first, unless its job has one or too many are held."""
         held, assigned = self._room.held, self._state.assigned
         widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
@@ -117,7 +132,7 @@ class FittingWorkers:
         fitting = {shape for shape, slots in widths.items() if 0 < slots <= slots_max}
         if not fitting:
             return
-        among = self._room.slots_of if among is None else among
+        among: Iterable[SessionId] = (id for id in self._room.slots_of if id not in barred)
         if needs.gpus:
             among = [id for id in among if needs.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)]
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
@@ -142,7 +157,7 @@ class FittingWorkers:
         """Return the tasks that fit now at the workers that are held for them. Free workers whose task cannot run."""
         placed = []
         for id, task in list(self._room.held.items()):
-            needs = self._open_needs(task)
+            needs = self._open_needs(task, id)
             slots = slots_for(needs, self._state.assigned.shape_of(id)) if needs is not None else 0
             if needs is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._room.held[id]
@@ -153,13 +168,15 @@ class FittingWorkers:
                 placed.append((task, id))
         return placed
 
-    def _open_needs(self, task: HeldWorker) -> Needs | None:
-        """Return what a task needs, or None if it cannot be assigned now."""
+    def _open_needs(self, task: HeldWorker, id: SessionId) -> Needs | None:
+        """Return what a task needs, or None if it cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
         stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None) if job else None
         if job is None or stage is None or stage.state_of(task.partition) != TaskState.OPEN:
             return None
-        return None if task.partition in job.held_back(stage) else self.needs_of(job, stage, task.partition)
+        if task.partition in job.held_back(stage) or id in barred_workers(job, stage, task.partition):
+            return None
+        return self.needs_of(job, stage, task.partition)
 
 
 def _size_of(shape: WorkerShape) -> tuple[int, int, int, int]:

@@ -4,6 +4,7 @@ A worker is blamed only for what another one has done better:
 
 - Tasks failed there and finished elsewhere.
 - A second attempt of a task that ran there was faster.
+- Other workers cannot fetch its map output.
 - Attempts usually take SLOW_PACE times as long there as elsewhere.
 
 So a job with a bug, or with a large partition, keeps no worker from working. At most a third of the workers are avoided
@@ -11,7 +12,7 @@ at once. Each time in a row lasts twice as long as the one before.
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -44,6 +45,15 @@ class WorkerHealth:
 
     def is_avoided(self, session: SessionId) -> bool:
         return session in self._reasons
+
+    @property
+    def avoids_any(self) -> bool:
+        return bool(self._reasons)
+
+    def release(self, sessions: Iterable[SessionId]) -> None:
+        """Stop avoiding these workers, because a job can run on no other."""
+        for id in filter(self.is_avoided, sessions):
+            self._end(id)
 
     def pace(self, session: SessionId) -> float:
         record = self._records.get(session)
@@ -95,6 +105,10 @@ class WorkerHealth:
         record.faults += 1
         if record.faults >= FAULTS_MAX:
             self._avoid(session, record, f"tasks fail there and finish elsewhere, such as {task}", now)
+
+    def unreachable(self, session: SessionId, reason: str, now: float) -> None:
+        """Record that other workers cannot fetch map output from this one."""
+        self._avoid(session, self._records.setdefault(session, WorkerRecord()), f"it {reason}", now)
 
     def _avoid(self, session: SessionId, record: WorkerRecord, reason: str, now: float) -> None:
         if session in self._reasons or not self._avoid_s or len(self._reasons) >= self._workers // 3:

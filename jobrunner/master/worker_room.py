@@ -4,7 +4,7 @@ Short attempts are assigned ahead: they wait at a worker, so that its slots need
 how many of them may wait for each slot. With depth 0, an attempt is only assigned to a free slot.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from heapq import heapify, heappop, heappush, heapreplace
 
 import msgspec
@@ -27,9 +27,12 @@ def refill_at(slots: int, depth: int) -> int:
     return slots - 1 + ahead_at(slots, depth) // 2
 
 
-def workers_to_avoid(failed: set[SessionId], *, among: Iterable[SessionId]) -> set[SessionId]:
-    """Return the workers where a task must not run: those where it has `failed`, unless no other one is left."""
-    return failed if failed and not all(id in failed for id in among) else set()
+def workers_to_avoid(
+    failed: set[SessionId], *, among: Iterable[SessionId], barred: Set[SessionId] = frozenset()
+) -> set[SessionId]:
+    """Return where a task must not run: at `barred` workers, and where it has `failed` unless no other one is left."""
+    has_other = bool(failed) and any(id not in failed and id not in barred for id in among)
+    return failed | barred if has_other else set(barred)
 
 
 class HeldWorker(msgspec.Struct, frozen=True):

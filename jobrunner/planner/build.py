@@ -7,8 +7,9 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import Hash, JobId, StageName
+from jobrunner.planner.input_paths import group_inputs
 from jobrunner.planner.plan import AttemptPlan, JobPlan, blob_hash, encode_plan
-from jobrunner.protocol.client import StageSpec, SubmitJob
+from jobrunner.protocol.client import HostRules, StageSpec, SubmitJob
 from jobrunner.protocol.values import SplitRule, TaskKind
 from jobrunner.spec.formats import EXTENSIONS, Csv, JsonLines, Lines, Text
 from jobrunner.spec.job import JobSpec, StepSpec
@@ -156,8 +157,14 @@ def build_job(
         extras_max=_extras_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
         guard=settings.output.guard,
+        hosts=_host_rules(plan, settings),
     )
     return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit)
+
+
+def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
+    attempt = settings.attempt
+    return HostRules(plan.input_paths, attempt.losses_max, attempt.access_timeout_ms, settings.output.commit_timeout_ms)
 
 
 def _extras_max(settings: Settings, tasks: int) -> int:
@@ -212,6 +219,7 @@ def build_plan(
         code=code,
         params=dict(sorted(spec.params.items())),
         inputs=list(files),
+        input_paths=group_inputs(files, splits),
         splits=splits,
         stages=stages,
         input=first_input,
@@ -239,7 +247,7 @@ def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", c
     if compression != "none" and not isinstance(spec.output_format, Text | Lines | Csv | JsonLines):
         raise SpecError(f"output.compression: found {compression} with {spec.output_format}, allowed: only with lines")
     extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
-    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension)
+    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True)
     if capabilities is None:
         return plan
     return msgspec.structs.replace(

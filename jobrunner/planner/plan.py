@@ -8,6 +8,7 @@ import hashlib
 import sys
 import zlib
 from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import accumulate, chain
@@ -18,7 +19,7 @@ import msgspec
 from jobrunner.errors import CorruptData
 from jobrunner.ids import Hash, StageName
 from jobrunner.protocol.client import StageSpec
-from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.values import InputPath, TaskKind
 from jobrunner.spec.plan_values import CommitPlan, InputPlan, Piece, PlanValue, ShufflePlan
 
 _PLAN_BYTES_MAX = 1 << 28  # After inflating.
@@ -54,6 +55,11 @@ class Splits(PlanValue, array_like=True, frozen=True):
         ends, file, start, length = _columns(self)
         first = ends[partition - 1] if partition else 0
         return [Piece(file[row], start[row], length[row]) for row in range(first, ends[partition])]
+
+    def reading(self, first: int, end: int) -> range:
+        """Return the partitions that read files `first` to `end - 1`, which must not all be empty."""
+        ends, file, _, _ = _columns(self)
+        return range(bisect_right(ends, bisect_left(file, first)), bisect_left(ends, bisect_left(file, end)) + 1)
 
     def __iter__(self) -> Iterator[list[Piece]]:
         return (self[partition] for partition in range(len(self)))
@@ -116,6 +122,7 @@ class JobPlan(CommitPlan, frozen=True):
     later_shuffles: tuple[ShufflePlan, ...] = ()  # Of steps 1, 2 ...; `shuffle` is that of step 0.
     more_inputs: tuple[InputPlan, ...] = ()  # Of inputs 1, 2 ...; `input` is input 0.
     brings_files: bool = False  # The job has side files or packages of its own.
+    input_paths: tuple[InputPath, ...] = ()
 
     def source_of(self, partition: int) -> int:
         """Return the index of the input that a split belongs to."""

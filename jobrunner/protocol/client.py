@@ -1,12 +1,15 @@
 """Messages between clients and masters: submit jobs, watch them, and ask what happened to them."""
 
 from enum import StrEnum
+from typing import Annotated
 
 import msgspec
 
 from jobrunner.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
 from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
+    INPUT_PATHS_MAX,
+    InputPath,
     JobSkew,
     Message,
     Needs,
@@ -52,6 +55,18 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     locations: Hash = Hash("")
 
 
+class HostRules(Value, frozen=True):
+    """A job's input paths, and its limits for problems of hosts. The limits are the settings of the same names."""
+
+    inputs: Annotated[tuple[InputPath, ...], msgspec.Meta(max_length=INPUT_PATHS_MAX)] = ()
+    losses_max: Positive = 8
+    access_timeout_ms: Natural = 300_000
+    commit_timeout_ms: Natural = 3_600_000
+
+
+_DEFAULT_RULES = HostRules()
+
+
 class SubmitJob(Message, frozen=True):
     """Run a job. Its blobs must be stored before. A repeat gets the same answer."""
 
@@ -78,6 +93,11 @@ class SubmitJob(Message, frozen=True):
     extras_max: Natural = 10  # Second attempts of slow tasks that the job may start.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as the user gave them, without secrets. For display.
     guard: str = ""  # Where to hold a lock for the output. "": as the masters' settings say.
+    hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
+
+    @property
+    def rules(self) -> HostRules:
+        return self.hosts or _DEFAULT_RULES
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
@@ -136,6 +156,10 @@ class StageStatus(Value, frozen=True):
     run_times: tuple[int, ...] = ()
 
 
+NO_ACCESS_ERROR = "no_access"  # Kinds of JobError: no worker can access a path, or fetch map output.
+UNKNOWN_OUTCOME_ERROR = "outcome_unknown"  # No worker could tell whether the output was published.
+
+
 class JobError(Value, frozen=True):
     kind: str
     message: str
@@ -171,7 +195,24 @@ class GuardLockStatus(Value, frozen=True):
     since_ms: int  # Since when the job has the lock, or lacks it.
 
 
-class JobStatus(Message, frozen=True):
+class ExcludedWorker(Value, frozen=True):
+    """A worker that does not get some of a job's tasks, because it cannot access `path`.
+
+    `path` is null if the problem is the network between workers.
+    """
+
+    worker: int
+    host: str
+    address: str
+    path: str | None
+    reason: str
+
+    def __str__(self) -> str:
+        problem = self.reason if self.path is None else f"cannot access {self.path}: {self.reason}"
+        return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
+
+
+class JobStatus(Message, frozen=True, omit_defaults=True):
     """The status of a job. `cleaned_up`: the job has left nothing beside its output."""
 
     id: JobId
@@ -203,6 +244,7 @@ class JobStatus(Message, frozen=True):
     untold: tuple[str, ...] = ()  # Sinks that have not taken all notices about the job yet.
     left_ms: tuple[int, int] | None = None  # The job will probably run for a time in this range. None: unknown.
     lock: GuardLockStatus | None = None  # None: the job has no guard, or has released its lock.
+    excluded: tuple[ExcludedWorker, ...] = ()
 
     @property
     def commit_lacks_lock(self) -> bool:

@@ -93,7 +93,8 @@ class EndCause(StrEnum):
     MEMORY = "memory"
     TIMEOUT = "timeout"  # No progress for attempt.timeout_ms.
     STORAGE = "storage"  # The worker could not read or write: a full disk, or no permission.
-    INPUT_CHANGED = "input_changed"  # An input file has changed since the job was planned. This fails the job at once.
+    INPUT_CHANGED = "input_changed"  # An input file has changed since the job was planned.
+    NO_ACCESS = "no_access"  # The attempt did not start, because its worker cannot access one of the job's paths.
     LOST_WORKER = "lost_worker"
     LOST_INPUT = "lost_input"  # Map output that it needed is gone.
     PREEMPTED = "preempted"
@@ -107,6 +108,27 @@ CHARGED = frozenset(
      EndCause.STORAGE, EndCause.INPUT_CHANGED}
 )  # fmt: skip
 FAILS_JOB = frozenset({EndCause.FATAL, EndCause.INPUT_CHANGED})  # One attempt with such an end fails the job.
+
+
+OUTPUT_PATH = 0  # A job's paths are numbered: its output, then its input paths. A set of paths is a bit mask.
+INPUT_PATHS_MAX = 24
+
+
+class InputPath(Value, frozen=True, array_like=True):
+    """A run of input files, usually one directory. Maps `first` to `last - 1` read them."""
+
+    url: str  # For display, without secrets.
+    file: int  # Index of the first file in the plan.
+    first: int
+    last: int
+
+
+class DenialKind(StrEnum):
+    """The reason why a worker cannot access a path."""
+
+    DEFINITE = "definite"  # The path is missing, is on other storage, or the worker lacks permission.
+    CHANGED = "changed"  # An input file is missing, or differs from the one that the submitter saw.
+    TEMPORARY = "temporary"  # The storage does not respond.
 
 
 class OutputFile(Value, frozen=True, omit_defaults=True):

@@ -18,6 +18,7 @@ from jobrunner.ids import JobId, RecordPosition
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
+    ExcludedWorker,
     GuardLockStatus,
     JobAhead,
     JobError,
@@ -113,8 +114,8 @@ class JobView(View, frozen=True):
     """A job. `waiting_for` is null while it makes progress. `skew` is null in lists of jobs.
 
     `phases` has the kind of task, then the phase. `sources` has the first inputs. `ahead` has jobs with slots for which
-    this one waits. `left_s` is a range of seconds, or null if nobody knows. `lock` is null without a guard. `version`
-    grows with every change.
+    this one waits. `left_s` is a range of seconds, or null if nobody knows. `lock` is null without a guard. `excluded`
+    has workers that cannot run some of its tasks. `version` grows with every change.
     """
 
     id: JobId
@@ -144,6 +145,7 @@ class JobView(View, frozen=True):
     ahead: tuple[JobAhead, ...]
     left_s: tuple[float, float] | None
     lock: GuardLockView | None
+    excluded: tuple[ExcludedWorker, ...]
     version: int
 
 
@@ -191,6 +193,7 @@ def job_view(status: JobStatus) -> JobView:
         ahead=status.ahead,
         left_s=None if status.left_ms is None else (status.left_ms[0] / 1000, status.left_ms[1] / 1000),
         lock=_lock_view(status.lock),
+        excluded=status.excluded,
         version=status.version,
     )
 

@@ -8,6 +8,7 @@ from jobrunner.ids import AttemptId, Epoch, Hash, JobId, Natural, RecordPosition
 from jobrunner.protocol.values import (
     AttemptSize,
     Capacity,
+    DenialKind,
     EndCause,
     HostInfo,
     Message,
@@ -69,6 +70,12 @@ class WorkerHeartbeatAck(Message, frozen=True):
     beat_ms: int = 0  # Time until the next heartbeat. 0: as before.
 
 
+class LeaveCluster(Message, frozen=True):
+    """End the session, because the worker was told to stop. The tasks that run there are not to blame for that."""
+
+    session: SessionId
+
+
 class MapDone(Value, tag=True, frozen=True):
     """A map or merge has finished. Its block file is in place on this worker's disk.
 
@@ -112,8 +119,16 @@ class CommitTaskDone(Value, tag=True, frozen=True):
     ran_ms: Natural = 0
 
 
-class Failed(Value, tag=True, frozen=True):
-    """An attempt has ended without a result."""
+class Denial(Value, frozen=True, array_like=True):
+    """The worker cannot access a path of the job."""
+
+    path: int  # See OUTPUT_PATH.
+    kind: DenialKind
+    reason: str
+
+
+class Failed(Value, tag=True, frozen=True, omit_defaults=True):
+    """An attempt has ended without a result. With `denials`, the worker is to blame instead of the task."""
 
     attempt: AttemptId
     token: Token
@@ -124,6 +139,7 @@ class Failed(Value, tag=True, frozen=True):
     place: RecordPosition | None = None
     record: str = ""  # The beginning of the record that made it fail. "" with attempt.show_record = false.
     ran_ms: Natural = 0
+    denials: tuple[Denial, ...] = ()
 
 
 Ended = MapDone | OutputDone | CommitTaskDone | Failed
@@ -247,7 +263,7 @@ FOLLOWERS_MAX = 16  # Attempts that may follow the same one. Their tokens come r
 OLD_FOLLOWERS_MAX = 3  # Masters of log level 1, and workers of their version, find no more.
 
 
-class Start(Value, tag=True, frozen=True):
+class Start(Value, tag=True, frozen=True, omit_defaults=True):
     """Run an attempt. `plan` is the hash of the blob with the JobPlan."""
 
     attempt: AttemptId
@@ -260,6 +276,7 @@ class Start(Value, tag=True, frozen=True):
     schema: str = ""  # Only for tables: the schema of the tables that are sealed already.
     size: AttemptSize = AttemptSize()
     after: Token = Token(0)  # Begin when this attempt has a result here. Drop this one if it ends without.
+    check: int | None = None  # The paths to check first. None: the masters are too old to understand denials.
 
 
 class Stop(Value, tag=True, frozen=True):
@@ -298,5 +315,5 @@ class Instruct(Message, frozen=True):
 
 AgentMessage = (
     RegisterWorker | Registered | WorkerHeartbeat | WorkerHeartbeatAck | Report | Reported | OfferBlocks | Offered
-    | ReportLostOutput | GetMapOutputs | MapOutputs | GetWinners | Winners | Instruct
+    | ReportLostOutput | GetMapOutputs | MapOutputs | GetWinners | Winners | Instruct | LeaveCluster
 )  # fmt: skip

@@ -200,6 +200,7 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers that are asked at the same time.
 _BACKOFF_S, _BACKOFF_S_MAX = 0.05, 1.0
+_CONNECT_S = 4.0  # A firewall that drops packets shows only by this timeout.
 _DAMAGED_MAX = 2  # Wrong checksums of one partition. After one, the network may be at fault; after two, it is the file.
 
 
@@ -265,6 +266,9 @@ class _Source:
             )
         )  # fmt: skip
         try:
+            connection.timeout = min(timeout_s, _CONNECT_S)
+            connection.connect()
+            connection.sock.settimeout(timeout_s)
             maps = [(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers]
             body = msgspec.msgpack.encode(BlocksRequest(fetch.job, fetch.stage, fetch.reducer, maps))
             connection.request("POST", PATH, body, {"Authorization": f"Bearer {fetch.cluster_token}"})

@@ -116,6 +116,12 @@ class SessionSection(Section, frozen=True):
 
 class AttemptSection(Section, frozen=True):
     faults_max: Annotated[int, about("attempts that may fail by the task's own fault before the job fails", ge=1)] = 4
+    losses_max: Annotated[
+        int, about("workers that may be lost without notice while they run one task, before the job fails", ge=1)
+    ] = 8
+    access_timeout_ms: Annotated[
+        int, about("how long a job waits for a lost worker or mount when no other has its paths", unit="ms", ge=0)
+    ] = 300_000
     timeout_ms: Annotated[
         int, about("no record read or written and no progress() for this long kills an attempt", unit="ms", ge=100)
     ] = 600_000
@@ -236,6 +242,10 @@ class InputSection(Section, frozen=True):
 class OutputSection(Section, frozen=True):
     publish_tries_max: Annotated[int, about("tries of a publication that fails for reasons time may mend", ge=1)] = 10
     retry_ms: Annotated[int, about("pause between such tries", unit="ms", ge=1)] = 500
+    commit_timeout_ms: Annotated[
+        int,
+        about("how long an interrupted publication waits for a worker that can access the output", unit="ms", ge=0),
+    ] = 3_600_000
     commit: Annotated[
         Literal["auto", "manifest"],
         about("on stores: as each does best, or files stay in place and a manifest lists them"),

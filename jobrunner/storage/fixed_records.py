@@ -67,7 +67,7 @@ class RecordReader:
                     self._offset = at
                     data = read_exactly(file, min(size, end - at))
                     if len(data) < min(size, end - at):
-                        raise changed(planned, f"ends at {at + len(data)} of {planned.bytes} bytes")
+                        raise changed(planned.url, f"ends at {at + len(data)} of {planned.bytes} bytes")
                     yield data
             check_unchanged(planned)
 

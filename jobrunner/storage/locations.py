@@ -19,8 +19,6 @@ from heapq import nlargest
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
@@ -37,13 +35,9 @@ _ASKED_MAX = 10_000  # Files of one HDFS, the largest. Each one costs the NameNo
 _REQUESTS_MAX = 16  # At once.
 
 
-def locate_files(files: Sequence[InputFile], output_url: str) -> dict[int, list[Extent]]:
+def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
     """Return the extents of the files whose hosts are known, by the index of the file."""
-    own = DataHost(socket.gethostname())
-    mounts = _read_mounts(own)
-    # A host that cannot read the input on our disk would write such an output to its own disk. That job has to fail.
-    is_private = not (is_local(output_url) and _host_of(output_url.removeprefix("file://"), mounts) is own)
-    own_input = msgspec.structs.replace(own, is_private=is_private)
+    mounts = _read_mounts(DataHost(socket.gethostname(), is_private=True))
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
@@ -51,7 +45,7 @@ def locate_files(files: Sequence[InputFile], output_url: str) -> dict[int, list[
             continue
         if is_local(file.url):
             if host := _host_of(file.url, mounts):
-                extents[index] = [Extent(0, file.bytes, (own_input if host is own else host,))]
+                extents[index] = [Extent(0, file.bytes, (host,))]
         elif scheme_of(file.url) in ("hdfs", "webhdfs"):
             by_name_node.setdefault(server_of(file.url), {})[index] = file
     for root, some in by_name_node.items():

@@ -183,7 +183,7 @@ class LineReader:
             position += len(block)
             if not block:
                 if position < size < ENDLESS:
-                    raise InputChanged(f"{self.url}: ends at {position} of {size} bytes; {_MUST_NOT}", url=self.url)
+                    raise changed(self.url, f"ends at {position} of {size} bytes")
                 cut = 0
             elif position >= end:  # The last line is the one that contains byte end - 1.
                 cut = block.find(b"\n", max(0, len(block) - (position - end) - 1)) + 1 or block.rfind(b"\n") + 1
@@ -295,13 +295,13 @@ def check_unchanged(planned: InputFile) -> None:
     try:
         now = stat_input(planned.url)
     except FileNotFoundError as error:
-        raise changed(planned, "is gone") from error
+        raise changed(planned.url, "is gone") from error
     if now.bytes != planned.bytes and planned.bytes != UNSIZED:
-        raise changed(planned, f"had {planned.bytes} bytes and has {now.bytes}")
+        raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
     if now.etag != planned.etag and now.etag and planned.etag:
-        raise changed(planned, f"had etag {planned.etag} and has {now.etag}")
+        raise changed(planned.url, f"had etag {planned.etag} and has {now.etag}")
     if now.mtime_ns != planned.mtime_ns and -1 not in (now.mtime_ns, planned.mtime_ns):
-        raise changed(planned, "was written again")
+        raise changed(planned.url, "was written again")
 
 
 @contextmanager
@@ -311,7 +311,7 @@ def open_planned(planned: InputFile) -> Iterator[BinaryIO]:
     try:
         opened = open_input(planned.url)
     except FileNotFoundError as error:
-        raise changed(planned, "is gone") from error
+        raise changed(planned.url, "is gone") from error
     with opened as file:
         try:
             yield file
@@ -320,5 +320,5 @@ def open_planned(planned: InputFile) -> Iterator[BinaryIO]:
             raise
 
 
-def changed(planned: InputFile, how: str) -> InputChanged:
-    return InputChanged(f"{planned.url}: {how}; {_MUST_NOT}", url=planned.url)
+def changed(url: str, how: str) -> InputChanged:
+    return InputChanged(f"{url}: {how}; {_MUST_NOT}", url=url, how=f"{shown_url(url)}: {how}")

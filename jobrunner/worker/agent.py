@@ -65,6 +65,7 @@ logger = logging.getLogger(__name__)
 _TICK_S = 0.1
 _COMMIT_TIMEOUT_S = 600.0  # At least, for commit tasks: attempt.timeout_ms is about the user's functions.
 _RETRY_S = 0.5  # Between attempts to fetch an artifact.
+_REFUSALS_MAX = 60  # Of such attempts. Unavailable does not count: without masters the session ends anyway.
 _EARLY_MAX = 64  # Instructions kept for a session that is about to begin. The leader repeats those that are lost.
 _LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # After them no user code of the job runs.
 _IDLE_MAX = 4  # Jobs that may keep processes here while they have nothing to run.
@@ -150,6 +151,8 @@ class Agent:
         for task in (*self._tasks, *self._preparing.values()):
             task.cancel()
         await asyncio.gather(*self._tasks, *self._preparing.values(), return_exceptions=True)
+        if self._stopping.done() and not self._stopping.cancelled() and self._stopping.result() == 0:
+            await self._session.leave()
         await self._pool.close(self._settings.worker.stop_timeout_ms / 1000)
         await self._people.close()
         await self._masters.close()
@@ -318,6 +321,7 @@ class Agent:
 
     async def _fetch_artifacts(self, start: Start) -> None:
         """Fetch all that the attempt needs. End the attempt only for errors that another try would not change."""
+        refusals = 0
         while True:
             try:
                 plan = await self._artifacts.plan(start.plan)
@@ -333,6 +337,9 @@ class Agent:
             except (UnknownJob, JobEnded) as error:
                 return self._fail(start, EndCause.OPERATOR, str(error))
             except (Unavailable, CorruptData, Refused) as error:  # Another master may have an undamaged copy.
+                refusals += not isinstance(error, Unavailable)
+                if refusals > _REFUSALS_MAX:
+                    return self._fail(start, EndCause.STORAGE, f"cannot fetch what the attempt needs: {error}")
                 logger.warning("%s waits: %s", start.attempt, error)
                 await asyncio.sleep(_RETRY_S)
             except (OSError, JobrunnerError) as error:

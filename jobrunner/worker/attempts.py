@@ -304,6 +304,10 @@ class Attempts:
         return bool(self._ended)
 
     @property
+    def has_unfinished(self) -> bool:
+        return len(self._attempts) > len(self._ended)
+
+    @property
     def report_delay_s(self) -> float:
         """How long ends may wait to be reported. More may follow soon, and each report is an entry of the log."""
         is_busy = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max

@@ -25,6 +25,7 @@ from jobrunner.protocol.worker import (
     BlockOffer,
     Ended,
     Failed,
+    LeaveCluster,
     LossKind,
     OfferBlocks,
     Offered,
@@ -46,6 +47,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
 _CLEAN_UP_POLL_S = 1.0
+_LEAVE_S = 1.0
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
 _CHAR_BYTES_MAX = 4
@@ -234,6 +236,12 @@ class MasterSession:
             report = Report(self._core.session, reports, self._core.run_us(reports))
             answer = await self._ask(report, Reported)
             self._owner.perform(self._core.verdicts(reports, answer.verdicts))
+
+    async def leave(self) -> None:
+        """Tell the leader that this worker stops, so that the loss counts against none of its tasks."""
+        if self._core.session and self._core.has_unfinished:
+            with contextlib.suppress(JobrunnerError):  # The masters may have been stopped too.
+                await self._masters.call(LeaveCluster(self._core.session), deadline_s=_LEAVE_S, timeout_s=_LEAVE_S)
 
     async def clean_up_late(self, plan: JobPlan) -> None:
         """Clean up again if the job is over: the attempt may have written files after the job's own clean-up."""

@@ -19,10 +19,11 @@ from types import FrameType
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError
+from jobrunner.errors import CommitRefused, JobrunnerError
 from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
-from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import Ended, Failed, MapDone, OutputDone
+from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Start
 from jobrunner.shuffle.blocks import block_path, read_index
 from jobrunner.shuffle.columns import plain_columns
 from jobrunner.shuffle.fetch import LostOutput
@@ -34,6 +35,7 @@ from jobrunner.shuffle.writer import MapOutputWriter
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.storage.text_writer import TextWriter
 from jobrunner.worker import ipc
+from jobrunner.worker.access import check_paths, explain_failure
 from jobrunner.worker.attempts import USER_KINDS
 from jobrunner.worker.commit_task import ProgressTicker, run_commit_task
 from jobrunner.worker.context import seed
@@ -72,6 +74,7 @@ class SlotProcess:
         self._spent = False  # The attempt may have left state in this process.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
+        self._plan: JobPlan | None = None  # Of the current attempt, once it is loaded.
 
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
@@ -106,10 +109,16 @@ class SlotProcess:
             failed = _failed(run, error, int((time.perf_counter() - began) * 1_000))
             if self._code is not None and not self._code.plan.attempt.show_record:
                 failed = msgspec.structs.replace(failed, record="")
+            if failed.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
+                failed = msgspec.structs.replace(failed, denials=self._explain(run.start, original_error(error)))
             return ipc.Finished(failed)
 
+    def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
+        """Return the paths that an attempt has failed for, if this host cannot access them."""
+        return () if start.check is None or self._plan is None else explain_failure(start, self._plan, error)
+
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
-        start = run.start
+        start, self._plan = run.start, None
 
         def progress() -> None:
             self._agent.send(ipc.ProgressMade(start.token))
@@ -117,12 +126,16 @@ class SlotProcess:
         if start.kind not in USER_KINDS:
             self._ticker = self._ticker or ProgressTicker()
             with self._ticker.calling(progress):
-                return run_commit_task(run, load_plan(run.plan))
+                self._plan = load_plan(run.plan)
+                return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
         seed(start.attempt.task)
         os.environ["TRACEPARENT"] = traceparent(start.attempt.job, start.attempt.stage)
         if self._code is None or self._code.plan_file != run.plan:
             self._code = load_code(self._code_file, run.plan) if self._code is None else self._code.for_job(run.plan)
             self._stages = self._code.by_stage()
+        self._plan = self._code.plan
+        if refusal := _refuse_without_access(start, self._plan):
+            return refusal
         stage = self._stages[start.reads if start.kind is TaskKind.MERGE else start.attempt.stage]
         self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
         may_share = not self._spent and is_tiny(stage.plan)
@@ -130,6 +143,13 @@ class SlotProcess:
         report = stage.run_attempt(run, progress, lambda: self._agent.send(ipc.InputFetched(start.token)))
         self._spent |= may_share and _company() > company  # The next attempt may belong to another job.
         return report
+
+    def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone | Failed:
+        """Run a commit task. A refusal would fail the job, so it counts only if this host can write the output."""
+        done = run_commit_task(run, plan)
+        if done.outcome == "refused" and (denials := self._explain(run.start, CommitRefused(done.detail))):
+            return Failed(done.attempt, done.token, EndCause.STORAGE, done.detail, denials=denials)
+        return done
 
     def _on_memory_signal(self, number: int, frame: FrameType | None) -> None:
         """Raise MemoryError in the user's code if the attempt still has too much memory."""
@@ -142,6 +162,13 @@ class SlotProcess:
         limit, self._memory_bytes = self._memory_bytes, 0  # Only once: a second error could hit the code that reports.
         if limit:
             raise MemoryError(memory_message(size, limit))
+
+
+def _refuse_without_access(start: Start, plan: JobPlan) -> Failed | None:
+    """Check the paths that the masters ask for. Return the attempt's end if this host cannot access one of them."""
+    denials = check_paths(start, plan) if start.check else ()
+    message = "; ".join(denial.reason for denial in denials)
+    return Failed(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials) if denials else None
 
 
 def _company() -> int:

@@ -19,6 +19,7 @@ from jobrunner.master.commands import LATE_KILL_LEVEL, AnyCommand, CommandEntry,
 from jobrunner.master.invariants import check_state
 from jobrunner.master.job_lifecycle import JobPhase, is_cleaned_up
 from jobrunner.master.jobs import JobRecord
+from jobrunner.master.resources import size_at
 from jobrunner.master.scheduler import JOBS_AHEAD
 from jobrunner.master.snapshot import decode_state
 from jobrunner.master.state import AssignmentIndex, MasterState
@@ -91,6 +92,7 @@ class ControlHistory:
         self._rewritten: set[int] = set()  # Tokens of those that were.
         self._issued: dict[int, tuple[AttemptId, SessionId]] = {}
         self._token_peak = 0
+        self._sessions: set[SessionId] = set()  # That have ever been live.
         self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts that failed by their own fault.
         self._hopeless: set[JobId] = set()
         self._damaged: set[JobId] = set()
@@ -199,12 +201,13 @@ class ControlHistory:
         except AssertionError as error:
             raise Broken(f"{error} after {after}") from None
         self._check_tokens(state)
+        self._sessions.update(state.sessions.live)
         for id, job in state.jobs.items():
             self._check_winners(state, job)
             self._check_charges(job)
             before = self.newest.get(id)
             if before != job.phase:
-                self._check_step(job, state.level)
+                self._check_step(state, job)
                 self.newest[id] = job.phase
         for id in [id for id in self.newest if id not in state.jobs and id not in self.forgotten]:
             if not is_cleaned_up(self.newest[id]):
@@ -292,7 +295,7 @@ class ControlHistory:
                 if faults > len(self._charges.get(task, ())):
                     raise Broken(f"{task}: {faults} faults are charged, {len(self._charges.get(task, ()))} happened")
 
-    def _check_step(self, job: JobRecord, level: int) -> None:
+    def _check_step(self, state: MasterState, job: JobRecord) -> None:
         """A job's commit went a step."""
         id, published = job.submit.job, self._world.outputs.published
         if job.phase in _COMMITTED:
@@ -303,28 +306,38 @@ class ControlHistory:
                 raise Broken(f"{id}: published {published[id]}, won {parts}")
             if job.counters.get("parts") != len(parts):
                 raise Broken(f"{id}: {len(parts)} winners, counted {job.counters}")
-            if job.first_stage.is_pinned:
-                self._world.mark("pinned job committed")
+            if job.exclusions.denied:
+                self._world.mark("job committed without a worker that lacks a path")
+            if job.exclusions.unreachable:
+                self._world.mark("job committed without an unreachable worker")
         if job.phase in _NOT_COMMITTED:
             if id in published:
                 raise Broken(f"{id} is {job.phase}, and its output is published")
+            if not job.cleaned_up:
+                self._world.outputs.check_failed(id)
             if job.phase is JobPhase.FAILED:
-                self._check_failure(job, level)
+                self._check_failure(state, job)
             if job.phase is JobPhase.KILLED and (job.error is None or job.error.kind != "killed"):
                 raise Broken(f"{id} is killed, and its error is {job.error}")
         if job.ended and job.state != self._ends.setdefault(id, job.state):
             raise Broken(f"{id} ended {self._ends[id]}, and now is {job.state}")
 
-    def _check_failure(self, job: JobRecord, level: int) -> None:
+    def _check_failure(self, state: MasterState, job: JobRecord) -> None:
         """A job fails only for what was done to it."""
         assert job.error is not None
         kind, id = job.error.kind, job.submit.job
+        fitting = {one.address for one in state.sessions.live.values() if size_at(job.submit.needs, one)}
+        is_stranded = id in self._world.hosts.hindered and fitting <= self._world.hosts.hindered[id]
         allowed = {
             "commit_refused": True,
-            "killed": bool(job.submit.guard) and level < LATE_KILL_LEVEL,  # Its publication waited for the lock.
+            "killed": bool(job.submit.guard) and state.level < LATE_KILL_LEVEL,  # Its publication waited for the lock.
             "not_deterministic": self._world.job(id).fickle,
             "corrupt": id in self._damaged,
+            "lost_worker": len(self._sessions) - len(state.sessions.live) >= job.submit.rules.losses_max,
+            "no_access": is_stranded,
+            "input_changed": is_stranded or id in self._hopeless,
         }
+        self._world.mark(f"job failed: {kind}")
         worst = max((len(tokens) for task, tokens in self._charges.items() if task.job == id), default=0)
         charged = kind in set(CHARGED) and (id in self._hopeless or worst >= job.submit.faults_max)
         if not allowed.get(kind, charged):

@@ -62,6 +62,7 @@ def test_the_status_object_is_the_contract() -> None:
         "ahead": [],
         "left_s": None,
         "lock": None,
+        "excluded": [],
         "version": 1,
     }
 

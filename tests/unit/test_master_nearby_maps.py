@@ -12,9 +12,8 @@ from test_master_state import JOB, MAP, FakeCluster
 from jobrunner.errors import Refused
 from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master import nearby_maps
-from jobrunner.master.commands import LEVEL, EndSession, PutPiece, RegisterSession, Submit, job_at_level
+from jobrunner.master.commands import LEVEL, PutPiece, RegisterSession, Submit, job_at_level
 from jobrunner.master.located_maps import LOCAL_MAPS, REMOTE_MAPS
-from jobrunner.master.reasons import waiting_for
 from jobrunner.master.snapshot import decode_state, encode_state
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
@@ -114,35 +113,15 @@ def test_a_single_map_goes_to_the_host_with_its_address_and_elsewhere_after_a_fa
     assert cluster.settle() == {0: cluster.workers[0]}
 
 
-@SIZES
-def test_maps_stay_on_the_only_host_that_sees_their_input(needs: Needs) -> None:
-    """They wait for that host, and say so. Other maps use the other hosts."""
-    cluster = Hosts(2, 2)
-    home, other = cluster.workers
-    cluster.begin([*[[PRIVATE]] * 6, []], needs=needs)
-    cluster.settle()
-    cluster.fail_at(other, EndCause.INPUT_CHANGED)
-    assert not cluster.state.jobs[JOB].first_stage.faults
-    before = cluster.settle()
-    assert [partition for partition, session in before.items() if session == other] == [6]
-    cluster.fail_at(home, EndCause.STORAGE)
-    assert sorted(cluster.settle().values()) == sorted(before.values())
-    cluster.propose(EndSession(home, "lost"))
-    cluster.finish_all("map")
-    cluster.new_leader()
-    assert not cluster.settle() and "on host d0" in str(waiting_for(cluster.state, cluster.state.jobs[JOB]))
-    cluster.join(0, 2)
-    cluster.run()
-    assert cluster.state.jobs[JOB].state is JobState.COMMITTED and cluster.state.jobs[JOB].counters[LOCAL_MAPS] == 6
-
-
 @pytest.mark.parametrize(
     ("host", "worker", "cpus"),
     [(PRIVATE, 0, 1), (HOSTS[0], 1, 1), (DataHost("laptop", is_private=True), 1, 1), (PRIVATE, 1, 2)],
     ids=["on its own host", "in a shared store", "no worker there", "its worker is too small"],
 )
-def test_missing_input_fails_the_job_if_no_other_host_can_help(host: DataHost, worker: int, cpus: int) -> None:
-    """The job would wait or try for ever."""
+def test_missing_input_fails_the_job_below_level_3_if_no_other_host_can_help(
+    host: DataHost, worker: int, cpus: int
+) -> None:
+    """Old log entries must lead to the state that they led to."""
     cluster = Hosts(1, 2)
     cluster.begin([[host]] * 3, needs=Needs(1_000 * cpus))
     cluster.settle()

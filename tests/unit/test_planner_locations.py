@@ -39,21 +39,20 @@ def test_a_split_gets_the_hosts_with_most_of_its_bytes(files: list[list[list[Dat
 
 
 @pytest.mark.parametrize(
-    ("url", "output", "host"),
+    ("url", "host"),
     [
-        ("/database/a", "/data/out", DataHost(socket.gethostname(), is_private=True)),
-        ("/database/a", "/out", DataHost(socket.gethostname())),
-        ("/data/a", "/out", DataHost("files.example.org", "10.0.0.1")),
-        ("/my share/a", "/out", DataHost("win")),
-        ("/data/lustre/a", "/out", None),
-        ("s3://bucket/a", "/out", None),
-        ("webhdfs://127.0.0.1:1/a", "/out", None),
+        ("/database/a", DataHost(socket.gethostname(), is_private=True)),
+        ("/data/a", DataHost("files.example.org", "10.0.0.1")),
+        ("/my share/a", DataHost("win")),
+        ("/data/lustre/a", None),
+        ("s3://bucket/a", None),
+        ("webhdfs://127.0.0.1:1/a", None),
     ],
 )
 def test_a_file_lies_on_the_host_behind_its_mount(
-    url: str, output: str, host: DataHost | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    url: str, host: DataHost | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A store that tells no host, or does not answer, is no error."""
     monkeypatch.setattr(locations, "MOUNTS", tmp_path / "mounts")
     locations.MOUNTS.write_text(MOUNTS)
-    assert locations.locate_files([InputFile(url, 5, 0)], output) == ({0: [Extent(0, 5, (host,))]} if host else {})
+    assert locations.locate_files([InputFile(url, 5, 0)]) == ({0: [Extent(0, 5, (host,))]} if host else {})

@@ -98,7 +98,7 @@ export function tinyTasks({ tasks }) {
 export function repeated({ job, story, attempts = [] }) {
   const ends = (name) => sum(job.stages.map((stage) => stage.attempts[name] ?? 0));
   const again = sum(job.stages.map((stage) => Math.max(0, stage.attempts.started - stage.running - stage.done)))
-    - ends("failed") - ends("superseded") - attempts.filter((one) => one.state === "preempted").length;
+    - ends("failed") - ends("superseded") - ends("no_access") - attempts.filter((one) => one.state === "preempted").length;
   const part = again / Math.max(1, ends("started"));
   if (again < 1 || part <= 0.05) return null;
   const loss = story.find((event) => event.what === "worker lost");

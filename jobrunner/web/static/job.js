@@ -8,7 +8,7 @@ import { counters, earlier, findingsOf, output, partitions, phases, sizes, story
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
-import { alike, attemptsOn, fileName, LIVE, origin, task, waiting, written } from "./words.js";
+import { alike, attemptsOn, excluded, fileName, LIVE, origin, task, waiting, written } from "./words.js";
 
 const TASKS_MAX = 65536; // Of a larger job, the timeline is loaded only when somebody wants it.
 const TASK_BYTES = 25; // In an answer.
@@ -138,6 +138,7 @@ const flow = (job, now) => facts([
   ["Waits", waiting(job, now).replace(/^waits /, "")],
   ["Reads", job.sources?.join(", ")],
   ["Writes", html`${job.output} <small>${written(job) || (job.error ? "nothing was written" : "")}</small>`],
+  ["Excluded", (job.excluded ?? []).map(excluded).join("; ")],
   ["But", job.not_promised.join("; ")],
 ]);
 

@@ -5,7 +5,7 @@ const [DONE, RUNNING, FAILED, LOST] = FATES.keys();
 const KIB = 1024;
 
 // "Lost" here is every end that was not the attempt's own fault.
-const LOST_ENDS = new Set(["lost_worker", "lost_input", "preempted", "superseded", "operator"]);
+const LOST_ENDS = new Set(["lost_worker", "lost_input", "no_access", "preempted", "superseded", "operator"]);
 
 const TYPES = {
   state: Uint8Array, began_ms: Uint32Array, ran_ms: Uint32Array, worker: Uint16Array,

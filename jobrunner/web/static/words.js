@@ -35,6 +35,9 @@ export function waiting(job, now) {
   return `waits${since} for ${job.waiting_for}${job.waiting_behind ? `: ${job.waiting_behind}` : ""}`;
 }
 
+export const excluded = ({ worker, host, path, reason }) =>
+  `worker ${worker} on ${host} ${path ? `cannot access ${path}: ${reason}` : reason}`;
+
 export function written(job) {
   const { files = 0, records = 0, bytes: size = 0 } = job.written ?? {};
   return files ? `${many(records, "record")}, ${bytes(size)} in ${many(files, "file")}` : "";
@@ -52,6 +55,7 @@ export const CAUSES = {
   exited: "its process ended", memory: "out of memory", timeout: "no progress", storage: "disk or store failed",
   input_changed: "its input has changed", lost_worker: "its worker was lost", lost_input: "map output was lost",
   preempted: "taken back", superseded: "another attempt was faster", operator: "stopped",
+  no_access: "no access to a path", outcome_unknown: "outcome unknown",
 };
 
 export const cause = (state) => CAUSES[state] ?? state;
