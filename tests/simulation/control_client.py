@@ -19,6 +19,7 @@ from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
+    HostRules,
     JobStatus,
     KillJob,
     PrioritizeJob,
@@ -29,7 +30,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
-from jobrunner.protocol.values import Needs, Priority, SplitRule, TaskKind
+from jobrunner.protocol.values import InputPath, Needs, Priority, SplitRule, TaskKind
 from jobrunner.spec.plan_values import DataHost
 from tests.simulation.control_faults import QUEUES
 from tests.simulation.control_network import Actor, Caller
@@ -138,10 +139,11 @@ class SimJob:
         }
 
     def submit(self, submitted_ms: int) -> SubmitJob:
+        inputs = tuple(InputPath(f"/in{number}", number, number, number + 1) for number in range(self.maps))
         return SubmitJob(
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.faults_max,
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
-            needs=self.needs,
+            needs=self.needs, hosts=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             **self.sharing,
         ).located(blob_hash(self.locations) if self.locations else Hash(""))  # fmt: skip
 
@@ -161,6 +163,7 @@ class SimClient(Actor):
 
     def submit(self, job: SimJob) -> None:
         self.jobs.append(job)
+        self.world.outputs.submit(job.id)
         self.world.note(f"{self.name} submits {job}")
         self._put(job)
 

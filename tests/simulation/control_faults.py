@@ -45,6 +45,19 @@ class ControlFaults(Faults):
     fickle: float = 0.0  # Of jobs: their maps are not deterministic.
     half_open: float = 0.0  # Of isolations: those outside see closed connections at once, those inside nothing.
     cut_us: tuple[int, int] = (1, 1_000 * MS)  # How long an isolation lasts.
+    # Faults of separate hosts, which need log level 3: see control_hosts.py.
+    missing_mounts: float = 0.0  # Of workers: they never see the outputs.
+    unmounts: float = 0.0  # A worker loses that mount for a while.
+    missing_inputs: float = 0.0  # Of pairs of a worker and a split.
+    closed_ports: float = 0.0  # Of workers: no other worker reaches them.
+    broken_links: float = 0.0  # Of ordered pairs of workers.
+    deadly: float = 0.0  # Of jobs: one task kills each worker that runs it.
+
+    def with_hosts(self, rng: Random) -> "ControlFaults":
+        """Return these faults, and some of those of separate hosts."""
+        most = {"missing_mounts": 0.6, "unmounts": 2, "missing_inputs": 0.5, "closed_ports": 0.6, "broken_links": 0.6,
+                "deadly": 0.3}  # fmt: skip
+        return replace(self, **{name: rng.choice((0, rate / 2, rate)) for name, rate in most.items()})
 
     @classmethod
     def draw(cls, rng: Random) -> "ControlFaults":

@@ -5,7 +5,7 @@ Steps are atomic here (their own crash points are tested on the real ones): what
 
 from collections.abc import Callable
 
-from jobrunner.ids import JobId
+from jobrunner.ids import AttemptId, JobId, Token
 from jobrunner.master.job_lifecycle import JobPhase
 from jobrunner.protocol.worker import Winners
 from tests.simulation.raft_history import Broken
@@ -25,14 +25,25 @@ class Outputs:
         self._staged: set[tuple[JobId, int, int]] = set()
         self.published: dict[JobId, Parts] = {}
 
+    def at(self, worker: str) -> "Outputs":
+        """Return the file system as a worker sees it."""
+        return self
+
+    def submit(self, job: JobId) -> None:
+        """The client is about to submit a job."""
+
+    def has_access(self, job: JobId) -> bool:
+        return True
+
     def set_up(self, job: JobId) -> str:
         if job in self._gone:
             return "refused"
         self._stages.add(job)
         return "done"
 
-    def stage(self, job: JobId, partition: int, token: int) -> bool:
+    def stage(self, attempt: AttemptId, token: Token) -> bool:
         """An attempt closes its files; False if there is no stage (any more)."""
+        job, partition = attempt.job, attempt.partition
         if job not in self._stages:
             return False
         if (job, partition, token) in self._staged:
@@ -40,10 +51,10 @@ class Outputs:
         self._staged.add((job, partition, token))
         return True
 
-    def delete(self, job: JobId, partition: int, token: int) -> None:
-        self._staged.discard((job, partition, token))
+    def delete(self, attempt: AttemptId, token: Token) -> None:
+        self._staged.discard((attempt.job, attempt.partition, token))
 
-    def move_old(self, job: JobId, path: str, *, replace: bool) -> str:
+    def move_old(self, job: JobId, path: str, winners: Winners, *, replace: bool) -> str:
         """First step of a publication: "refused", or nothing of another job's is at the path any more."""
         there = self._at.get(path)
         if job in self.published or there is None or there == job or job not in self._stages:
@@ -86,6 +97,11 @@ class Outputs:
         self._gone.add(job)
         self._stages.discard(job)
         return "done"
+
+    def check_failed(self, job: JobId) -> None:
+        """A job has ended without a publication."""
+        if job in self._aside:
+            raise Broken(f"{job} has ended unpublished, and the old output is not back")
 
     def check_end(self) -> None:
         """All is tidy: what is moved aside is so because another job's output is in its place."""

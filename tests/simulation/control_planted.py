@@ -14,10 +14,12 @@ from typing import Any
 
 import pytest
 
+from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.ids import Epoch, SessionId, Token
 from jobrunner.locks.table import LockTable, PackedWinners
 from jobrunner.locks.worker_sessions import WorkerSession
-from jobrunner.master import jobs, lost_output, state_machine, transitions
+from jobrunner.master import access, jobs, lost_output, reconciler, state_machine, transitions
+from jobrunner.master.commands import LEVEL
 from jobrunner.master.controller import Controller, LeaderLimits
 from jobrunner.master.jobs import JobRecord
 from jobrunner.master.leases import Leases
@@ -50,6 +52,7 @@ class Profile:
     members: int | None = None
     play_ms: int = 3_000
     swarm: bool = True
+    hosts: bool = False
 
 
 HARD = Profile(
@@ -108,6 +111,17 @@ GUARDED = Profile(ControlFaults(worker_crashes=1), Load(jobs=(8, 8), users=(0, 0
 STOPS = Profile(ControlFaults(pauses=4, worker_pauses=1), Load(), ("pauses",))
 
 
+def _on_hosts(jobs: int, outputs: int = 6, play_ms: int = 3_000, **faults: float) -> Profile:
+    load = Load(jobs=(jobs, jobs), maps=(2, 3), reduces=(2, 3), outputs=outputs, empty=0, users=(0, 0))
+    return Profile(ControlFaults(**faults), load, members=1, play_ms=play_ms, swarm=False, hosts=True)
+
+
+REPLACEMENTS = _on_hosts(12, outputs=1, play_ms=10_000, unmounts=1)
+MOUNTS = _on_hosts(3, missing_mounts=0.6, missing_inputs=0.3)
+LINKS = _on_hosts(2, closed_ports=0.5, broken_links=0.7)
+DEADLY = _on_hosts(2, deadly=0.7)
+
+
 @dataclass(frozen=True)
 class Planted:
     """`plant` changes the program; `says`: what a finding has in it, "" for anything."""
@@ -125,10 +139,11 @@ def finding(seed: int, profile: Profile) -> str | None:
     try:
         world = ControlWorld(
             seed, faults=faults, load=profile.load, cluster=profile.cluster,
-            members=profile.members,
+            members=profile.members, hosts=profile.hosts,
         )  # fmt: skip
+        world.level = LEVEL if profile.hosts else world.level
         world.play_all(profile.play_ms * MS)
-        world.finish(6_000 * MS)
+        world.finish((30_000 if profile.hosts else 6_000) * MS)
     except Exception as error:
         return f"{type(error).__name__}: {error}"
     return None
@@ -309,6 +324,46 @@ def publication_needs_no_lock(patch: Patch) -> None:
     patch.setattr(jobs, "NEEDS_LOCK", {TaskKind.SETUP})
 
 
+def missing_files_prove_that_nothing_was_published(patch: Patch) -> None:
+    """A worker without the mount refuses or retracts a publication that another one has begun."""
+
+    def trusting(step: Callable[..., Any]) -> Callable[..., Any]:
+        def run(self: DirectoryCommitter, *arguments: object) -> Any:
+            self.prove_access = lambda: None  # type: ignore[method-assign]
+            return step(self, *arguments)
+
+        return run
+
+    def check_only_before_commit(job: JobRecord, kind: TaskKind, session: SessionId, *, is_first: bool) -> int:
+        is_blind = kind in (TaskKind.PUBLISH, TaskKind.RETRACT)
+        return 0 if is_blind else access.paths_to_check(job, kind, session, is_first=is_first)
+
+    patch.setattr(DirectoryCommitter, "publish", trusting(DirectoryCommitter.publish))
+    patch.setattr(DirectoryCommitter, "retract", trusting(DirectoryCommitter.retract))
+    patch.setattr(reconciler, "paths_to_check", check_only_before_commit)
+
+
+def all_workers_see_the_same_files(patch: Patch) -> None:
+    """One worker without a mount fails jobs that the others could run."""
+    patch.setattr(reconciler, "paths_to_check", lambda job, kind, session, is_first: 0)
+    patch.setattr(access, "deny", lambda *arguments: False)
+
+
+def all_workers_reach_each_other(patch: Patch) -> None:
+    """Map output that cannot be fetched is made again on any worker, without end."""
+
+    def rerun(state: MasterState, job: JobRecord, reader: SessionId, sources: list[SessionId]) -> None:
+        for source in sources:
+            list(lost_output._rerun_outputs_at(state, job, source))
+
+    patch.setattr(access, "cut_off", rerun)
+
+
+def no_task_is_blamed_for_a_lost_worker(patch: Patch) -> None:
+    """A task that kills its worker is retried without end."""
+    patch.setattr(lost_output, "_count_loss", lambda state, session, attempts: None)
+
+
 PLANTED = {
     one.plant.__name__: one
     for one in (
@@ -332,6 +387,10 @@ PLANTED = {
         Planted(later_steps_keep_what_was_made_of_other_output, "no longer counts", CHAINS),
         Planted(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
         Planted(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
+        Planted(missing_files_prove_that_nothing_was_published, "is not back|its output is published", REPLACEMENTS, first=4),
+        Planted(all_workers_see_the_same_files, "faults are charged|nothing of the kind", MOUNTS),
+        Planted(all_workers_reach_each_other, "without faults, and still", LINKS),
+        Planted(no_task_is_blamed_for_a_lost_worker, "without faults, and still", DEADLY),
     )
 }
 

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.errors import CorruptData, StorageFailed
 from jobrunner.ids import AttemptId
 from jobrunner.master.tasks import DIGEST_MASK
-from jobrunner.protocol.values import EndCause, OutputFile, PartitionWeight, TaskKind, Weights
+from jobrunner.protocol.values import OUTPUT_PATH, EndCause, OutputFile, PartitionWeight, TaskKind, Weights
 from jobrunner.protocol.worker import (
     BlockOffer,
     CommitTaskDone,
@@ -30,6 +31,7 @@ from jobrunner.spec.column_types import merge_schemas
 from tests.simulation.raft_world import MS
 
 if TYPE_CHECKING:
+    from tests.simulation.control_outputs import Outputs
     from tests.simulation.control_worker import SimWorker, Slot
 
 EXITS = (EndCause.SIGNAL, EndCause.EXITED, EndCause.MEMORY)
@@ -49,25 +51,30 @@ class Run:
     def begin(self) -> None:
         kind, attempt = self._start.kind, self._start.attempt
         self._began_us = self._world.now_us
-        if not self.is_step and self._fails():
-            return
         world = self._world
-        if kind is TaskKind.MAP and not self._start.reads:
+        if self._is_denied(EndCause.NO_ACCESS, self._start.check or 0) or (not self.is_step and self._fails()):
+            return
+        if world.hosts.is_deadly(attempt):
+            self._after(world.task_us(), self._kill_worker)
+        elif kind is TaskKind.MAP and not self._start.reads:
             self._after(world.task_us(is_map=True), self._map)
         elif not self.is_step:
             first = self._start.share.first if self._start.share else 0
             self._after(world.task_us() // 2, lambda: self._read(first, 0))
         else:
-            outputs = world.outputs
             steps: dict[TaskKind, Callable[[], str]] = {
-                TaskKind.SETUP: lambda: outputs.set_up(attempt.job),
-                TaskKind.RETRACT: lambda: outputs.retract(attempt.job),
-                TaskKind.CLEANUP: lambda: outputs.clean_up(attempt.job),
+                TaskKind.SETUP: lambda: self._outputs.set_up(attempt.job),
+                TaskKind.RETRACT: lambda: self._outputs.retract(attempt.job),
+                TaskKind.CLEANUP: lambda: self._outputs.clean_up(attempt.job),
             }
             if kind is TaskKind.PUBLISH:
                 self._after(world.step_us(), self._move_old)
             else:
                 self._after(world.step_us(), lambda: self._step(steps[kind]))
+
+    @property
+    def _outputs(self) -> Outputs:
+        return self._world.outputs.at(self._worker.name)
 
     def _after(self, delay_us: int, event: Callable[[], None]) -> None:
         """The slot's next step."""
@@ -110,6 +117,19 @@ class Run:
             self._after(world.task_us(), lambda: self._raise(rng.choice(RAISES)))
         return True
 
+    def _is_denied(self, cause: EndCause, paths: int) -> bool:
+        """Check paths, and end the attempt if this host cannot access one."""
+        start = self._start
+        denials = () if start.check is None else self._world.hosts.denials(self._worker.name, start.attempt.job, paths)
+        if denials:
+            self._ended(Failed(start.attempt, start.token, cause, "no access", denials=denials))
+        return bool(denials)
+
+    def _kill_worker(self) -> None:
+        if self._worker.running and self._worker.life == self._life:
+            self._world.mark("worker killed by its task")
+            self._world.crash_worker(self._worker)
+
     def _charge(self, cause: EndCause) -> None:
         self._world.control.injected(self._start.attempt, self._start.token, cause)
 
@@ -127,9 +147,9 @@ class Run:
 
     def _map(self) -> None:
         start, world = self._start, self._world
-        hosts = world.job(start.attempt.job).hosts(start.attempt.partition)
-        if any(host.is_private and host.name != self._worker.name for host in hosts):
-            self._raise(EndCause.INPUT_CHANGED)
+        if not world.hosts.sees_split(self._worker.name, start.attempt.job, start.attempt.partition):
+            if not self._is_denied(EndCause.INPUT_CHANGED, 2 << start.attempt.partition):
+                self._raise(EndCause.INPUT_CHANGED)
             return
         if world.job(start.attempt.job).map_only:
             self._seal(0)
@@ -174,6 +194,7 @@ class Run:
         source = self._world.worker_of(owner.directory)
         attempt = AttemptId(self._start.attempt.job, self._start.reads, partition, outputs.attempt[partition])
         if not self._world.reaches(self._worker, source):
+            self._world.hosts.hinder(attempt.job, self._worker.name, source.name)
             self._after(30 * MS, lambda: self._lost(attempt, LossKind.UNREACHABLE))
             return
         block = next((each for token, each in source.blocks.items() if token == outputs.token[partition]), None)
@@ -194,9 +215,10 @@ class Run:
 
     def _seal(self, input_digest: int) -> None:
         start = self._start
-        if not self._world.outputs.stage(start.attempt.job, start.attempt.partition, start.token):
-            self._world.control.no_stage(start.attempt)
-            self._raise(EndCause.STORAGE)
+        if not self._outputs.stage(start.attempt, start.token):
+            if not self._is_denied(EndCause.STORAGE, 1 << OUTPUT_PATH):
+                self._world.control.no_stage(start.attempt)
+                self._raise(EndCause.STORAGE)
             return
         schema = self._world.job(start.attempt.job).schema_of(start.attempt.partition)
         file = OutputFile("main", f"part-{start.attempt.partition}", input_digest % 97, start.token, "crc32:0")
@@ -206,24 +228,37 @@ class Run:
     # --- steps of the commit -----------------------------------------------------------------------------------------
 
     def _move_old(self) -> None:
-        job = self._world.job(self._start.attempt.job)
+        job, winners = self._world.job(self._start.attempt.job), self._answer
+        assert isinstance(winners, Winners)
         if self._world.rng.random() < self._world.faults.refusals:
             self._world.mark("publication refused")
             self._step(lambda: "refused")
-        elif self._world.outputs.move_old(job.id, job.output, replace=job.replace) == "refused":
+            return
+        outcome = self._try(lambda: self._outputs.move_old(job.id, job.output, winners, replace=job.replace))
+        if outcome == "refused":
             self._world.mark("foreign output in the way")
             self._step(lambda: "refused")
-        else:
+        elif outcome:
             self._after(self._world.step_us(), lambda: self._step(self._publish))
+
+    def _try(self, step: Callable[[], str]) -> str:
+        """Return the outcome of a commit step, or "" if the step has failed the attempt."""
+        try:
+            return step()
+        except (StorageFailed, CorruptData):
+            if not self._is_denied(EndCause.STORAGE, 1 << OUTPUT_PATH):
+                self._raise(EndCause.STORAGE)
+            return ""
 
     def _publish(self) -> str:
         assert isinstance(self._answer, Winners)
         job = self._world.job(self._start.attempt.job)
-        return self._world.outputs.publish(job.id, job.output, self._answer)
+        return self._outputs.publish(job.id, job.output, self._answer)
 
     def _step(self, step: Callable[[], str]) -> None:
         world, start = self._world, self._start
-        outcome = step()
+        if not (outcome := self._try(step)):
+            return
         if not (self._worker.running and self._worker.life == self._life):
             world.mark("step of a dead worker")
         world.note(f"{self._worker.name}: {start.attempt}: {outcome}")

@@ -423,7 +423,7 @@ class SimWorker(Actor):
             self.blocks.pop(start.token, None)
         if start.kind is TaskKind.MERGE:
             return
-        self.world.outputs.delete(start.attempt.job, start.attempt.partition, start.token)
+        self.world.outputs.at(self.name).delete(start.attempt, start.token)
 
     def _forget(self, job: JobId) -> None:
         for token in [token for token, block in self.blocks.items() if block.attempt.job == job]:

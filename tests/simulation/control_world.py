@@ -21,6 +21,7 @@ from tests.simulation.control_client import SimClient, SimJob
 from tests.simulation.control_faults import QUEUES, ControlFaults, Load, draw_raft, draw_settings
 from tests.simulation.control_guard import SimGuard
 from tests.simulation.control_history import ControlHistory, state_bytes
+from tests.simulation.control_hosts import DiskOutputs, Hosts
 from tests.simulation.control_lock_history import LockHistory
 from tests.simulation.control_lock_user import LockUser
 from tests.simulation.control_master import Master
@@ -33,6 +34,7 @@ from tests.simulation.raft_world import MS, Node, RaftWorld
 
 PLAY_US = 4_000 * MS
 BOUND_US = 20_000 * MS
+HOSTS_BOUND_US = 120_000 * MS  # Each deadly task kills several workers, which take up to a second to come back.
 
 
 class ControlWorld(RaftWorld):
@@ -44,10 +46,12 @@ class ControlWorld(RaftWorld):
     def __init__(
         self, seed: int, *, faults: ControlFaults | None = None, load: Load | None = None,
         cluster: Settings | None = None, members: int | None = None, snapshots: bool = True, notices: bool = False,
+        hosts: bool = False,
     ) -> None:  # fmt: skip
+        """`hosts`: the workers are on separate hosts, with the faults of those unless `faults` is given."""
         draw = Random(f"control {seed}")
         self.control = ControlHistory(self)
-        self.outputs = Outputs(self.control.newest.get, self.mark)
+        self.outputs = DiskOutputs(self, 0.25) if hosts else Outputs(self.control.newest.get, self.mark)
         self.lock_history = LockHistory(self)
         self.cluster_settings = replace(cluster, queues=QUEUES) if cluster else draw_settings(draw)
         self.load = load or Load.draw(draw)
@@ -68,9 +72,9 @@ class ControlWorld(RaftWorld):
         settings = draw_raft(draw)
         if not snapshots:
             settings = replace(settings, snapshot_bytes=1 << 40)
-        super().__init__(
-            seed, members=members, faults=faults or ControlFaults.draw(draw), settings=settings,
-        )  # fmt: skip
+        faults = faults or (ControlFaults.draw(draw).with_hosts(draw) if hosts else ControlFaults.draw(draw))
+        self.hosts = Hosts(self, seed, faults)
+        super().__init__(seed, members=members, faults=faults, settings=settings)
         for number in range(self.rng.randint(2, 4)):
             self.workers[f"w{number}"] = SimWorker(self, f"w{number}", number)
         self.clients = [SimClient(self, f"c{number}") for number in range(2)]
@@ -140,7 +144,8 @@ class ControlWorld(RaftWorld):
     def reaches(self, reader: SimWorker, source: SimWorker) -> bool:
         """Whether a block can be fetched now."""
         cut = {(reader.name, source.name), (source.name, reader.name)} & self._cut
-        return reader is source or (source.running and source.paused_since is None and not cut)
+        is_up = source.running and source.paused_since is None
+        return reader is source or (is_up and not cut and self.hosts.reaches(reader.name, source.name))
 
     # --- how long things take ----------------------------------------------------------------------------------------
 
@@ -180,6 +185,7 @@ class ControlWorld(RaftWorld):
             (faults.user_pauses, self._pause_user),
             (faults.forces, self._force_lock),
             (faults.clock_jumps, self._jump_clock),
+            (faults.unmounts, self._unmount),
         ]
 
         def repeat(rate: float, action: Callable[[], None], *, first: bool = False) -> None:
@@ -212,7 +218,10 @@ class ControlWorld(RaftWorld):
         running = [worker for worker in self.workers.values() if worker.running]
         if not running:
             return
-        worker = self.rng.choice(running)
+        self.crash_worker(self.rng.choice(running))
+
+    def crash_worker(self, worker: SimWorker) -> None:
+        """Kill a worker. A supervisor starts it again."""
         directory = worker.directory
         worker.crash(power=self.rng.random() < 0.3)
         self.mark("worker crash")
@@ -224,6 +233,9 @@ class ControlWorld(RaftWorld):
                 master.probe(directory)  # type: ignore[attr-defined]
         life = worker.life
         self.at(self.rng.randint(1, 1_000 * MS), lambda: worker.start() if worker.life == life else None)
+
+    def _unmount(self) -> None:
+        self.hosts.unmount(self.rng.choice(list(self.workers)), self.rng.randint(MS, 1_500 * MS))
 
     def _pause_worker(self) -> None:
         awake = [worker for worker in self.workers.values() if worker.running and worker.paused_since is None]

@@ -7,6 +7,7 @@ from jobrunner.errors import JobrunnerError
 from jobrunner.ids import ClientId, Epoch, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.commands import (
+    HOSTS_LEVEL,
     BeginClient,
     Command,
     CommandEntry,
@@ -22,15 +23,15 @@ from jobrunner.master.state import MasterState
 from jobrunner.master.state_machine import apply_entry
 from jobrunner.protocol.locks import Acquire, Delete, Put, Release, Transact
 from jobrunner.raft.messages import EntryKind
-from tests.simulation.control_world import ControlWorld
+from tests.simulation.control_world import HOSTS_BOUND_US, ControlWorld
 
 
 def entries_of_jobs(seed: int, *, level: int = 1) -> list[bytes]:
-    """All that the masters applied in a random life of a cluster."""
-    world = ControlWorld(seed, snapshots=False)
+    """All that the masters applied in a random life of a cluster. From log level 3 on, it runs on separate hosts."""
+    world = ControlWorld(seed, snapshots=False, hosts=level >= HOSTS_LEVEL)
     world.level = level
     world.play_all()
-    world.finish()
+    world.finish(HOSTS_BOUND_US)
     node = max(world.nodes.values(), key=lambda one: len(one.applied))
     return [entry.data for entry in node.applied if entry.kind == EntryKind.DATA]
 

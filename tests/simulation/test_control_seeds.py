@@ -4,8 +4,7 @@ import os
 
 import pytest
 
-from jobrunner.master.commands import LEVEL
-from tests.simulation.traces import play_control, play_notices, play_seeds
+from tests.simulation.traces import play_control, play_hosts, play_notices, play_seeds
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "60"))
@@ -78,13 +77,21 @@ def test_random_lives_keep_every_promise_and_every_job_ends() -> None:
         assert not rare, f"hardly ever met in {SEEDS} seeds: {rare}"
 
 
-def test_jobs_with_locations_end_although_only_one_host_sees_some_splits() -> None:
-    """A pinned map that has failed on its host, or needs more than that host has, could wait for ever."""
-    for seed in range(FIRST, FIRST + SEEDS):  # An eighth of the seeds, and more until one has met the case.
-        marks = play_seeds(lambda seed: play_control(seed, level=LEVEL), range(seed, seed + 1))
-        if marks["pinned job committed"] and seed >= SEEDS // 8 + FIRST:
-            return
-    assert SEEDS < ALL_SEEDS, "no pinned job was committed"
+RARE_ON_HOSTS = (
+    "mount lost during a commit step",
+    "output moved aside",
+    "job committed without a worker that lacks a path",
+    "job committed without an unreachable worker",
+    "job failed: lost_worker",
+    "job failed: no_access",
+)
+
+
+@pytest.mark.timeout(300 + 20 * SEEDS)
+def test_jobs_on_separate_hosts_end_and_lose_no_output() -> None:
+    marks = play_seeds(play_hosts, range(FIRST, FIRST + -(-SEEDS // 3)))
+    if SEEDS >= ALL_SEEDS:
+        assert not [what for what in RARE_ON_HOSTS if not marks[what]]
 
 
 def test_sinks_are_told_of_every_end_whatever_happens_to_leaders() -> None:

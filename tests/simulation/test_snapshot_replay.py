@@ -57,7 +57,7 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_jobs_restored_anywhere_go_on_as_replayed(seed: int) -> None:
     """A field that is left out would show weeks later, on the one master that was restored."""
-    check_at_random_points(entries_of_jobs(seed), Random(seed))
+    check_at_random_points(entries_of_jobs(seed, level=LEVEL if seed % 2 else 1), Random(seed))
 
 
 @pytest.mark.parametrize("seed", range(1, 5 * SEEDS + 1))

@@ -14,7 +14,7 @@ from hashlib import sha256
 
 from jobrunner.master.commands import LEVEL
 from tests.simulation.control_history import state_bytes
-from tests.simulation.control_world import ControlWorld
+from tests.simulation.control_world import HOSTS_BOUND_US, ControlWorld
 from tests.simulation.raft_world import MS, RaftWorld
 
 
@@ -33,6 +33,15 @@ def play_control(seed: int, *, notices: bool = False, level: int = 0) -> Control
     world.play_all()
     world.finish()
     assert not world.stopped, f"healthy masters were told to stop: {world.stopped}"
+    return world
+
+
+def play_hosts(seed: int) -> ControlWorld:
+    """A random life on separate hosts, some of which lack paths or links for ever."""
+    world = ControlWorld(seed, hosts=True)
+    world.level = LEVEL
+    world.play_all()
+    world.finish(HOSTS_BOUND_US)
     return world
 
 
@@ -68,4 +77,6 @@ if __name__ == "__main__":
     logging.disable(logging.ERROR)
     for run in sys.argv[1:]:
         kind, _, seed = run.partition(":")
-        print(run, digest({"raft": play_raft, "control": play_control}[kind](int(seed))), flush=True)
+        print(
+            run, digest({"raft": play_raft, "control": play_control, "hosts": play_hosts}[kind](int(seed))), flush=True
+        )
