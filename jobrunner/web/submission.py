@@ -4,6 +4,9 @@
 
 Masters never import users' code and never open URLs. So a worker does what the user's own machine does otherwise: it
 imports the module, lists the input, and submits the planned job.
+
+The submitter decides which storage a job means, and this worker may lack a mount. So it first compares a local output
+with other hosts, and a worker that cannot use a path leaves the job to the next one.
 """
 
 import asyncio
@@ -18,11 +21,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import aiohttp
 import msgspec
 
-from jobrunner.errors import SpecError, Unavailable, Unknown
+from jobrunner.errors import JobrunnerError, SpecError, Unavailable, Unknown
+from jobrunner.host import is_loopback
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.protocol.values import Positive, Priority
+from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings_file import dump_toml
+from jobrunner.storage.urls import is_local
 from jobrunner.web.routes import Parameters
 from jobrunner.web.source import Source
 
@@ -32,6 +38,7 @@ if TYPE_CHECKING:
 PATH = "/submit"
 _SUBMIT_S = 120.0  # Listing a large input takes long.
 _TRIES = 3
+_NOT_HERE = 409  # The request is invalid on this host, and may be valid on another.
 _ERROR = re.compile(r"^jobrunner: (.*)$", re.MULTILINE)
 
 JobText = Annotated[
@@ -68,7 +75,7 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     info = await source.ask(GetCluster())
     assert isinstance(info, ClusterInfo)
     addresses = [worker.address for worker in info.workers if worker.state == "live"]
-    failure: Exception | None = None
+    failures: list[Exception] = []
     for address in random.sample(addresses, min(_TRIES, len(addresses))):
         url = source.http.url("http", address, PATH)
         headers = {"Content-Type": "application/json"}
@@ -80,12 +87,14 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
                         return JobId(text)
                     if answer.status == 400:
                         raise SpecError(text)
-                    failure = Unavailable(text)
+                    failures.append(SpecError(text) if answer.status == _NOT_HERE else Unavailable(text))
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            failure = error
-    if failure is None:
+            failures.append(error)
+    if not failures:
         raise Unavailable("no worker is alive: one must import the job's module")
-    raise Unknown(f"{failure}; submitting again with id {body.id} is safe")
+    if all(isinstance(failure, SpecError) for failure in failures):
+        raise failures[-1]
+    raise Unknown(f"{failures[-1]}; submitting again with id {body.id} is safe")
 
 
 # --- on the worker ---------------------------------------------------------------------------------------------------
@@ -97,7 +106,25 @@ async def answer_submit(config: "AgentConfig", masters: tuple[str, ...], data: b
     return await asyncio.to_thread(_submit, config, masters, body)
 
 
+def _shares_output(config: "AgentConfig", masters: tuple[str, ...], url: str) -> bool:
+    """Raises JobrunnerError."""
+    from jobrunner.api.client import Client  # Slow to import.
+
+    if not is_local(url) or all(is_loopback(split_address(address)[0]) for address in masters):
+        return True
+    with Client(masters, token=config.cluster_token, cluster_id=config.cluster_id, settings=config.settings) as client:
+        return client.is_shared(url)
+
+
 def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -> tuple[int, str]:
+    try:
+        if not _shares_output(config, masters, body.output):
+            return (
+                _NOT_HERE,
+                f"output: the workers see different storage at {body.output}; run `jobrunner doctor` on it",
+            )
+    except JobrunnerError as error:
+        return 400 if isinstance(error, SpecError) else 503, str(error)
     with tempfile.TemporaryDirectory(prefix="jobrunner-submit-") as directory:
         token, settings = Path(directory, "token"), Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
@@ -121,4 +148,6 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         if done.returncode == 0:
             return 200, parse_job_id(done.stdout.split()[-1])
         said = " ".join(_ERROR.findall(done.stderr)) or done.stderr[-500:]
-        return 400 if done.returncode == SpecError.exit_status else 503, said
+        if done.returncode != SpecError.exit_status:
+            return 503, said
+        return _NOT_HERE if said.startswith(("input: ", "output: ")) else 400, said
