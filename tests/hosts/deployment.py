@@ -104,9 +104,9 @@ class Machine(Host):
         super().power_on()
         self.start_units()
 
-    def start_units(self, *, restart: bool = False) -> None:
+    def start_units(self, *, restart: bool = False, env: Mapping[str, str] = {}) -> None:
         for role in self._units():
-            self.start(role, restart=restart)
+            self.start(role, env=env, restart=restart)
 
     def block_worker_port(self, *sources: Host, drop: bool = False) -> None:
         """Make the worker unreachable for `sources`, or for all other hosts. It still reaches them. See `unblock`."""
@@ -141,11 +141,13 @@ class Deployment:
         unmounted: str = "",
         settings: Mapping[str, object] = {},
         restart: bool = False,
+        env: Mapping[str, str] = {},
     ) -> None:
         """Follow the page, and wait until all workers are live.
 
         `masters` is "abc" as on the page, or "a", which is cheaper. Worker N is on `workers[N]`. `unmounted`: hosts
-        without the shared directory. `restart`: restart daemons that exit, as systemd does.
+        without the shared directory. `restart`: restart daemons that exit, as systemd does. `env`: more variables
+        for the daemons.
         """
         assert masters in ("a", "abc")
         self.masters, self.workers = masters, workers
@@ -169,7 +171,7 @@ class Deployment:
             for title, hosts in (("On the machine of master N", masters), ("On the machine of worker N", workers)):
                 if name in hosts:
                     host.run(page_block(title), env={"N": str(hosts.index(name))})
-            host.start_units(restart=restart)
+            host.start_units(restart=restart, env=env)
         self.wait_for_workers(workers)
 
     def _install(self, host: Machine) -> None:
