@@ -51,8 +51,10 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import AnyMessage
 from jobrunner.protocol.values import (
     Capacity,
+    DenialKind,
     EndCause,
     HostInfo,
+    InputPath,
     KeyWeight,
     OutputFile,
     PartitionWeight,
@@ -138,8 +140,9 @@ class HonestPeers:
             name, reads = kind + "2" * (number > 1 or letters[:number] == "m" == letter), stages and stages[-1].name
             stages.append(client.StageSpec(StageName(name), kind, tasks, number == len(letters) - 1, reads or ""))
         id, blobs = job_id_from_number(self._count), {blob_hash(data): data for data in (b"plan", b"code", located)}
+        rules = client.HostRules((InputPath("/a", 0, 0, 1), InputPath("s3://b", 1, 0, 3)), rng.choice((2, 8)), 0, 0)
         job = client.SubmitJob(id, "job", f"/out/{id}", blob_hash(b"plan"), blob_hash(b"code"), stages, 3, 1, "user",
-                               split=SplitRule(2, 1, 4) if letters == "mr" else None)  # fmt: skip
+                               split=SplitRule(2, 1, 4) if letters == "mr" else None, hosts=rules)  # fmt: skip
         return client.SubmitWithBlobs(job.located(blob_hash(located)) if rng.random() < 0.3 else job, blobs)
 
     def _end(self, running: AssignedAttempt) -> msgspec.Struct:
@@ -153,9 +156,12 @@ class HonestPeers:
         item: worker.Ended
         if rng.random() < 0.1:
             item = worker.Failed(attempt, token, rng.choice((EndCause.EXCEPTION, EndCause.MEMORY)), "failed")
-        elif source is not None and rng.random() < 0.05:
+        elif rng.random() < 0.06:
+            denial = worker.Denial(rng.randrange(3), rng.choice(list(DenialKind)), "is not mounted")
+            item = worker.Failed(attempt, token, EndCause.NO_ACCESS, "no access", denials=(denial,))
+        elif source is not None and rng.random() < 0.1:
             lost = [AttemptId(attempt.job, source.spec.name, 0, 0)]
-            return worker.ReportLostOutput(running.session, attempt, lost, worker.LossKind.MISSING)
+            return worker.ReportLostOutput(running.session, attempt, lost, rng.choice(list(worker.LossKind)))
         elif running.kind in COMMIT_KINDS:
             item = worker.CommitTaskDone(attempt, token, "withdrawn" if job.phase == JobPhase.RETRACTING else "done")
         elif stage.spec.final:

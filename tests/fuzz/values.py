@@ -101,6 +101,8 @@ class ExtremeValues:
             return rng.choice(list(kind))
         texts = SCHEMAS if name == "schema" else TEXTS
         scalars = {int: INTEGERS, float: FLOATS, str: texts, bytes: BYTES, bool: (False, True), NoneType: (None,)}
+        if kind is msgspec.UnsetType:
+            return msgspec.UNSET
         return rng.choice(scalars[kind])  # A KeyError means that a message has a new kind of field: add it above.
 
     def _collection(self, origin: Any, arguments: tuple[Any, ...], name: str) -> Any:

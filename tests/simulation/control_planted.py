@@ -172,7 +172,7 @@ def winner_goes_with_its_session(patch: Patch) -> None:
     """What readers may have seen is replaced."""
     right = lost_output.worker_lost
 
-    def worker_lost(state: MasterState, session: WorkerSession, reason: str) -> None:
+    def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
         right(state, session, reason)
         for (id, stage), winners in state.locks.winners.items():
             for partition in [p for p, claim in winners.items() if claim.session == session.id]:
@@ -387,7 +387,9 @@ PLANTED = {
         Planted(later_steps_keep_what_was_made_of_other_output, "no longer counts", CHAINS),
         Planted(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
         Planted(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
-        Planted(missing_files_prove_that_nothing_was_published, "is not back|its output is published", REPLACEMENTS, first=4),
+        Planted(
+            missing_files_prove_that_nothing_was_published, "is not back|its output is published", REPLACEMENTS, first=4
+        ),
         Planted(all_workers_see_the_same_files, "faults are charged|nothing of the kind", MOUNTS),
         Planted(all_workers_reach_each_other, "without faults, and still", LINKS),
         Planted(no_task_is_blamed_for_a_lost_worker, "without faults, and still", DEADLY),
