@@ -146,8 +146,27 @@ def numbers_of(column: Any) -> Any:
         byte, bit = divmod(column.offset, 8)
         packed = np.frombuffer(data or b"", np.uint8)[byte:]
         return np.unpackbits(packed, count=bit + len(column), bitorder="little")[bit:]
-    kind = np.dtype(column.type.to_pandas_dtype())
+    kind = numpy_type(column.type)
     return np.frombuffer(data or b"", kind, len(column) if data else 0, column.offset * kind.itemsize if data else 0)
+
+
+@cache
+def numpy_type(kind: Any) -> Any:
+    """Return numpy's type for an Arrow type of numbers. Before pyarrow 26, `to_pandas_dtype` imports pandas."""
+    if pa.types.is_floating(kind):
+        return np.dtype(f"float{kind.bit_width}")
+    assert pa.types.is_integer(kind), kind
+    return np.dtype(str(kind))
+
+
+def cast_bytes(column: Any, kind: Any) -> Any:
+    """Cast a column of text or bytes to pa.string() or pa.binary(). pyarrow 17 cannot cast the view types."""
+    try:
+        return column.cast(kind)
+    except pa.ArrowNotImplementedError:
+        if column.type not in (pa.string_view(), pa.binary_view()):
+            raise
+        return pa.array(column.to_pylist(), kind)
 
 
 def binary_column(values: Sequence[bytes], kind: Any = _BINARY) -> Any:

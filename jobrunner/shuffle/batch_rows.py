@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import NoPythonValue, number_column, numbers_of, python_values
+from jobrunner.arrow import NoPythonValue, cast_bytes, number_column, numbers_of, python_values
 from jobrunner.shuffle.buffer import ValueBuffer
 from jobrunner.shuffle.columns import cells_of, concat_rows, make_rows, mean_column
 from jobrunner.shuffle.composite import compose, encode_values
@@ -174,12 +174,12 @@ def _plain(column: Any) -> Any:
     if pa.types.is_dictionary(kind):
         return _plain(column.dictionary_decode())
     if pa.types.is_large_string(kind) or kind == pa.string_view():
-        return column.cast(pa.string())
+        return cast_bytes(column, pa.string())
     if pa.types.is_fixed_size_binary(kind) and kind.byte_width and column.null_count == 0:
         cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, kind.byte_width)
         return fixed_width(cells[column.offset : column.offset + len(column)])  # Without the copy of a cast.
     if pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind) or kind == pa.binary_view():
-        return column.cast(pa.binary())
+        return cast_bytes(column, pa.binary())
     return column
 
 

@@ -82,8 +82,12 @@ def _number(value: Any) -> Any:
     total = 0 + value
     if type(total) is Decimal:
         return _EXACT.plus(value)
-    is_int = isinstance(total, Integral) and hasattr(total, "__index__")  # numpy's timedelta64 is Integral, too.
-    return int(total) if is_int else total
+    if type(value) is float:
+        return total
+    for each in (total, value):  # With numpy 1, 0 + uint64 is a float.
+        if isinstance(each, Integral) and hasattr(each, "__index__"):  # numpy's timedelta64 is Integral, too.
+            return int(each)
+    return total
 
 
 def _added(left: Any, right: Any) -> Any:

@@ -48,9 +48,11 @@ def split_words(texts: "pa.Array | pa.ChunkedArray") -> "pa.StringArray":
     import pyarrow as pa
     import pyarrow.compute as pc
 
+    from jobrunner.arrow import cast_bytes
+
     if isinstance(texts, pa.ChunkedArray):
         return pa.concat_arrays([pa.array([], pa.string()), *map(split_words, texts.chunks)])
-    texts = texts.cast(pa.string()).drop_null()
+    texts = cast_bytes(texts, pa.string()).drop_null()
     all_of_them = pa.ListArray.from_arrays(pa.array([0, len(texts)], pa.int32()), texts)
     joined = pc.binary_join(all_of_them, "\n")[0].as_buffer()
     codes = np.frombuffer(joined, np.uint8)

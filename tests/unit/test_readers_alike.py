@@ -133,6 +133,7 @@ def test_parquet(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, 
     columns = [data.draw(st.lists(st.none() | COLUMNS[kind], min_size=count, max_size=count)) for kind in kinds]
     table = pa.table({name: pa.array(column, kind) for name, column, kind in zip(NAMES, columns, kinds, strict=False)})
     int96 = data.draw(st.booleans()) and not any(getattr(kind, "tz", None) for kind in kinds)  # It has no zones.
+    int96 &= int(pa.__version__.partition(".")[0]) >= 23  # Older versions write times before 1970 wrongly.
     pa.parquet.write_table(table, path, row_group_size=2, use_deprecated_int96_timestamps=int96)
     records = same_in_all_ways(path, Parquet(), cuts)
     assert [[record[name] for record in records] for name in table.schema.names] == columns

@@ -3,6 +3,9 @@
 import subprocess
 import sys
 
+import numpy as np
+import pytest
+
 from jobrunner.ids import JobId, StageName, TaskId
 from jobrunner.worker.context import seed
 
@@ -27,6 +30,7 @@ def test_numpy_draws_the_same_whether_it_was_loaded_before_the_attempt_or_by_it(
     assert during == before != other
 
 
+@pytest.mark.skipif(np.__version__.startswith("1."), reason="numpy 1 always imports numpy.random")
 def test_seeding_does_not_load_numpy_random() -> None:
     """Without it, each slot would spend 30 ms on its first attempt for what most jobs never use."""
     program = f"import sys, numpy; seed({_TASK.format(3)}); print('numpy.random' in sys.modules)"
