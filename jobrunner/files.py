@@ -11,12 +11,13 @@ import fcntl
 import io
 import logging
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import get_ident
 from typing import Any, Protocol, TypeVar
+
+from jobrunner.system import sync_data
 
 _BUFFER_BYTES = 1 << 18
 
@@ -151,10 +152,7 @@ class RealFile:
         os.ftruncate(self._fd, length)
 
     def sync(self) -> None:
-        if sys.platform == "darwin":
-            fcntl.fcntl(self._fd, fcntl.F_FULLFSYNC)  # On macOS, fsync does not reach the disk.
-        else:
-            os.fdatasync(self._fd)
+        sync_data(self._fd)
 
     def close(self) -> None:
         if self._fd >= 0:

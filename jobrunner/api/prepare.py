@@ -25,7 +25,6 @@ from jobrunner.api.pickling import pack_job
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.task_needs import read_needs
 from jobrunner.errors import SpecError
-from jobrunner.host import machine_bytes
 from jobrunner.ids import JobId, new_job_id, parse_job_id
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.protocol.values import DEFAULT_QUEUE, Needs, Priority, parse_priority
@@ -34,6 +33,7 @@ from jobrunner.shuffle.reducers import BuiltinReducer
 from jobrunner.shuffle.total_order import TotalOrder
 from jobrunner.spec.formats import Csv, JsonLines, SequenceFile, Text, input_format, output_format
 from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.system import machine_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 import getpass
 import socket
-import time
 import uuid
 from collections.abc import Callable
 from os import getpid
 
+from jobrunner import system
 from jobrunner.api.cluster_connection import ClusterConnection
 from jobrunner.errors import JobrunnerError, LockLost, Refused, SessionEnded, Unavailable
 from jobrunner.ids import ClientId, Token
@@ -43,12 +43,11 @@ OnChange = Callable[[], None]
 
 
 def lease_now() -> float:
-    """Return seconds from a clock that also counts while this machine sleeps, if the system has one.
+    """Return seconds from a clock that also counts while this machine sleeps.
 
     The masters do not sleep with this machine, so a lease must end meanwhile.
     """
-    boot_time = getattr(time, "CLOCK_BOOTTIME", None)
-    return time.clock_gettime(boot_time) if boot_time is not None else time.monotonic()
+    return system.uptime()
 
 
 def owner_name() -> str:

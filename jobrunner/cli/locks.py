@@ -78,25 +78,22 @@ def lock(
 def run_under(held: "Lock", command: Sequence[str]) -> int | None:
     """Run `command` and return its exit status. None: it was killed, because the lock was lost. Raises SpecError."""
     from jobrunner.locks.lease import LeaseState
-    from jobrunner.worker.processes import die_with_parent
+    from jobrunner.system import kill_group, parent_death_hook, reap_child
 
-    parent = os.getpid()
     try:
         process = subprocess.Popen(
             command,
             env={**os.environ, TOKEN_VARIABLE: str(held.token)},
             process_group=0,
-            preexec_fn=lambda: die_with_parent(parent),  # noqa: PLW1509 - two system calls, no lock, no import.
+            preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
         )
     except OSError as error:
         raise SpecError(f"{command[0]}: cannot be run: {error.strerror or error}") from error
     with _forwarding(process.pid), _in_foreground(process.pid):
         try:
             while held.state is LeaseState.HELD:
-                # WNOWAIT: as long as the command is a zombie, no other process group can get its number.
-                if os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:
-                    kill_group(process.pid)
-                    status = process.wait()
+                if dead := reap_child(process.pid):
+                    status = process.returncode = dead[1]
                     return status if status >= 0 else 128 - status
                 time.sleep(_LOOK_S)
             return None
@@ -104,13 +101,6 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
             if process.returncode is None:
                 kill_group(process.pid)
                 process.wait()
-
-
-def kill_group(group: int) -> None:
-    try:
-        os.killpg(group, signal.SIGKILL)
-    except (ProcessLookupError, PermissionError):
-        pass  # The group is empty or, on macOS, has only zombies.
 
 
 @contextmanager

@@ -22,7 +22,7 @@ import msgspec
 
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.files import write_atomically
-from jobrunner.host import default_slots, is_loopback, pages_address, process_alive, process_started
+from jobrunner.host import default_slots, is_loopback, pages_address
 from jobrunner.ids import MemberId
 from jobrunner.raft.messages import Member
 from jobrunner.raft.snapshot import Snapshot
@@ -31,6 +31,7 @@ from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml, read_settings
+from jobrunner.system import process_alive, process_started
 
 CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml"
 # Systems give higher ports to outgoing connections. With these, a stopped daemon finds its port free again.

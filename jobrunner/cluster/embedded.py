@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner import system
 from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.run_directory import (
     PREFIX,
@@ -176,16 +177,17 @@ def prefork_embedded() -> EmbeddedLauncher:
     with gc_paused():
         _import_for_children()
     ours, theirs = socket.socketpair()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    pid = os.fork()
-    if pid == 0:
-        ours.close()
-        run_child(lambda: _Supervisor(theirs, fork_server).run())
+    pid = system.start_process(partial(run_child, partial(_supervisor_main, theirs, fork_server)), close=[ours])
     theirs.close()
     fork_server.close()
     os.set_inheritable(ours.fileno(), False)
     return EmbeddedLauncher(ours, (pid, fork_server.pid))
+
+
+def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle") -> int:
+    if "jobrunner.master.daemon" not in sys.modules:  # This is a fresh interpreter, not a fork.
+        _import_for_children()
+    return _Supervisor(command, fork_server).run()
 
 
 def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
@@ -276,14 +278,14 @@ class _Supervisor:
             self._fork(child)
 
     def _fork(self, child: _Child) -> None:
-        from jobrunner.worker.processes import die_with_parent, run_child
+        from jobrunner.worker.processes import run_child
 
-        supervisor = os.getpid()
+        die_with_parent = system.parent_death_hook()
         pid = os.fork()
         if pid == 0:
 
             def life() -> int:
-                die_with_parent(supervisor)
+                die_with_parent()
                 _become_daemon(self._path, child.name, [self._command, self._wake, self._waker])
                 return child.main()
 

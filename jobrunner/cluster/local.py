@@ -28,11 +28,11 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
-from jobrunner.host import process_started
 from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.client import MasterClient
 from jobrunner.spec.settings import Settings
+from jobrunner.system import process_started
 
 _POLL_S = 0.05
 _DOWN_S = 10.0  # From SIGTERM to SIGKILL.

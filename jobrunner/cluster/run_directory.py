@@ -21,10 +21,11 @@ import msgspec
 
 from jobrunner.errors import JobrunnerError
 from jobrunner.files import write_atomically
-from jobrunner.host import process_alive, same_pid_space, this_host
+from jobrunner.host import same_pid_space, this_host
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import HostInfo
 from jobrunner.storage.urls import is_local
+from jobrunner.system import process_alive
 
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from jobrunner.clock import SystemClock
 from jobrunner.errors import JobrunnerError, NotLeader, SpecError
-from jobrunner.host import process_alive, same_pid_space
+from jobrunner.host import same_pid_space
 from jobrunner.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.locks.limits import limits_of
 from jobrunner.locks.worker_sessions import WorkerSession
@@ -71,6 +71,7 @@ from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.spec.sinks import events_of
+from jobrunner.system import process_alive
 
 logger = logging.getLogger(__name__)
 

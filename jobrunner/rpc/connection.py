@@ -20,6 +20,7 @@ from typing import Any, Protocol
 import aiohttp
 import msgspec
 
+from jobrunner import system
 from jobrunner.clock import Clock, SystemClock
 from jobrunner.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import BadFrame, Channel, remote_error
@@ -422,7 +423,6 @@ class Connection:
 def _limit_unacknowledged(transport: asyncio.Transport, timeout_ms: int) -> None:
     """Let the kernel end a connection to a host that has vanished. Otherwise it retries for a quarter of an hour."""
     sock = transport.get_extra_info("socket")
-    option = getattr(sockets, "TCP_USER_TIMEOUT", None)  # Linux only.
-    if sock is not None and option is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
+    if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
         with contextlib.suppress(OSError):  # The connection is closed already, and its reader will notice.
-            sock.setsockopt(sockets.IPPROTO_TCP, option, timeout_ms)
+            system.limit_unacknowledged(sock, timeout_ms)

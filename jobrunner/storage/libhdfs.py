@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from ctypes import CDLL, POINTER, Structure, c_char_p, c_int, c_int64, c_long, c_short, c_uint16, c_void_p
 from itertools import takewhile
-from pathlib import Path
 from typing import Any
 
+from jobrunner import system
 from jobrunner.spec.plan_values import DataHost, Extent
 
 
@@ -66,8 +66,7 @@ def connect_libhdfs(options: Mapping[str, Any]) -> Iterator[Callable[[str], list
 
 def _loaded_library() -> CDLL:
     """Return the very library that pyarrow has found, which has started Java already."""
-    lines = Path("/proc/self/maps").read_text().splitlines()
-    path = next((line[line.index("/") :] for line in lines if "/libhdfs.so" in line), None)
+    path = system.loaded_library("libhdfs")
     if path is None:
         raise OSError("libhdfs is not loaded")
     library = CDLL(path)

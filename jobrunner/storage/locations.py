@@ -16,16 +16,15 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from heapq import nlargest
-from pathlib import Path
 from typing import Any
 
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
+from jobrunner.system import MOUNTS
 
 logger = logging.getLogger(__name__)
 
-MOUNTS = Path("/proc/self/mounts")
 _OWN_DISKS = frozenset(
     {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
      "vfat", "xfs", "zfs"}
@@ -57,7 +56,7 @@ def _read_mounts(own: DataHost) -> dict[str, DataHost | None]:
     """Return the host behind each mount point. A later mount hides an earlier one at the same point."""
     try:
         lines = os.fsdecode(MOUNTS.read_bytes()).split("\n")
-    except OSError:  # Only Linux has this file.
+    except OSError:
         return {}
     mounts: dict[str, DataHost | None] = {}
     for source, point, kind, options in (line.split(" ")[:4] for line in lines if line.count(" ") >= 3):

@@ -20,6 +20,7 @@ import msgspec
 
 from jobrunner.errors import CommitRefused, JobrunnerError
 from jobrunner.storage.urls import shown_url
+from jobrunner.system import REMOTE_IO_ERROR
 
 Kind = Literal["multipart", "move", "manifest"]
 
@@ -150,7 +151,7 @@ def to_os_error(error: BaseException, path: str) -> Exception:
         return PermissionError(errno.EACCES, text, path)
     if isinstance(error, OSError) and error.errno is not None:
         return OSError(error.errno, text, path)
-    return OSError(errno.EREMOTEIO, f"{type(error).__name__}: {text}", path)
+    return OSError(REMOTE_IO_ERROR, f"{type(error).__name__}: {text}", path)
 
 
 class FsspecSink:

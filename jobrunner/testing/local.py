@@ -16,6 +16,7 @@ from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wai
 from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import ClusterInfo
 from jobrunner.spec.settings import Settings
+from jobrunner.system import descendants
 
 _LOGS_BYTES_MAX = 8_000  # For all daemons together, because many tools cut off the output of a failed test.
 
@@ -191,25 +192,6 @@ def daemons_logs(root: Path, pattern: str) -> str:
         text = path.read_bytes()[-(_LOGS_BYTES_MAX // len(paths)) :].decode(errors="replace")
         parts.append(f"--- {path.relative_to(root)}\n{text}")
     return "\n".join(parts)
-
-
-def descendants(pid: int) -> list[int]:
-    """Return the pids of a process's children, of their children, and so on."""
-    parents: dict[int, list[int]] = {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                fields = (entry / "stat").read_text().rpartition(")")[2].split()
-            except OSError:
-                continue
-            parents.setdefault(int(fields[1]), []).append(int(entry.name))
-    pids: list[int] = []
-    queue = [pid]
-    while queue:
-        children = parents.get(queue.pop(), [])
-        pids += children
-        queue += children
-    return pids
 
 
 def wait_until(condition: Callable[[], object], *, timeout_s: float = 60.0, what: str = "it") -> None:

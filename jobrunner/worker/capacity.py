@@ -1,8 +1,8 @@
 """What a worker has: processors, memory and GPUs. Workers of one cluster on one host divide them."""
 
-from jobrunner.host import processors
 from jobrunner.protocol.values import Capacity
 from jobrunner.spec.settings import Settings
+from jobrunner.system import processors
 from jobrunner.worker.gpus import find_gpus, gpus_of_worker
 from jobrunner.worker.memory import memory_share
 

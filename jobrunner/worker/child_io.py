@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from jobrunner import system
 from jobrunner.ids import Token
 from jobrunner.worker import ipc
 from jobrunner.worker.logs import AttemptLog, StreamLog
@@ -129,7 +130,7 @@ class AttemptQueue:
     """
 
     def __init__(self) -> None:
-        self._ours, self._theirs = socket.socketpair(socket.AF_UNIX, ipc.ATTEMPT_SOCKET)
+        self._ours, self._theirs = system.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
         self._ours.setblocking(False)
         self._unsent: deque[bytes] = deque()  # Does not fit into the socket yet.
         self._loop = asyncio.get_running_loop()
@@ -313,7 +314,8 @@ def _is_at_end(pipe: int) -> bool:
     """Return whether everything is read and nobody can write any more."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
-    return any(events & select.POLLHUP and not events & select.POLLIN for _, events in poll.poll(0))
+    is_closed = any(events & select.POLLHUP for _, events in poll.poll(0))
+    return is_closed and not ipc.has_unread_bytes(pipe)  # macOS sets POLLIN at the end too.
 
 
 def _close(fds: Sequence[int]) -> None:

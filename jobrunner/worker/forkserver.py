@@ -6,8 +6,8 @@
                                                        └─fork─► a job's fork server: imports its modules ─fork─► slots
 
 A fork server has one thread. It does what the agent asks for, and reports which children have exited.
-When the agent is gone, a fork server kills all its descendants and exits. When a fork server dies, the kernel kills its
-children. User code never runs in the base fork server.
+When the agent is gone, a fork server kills all its descendants and exits. When a fork server dies, its children are
+killed. User code never runs in the base fork server.
 """
 
 import contextlib
@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from jobrunner import system
 from jobrunner.gc_pause import gc_paused
 from jobrunner.worker import ipc, processes
 from jobrunner.worker.memory import MEMORY_SIGNAL
@@ -59,11 +60,7 @@ def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
     Call this before the process has a loop or a thread. With `one_job`, slots import what only some jobs need.
     """
     ours, theirs = socket.socketpair()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    pid = os.fork()
-    if pid == 0:
-        processes.run_child(lambda: _base_main(theirs, one_job=one_job))
+    pid = system.start_process(partial(processes.run_child, partial(_base_main, theirs, one_job=one_job)))
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
 
@@ -112,7 +109,7 @@ class ForkServer:
         selector = selectors.DefaultSelector()
         selector.register(self.agent.socket, selectors.EVENT_READ, self._handle_requests)
         selector.register(self._wake, selectors.EVENT_READ, self._drain)
-        watch = _open_pid(agent_pid)
+        watch = system.open_pid(agent_pid)
         if watch is not None:
             selector.register(watch, selectors.EVENT_READ, lambda: False)
         going = self._handle_requests() if self.agent.waiting else True
@@ -128,8 +125,8 @@ class ForkServer:
 
         `leaves_orphans`: the child runs user code, and processes that this code leaves behind come to this process.
         """
-        parent = os.getpid()
         try:
+            die_with_parent = system.parent_death_hook()
             pid = os.fork()
         except OSError as error:  # The machine or container has reached its limit of processes.
             failure = ipc.ChildExited(child, 1, 0, f"no process could be started: {error}")
@@ -142,7 +139,7 @@ class ForkServer:
         if pid == 0:
 
             def run() -> None:
-                processes.die_with_parent(parent)
+                die_with_parent()
                 main()
 
             processes.run_child(run)
@@ -158,7 +155,7 @@ class ForkServer:
 
     def keep_helpers(self) -> None:
         """Let the processes live that the job's modules have started: they belong to the job, not to a slot."""
-        self._helpers = frozenset(processes.children()) - set(self._pids.values())
+        self._helpers = frozenset(system.children()) - set(self._pids.values())
 
     def _handle_requests(self) -> bool:
         """Handle what the agent has sent. Return False if the agent is gone."""
@@ -169,7 +166,7 @@ class ForkServer:
         for request in requests or ():
             if isinstance(request, ipc.KillChild):
                 if request.child in self._pids:
-                    processes.kill_group(self._pids[request.child])
+                    system.kill_group(self._pids[request.child])
             elif isinstance(request, ipc.WarnChild):
                 if request.child in self._pids:
                     os.kill(self._pids[request.child], MEMORY_SIGNAL)
@@ -198,19 +195,18 @@ class ForkServer:
                 with contextlib.suppress(OSError):  # The agent has gone, and the loop is about to notice.
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
-            _kill(set(processes.children()) - self._helpers - set(self._pids.values()))
+            _kill(set(system.children()) - self._helpers - set(self._pids.values()))
 
     def _kill_all(self) -> None:
         for pid in self._pids.values():
-            processes.kill_group(pid)
+            system.kill_group(pid)
         for _ in range(100):  # The orphans of killed processes become children of this one, and may have children too.
             processes.reap()
-            rest = processes.children()
+            rest = system.children()
             if not rest:
                 return
             _kill(rest)
-            with contextlib.suppress(ChildProcessError):
-                os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
+            system.wait_for_child()
 
 
 def _kill(pids: Iterable[int]) -> None:
@@ -219,22 +215,12 @@ def _kill(pids: Iterable[int]) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def _open_pid(pid: int) -> int | None:
-    """Return a descriptor that becomes readable when `pid` dies, or None if the system has none."""
-    if not hasattr(os, "pidfd_open"):
-        return None
-    try:
-        return os.pidfd_open(pid)
-    except OSError:
-        return None
-
-
 # --- the base fork server ---------------------------------------------------------------------------------------------
 
 
 def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     processes.begin_child([sock.fileno()])
-    processes.adopt_orphans()
+    system.adopt_orphans()
     processes.keep_freed_memory()
     os.environ.update(_ENVIRONMENT)
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
@@ -294,7 +280,7 @@ def _job_server_main(fds: list[int], agent_pid: int) -> None:
     sock = socket.socket(fileno=fds[0])
     take_stdio(fds[1], fds[2])
     processes.begin_child([sock.fileno()])
-    processes.adopt_orphans()
+    system.adopt_orphans()
     open_stdio()
     code: JobCode | None = None
 
@@ -322,7 +308,7 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
     _limit_time(request.import_timeout_ms / 1000)
     try:
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(processes.threads())
+        result = ipc.ModulesImported(system.thread_count())
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
@@ -350,7 +336,7 @@ def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
     from jobrunner.worker.slot import SlotProcess, warm_up
 
     sock, attempts = _begin_slot(fds)
-    processes.adopt_orphans()  # They die with the slot, and the base fork server need not ask whose they are.
+    system.adopt_orphans()  # They die with the slot, and the base fork server need not ask whose they are.
     open_stdio()
     if request.warm_up_directory:
         warm_up(request.warm_up_directory)

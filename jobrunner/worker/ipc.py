@@ -15,7 +15,6 @@ import array
 import fcntl
 import socket
 import struct
-import sys
 import termios
 import threading
 from pathlib import Path
@@ -23,6 +22,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from jobrunner import system
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Ended, LossKind, Start
@@ -31,10 +31,9 @@ from jobrunner.rpc.tls import Certificates
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
 FDS_MAX = 4
-CAN_PREFETCH = sys.platform == "linux"  # Elsewhere a slot cannot see whether the agent has read its output.
-ATTEMPT_SOCKET = socket.SOCK_SEQPACKET if CAN_PREFETCH else socket.SOCK_DGRAM  # One packet for each attempt.
-ATTEMPT_BYTES_MAX = 65_536
-OUTPUTS_BYTES_MAX = 4_096 if CAN_PREFETCH else 0  # In such a packet. On macOS a whole packet has only 2 KiB.
+CAN_PREFETCH = system.CAN_WATCH_PIPE  # A slot must see whether the agent has read its output.
+ATTEMPT_BYTES_MAX = 65_536  # Each attempt is one packet.
+OUTPUTS_BYTES_MAX = 4_096  # In such a packet.
 
 
 class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):

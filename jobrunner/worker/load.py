@@ -28,5 +28,5 @@ def measure_load(directory: str, memory_max_bytes: int) -> WorkerLoad:
         free_bytes, total_bytes = disk.free, disk.total
     except OSError:
         free_bytes = total_bytes = 0
-    load = round(os.getloadavg()[0], 2) if hasattr(os, "getloadavg") else 0.0
+    load = round(os.getloadavg()[0], 2)
     return WorkerLoad(tree_bytes(os.getpid()), memory_max_bytes, free_bytes, total_bytes, load)

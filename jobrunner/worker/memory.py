@@ -1,4 +1,4 @@
-"""Limits the memory of attempts (Linux only).
+"""Limits the memory of attempts.
 
     agent, at each tick: a slot and its children are above the limit ─► WarnChild ─► slot
                          still above after a second, or above twice the limit ─► the slot is killed
@@ -8,20 +8,17 @@ The slot is warned first because its MemoryError tells the user the traceback an
 Mapped block files do not count: the system can drop them. Pages that a slot shares with its fork server do count.
 """
 
-import contextlib
-import os
 import signal
 from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from jobrunner.host import machine_bytes, processors
 from jobrunner.ids import Token
+from jobrunner.system import machine_bytes, private_bytes, processors, recent_children
 
 MEMORY_SIGNAL = signal.SIGUSR2
 GRACE_S = 1.0  # From the warning to the kill, so that the slot can report its error.
 _SHARE = 0.75  # Of the machine's memory, for attempts. Masters, agents and the page cache need the rest.
-_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class Watched(msgspec.Struct, frozen=True):
@@ -71,27 +68,4 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
 
 def tree_bytes(pid: int) -> int:
     """Return the private memory of a process and its descendants, or 0 if it is gone or not known."""
-    return private_bytes(pid) + sum(map(tree_bytes, _children(pid)))
-
-
-def private_bytes(pid: int) -> int:
-    """Return the memory of a process that is not mapped from a file, or 0 if it is gone or not known."""
-    try:
-        with open(f"/proc/{pid}/statm", "rb") as file:
-            _, resident, shared, *_ = file.read().split()
-    except (OSError, ValueError):
-        return 0
-    return max(0, int(resident) - int(shared)) * _PAGE_BYTES
-
-
-def _children(pid: int) -> list[int]:
-    pids: list[int] = []
-    try:
-        threads = os.listdir(f"/proc/{pid}/task")
-    except OSError:
-        return []
-    for thread in threads:
-        with contextlib.suppress(OSError, ValueError):  # This thread has just ended.
-            with open(f"/proc/{pid}/task/{thread}/children", "rb") as file:
-                pids += map(int, file.read().split())
-    return pids
+    return private_bytes(pid) + sum(map(tree_bytes, recent_children(pid)))

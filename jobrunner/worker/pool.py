@@ -6,7 +6,7 @@
 
 A spare process waits for the next job, so no job has to wait for its fork.
 A slot counts as gone when its fork server has reported its exit, and all that the slot had sent is read: a result that
-was sent just before the exit still counts. When a fork server dies, the kernel kills its slots.
+was sent just before the exit still counts. When a fork server dies, its slots are killed.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from typing import Protocol
 
 import msgspec
 
+from jobrunner import system
 from jobrunner.ids import SlotOwner, Token
 from jobrunner.protocol.values import EndCause
 from jobrunner.worker import ipc, processes
@@ -57,7 +58,7 @@ class ForkServerState(Enum):
     SPARE = 0  # Waits for a job.
     IMPORTING = 1
     READY = 2  # Slots can be forked from it.
-    UNUSABLE = 3  # The import failed, or the modules started threads, which a fork does not copy.
+    UNUSABLE = 3  # The import failed or started threads, which a fork does not copy, or the system cannot fork safely.
 
 
 class _SlotChild(msgspec.Struct, eq=False):
@@ -212,9 +213,9 @@ class Pool:
         assert server.job is not None
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
-            if message.threads <= 1:
+            if message.threads <= 1 and system.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
-            else:
+            elif system.CAN_FORK_USER_CODE:
                 self._events.warn(
                     f"{server.job.owner}: its modules start threads at import ({message.threads} run): "
                     "each slot imports for itself"

@@ -1,11 +1,9 @@
 """Forks, kills and reaps child processes.
 
-Each child leads a process group, and is killed with its group. When a child has died, its group is killed once more
-before the child is reaped: until then the system cannot give its number to another process.
+Each child leads a process group, and is killed with its group. When a child has died, its group is killed once more.
 """
 
 import contextlib
-import ctypes
 import faulthandler
 import gc
 import os
@@ -16,16 +14,10 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-_PR_SET_PDEATHSIG = 1
-_PR_SET_CHILD_SUBREAPER = 36
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
-_HEAP_KEPT_BYTES = 160 << 20  # About as much as a map has with the default buffer.
-_HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
-_LINUX = sys.platform == "linux"
-_RESET = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
+from jobrunner import system
 
-# Loaded before any fork: the loader has a lock, and a thread of the parent may hold it during the fork.
-_libc = ctypes.CDLL(None, use_errno=True) if _LINUX else None
+_HEAP_KEPT_BYTES = 160 << 20  # About as much as a map has with the default buffer.
+_RESET = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class Exit(msgspec.Struct, frozen=True):
@@ -52,37 +44,18 @@ def run_child(main: Callable[[], int | None]) -> None:
         os._exit(status)
 
 
-def die_with_parent(parent: int) -> None:
-    """Have this process killed when its parent dies. A child calls this first, with the pid that forked it."""
-    if _libc is not None:
-        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # The parent died before the call above.
-        os._exit(1)
-
-
-def adopt_orphans() -> None:
-    """Become the parent of descendants whose own parent has died (Linux only)."""
-    if _libc is not None:
-        _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
 def keep_freed_memory(limit: int = 0) -> None:
     """Have glibc's malloc keep freed memory for later: up to a quarter of `limit` bytes. Forked children do the same.
 
     Attempts allocate and free thousands of large arrays. By default glibc returns each one to the system, which then
     has to clear its pages again. This slows down vectorised maps much.
     """
-    mallopt = getattr(_libc, "mallopt", None)
-    if mallopt is not None:
-        mallopt(_M_TRIM_THRESHOLD, min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
-        mallopt(_M_MMAP_THRESHOLD, _HEAP_LARGEST_BYTES)
+    system.keep_heap(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
 
 
 def return_freed_memory() -> None:
     """Return freed memory to the system that `keep_freed_memory` and Arrow have kept."""
-    trim = getattr(_libc, "malloc_trim", None)
-    if trim is not None:
-        trim(0)
+    system.trim_heap()
     arrow = sys.modules.get("pyarrow")
     if arrow is not None:
         arrow.default_memory_pool().release_unused()
@@ -121,12 +94,12 @@ def close_all_but(keep: Iterable[int]) -> None:
     for fd in kept:
         os.closerange(low, fd)
         low = fd + 1
-    os.closerange(low, _open_max())
+    os.closerange(low, system.descriptor_end())
 
 
 def _replace_all_but(kept: list[int]) -> None:
     null = os.open(os.devnull, os.O_RDWR)
-    for fd in range(3, _open_max()):
+    for fd in range(3, system.descriptor_end()):
         if fd != null and fd not in kept:
             with contextlib.suppress(OSError):
                 os.fstat(fd)  # Raises OSError for a number that is free, and leaves it free.
@@ -134,54 +107,14 @@ def _replace_all_but(kept: list[int]) -> None:
     os.close(null)
 
 
-def _open_max() -> int:
-    try:
-        return max(int(name) for name in os.listdir("/proc/self/fd" if _LINUX else "/dev/fd")) + 1
-    except (OSError, ValueError):
-        return os.sysconf("SC_OPEN_MAX")
-
-
-def threads() -> int:
-    """Count the threads of this process, also those that libraries have started."""
-    if _LINUX:
-        return len(os.listdir("/proc/self/task"))
-    import threading
-
-    return threading.active_count()
-
-
-def kill_group(pid: int) -> None:
-    """Kill a child and its process group. The child must not be reaped yet."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)
-    with contextlib.suppress(ProcessLookupError):  # The child may not have made its group yet.
-        os.kill(pid, signal.SIGKILL)
-
-
 def reap() -> list[Exit]:
-    """Reap every dead child, after killing the rest of its group."""
+    """Reap every dead child, and kill the rest of its group."""
     exits: list[Exit] = []
-    while True:
-        try:
-            dead = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-        except ChildProcessError:
-            return exits
-        if dead is None:
-            return exits
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(dead.si_pid, signal.SIGKILL)
-        os.waitpid(dead.si_pid, 0)
-        killed = dead.si_code in (os.CLD_KILLED, os.CLD_DUMPED)
-        exits.append(Exit(dead.si_pid, 0 if killed else dead.si_status, dead.si_status if killed else 0))
-
-
-def children() -> list[int]:
-    """Return the pids of all children that are not reaped, also of adopted ones. Empty if the system does not tell."""
-    try:
-        with open(f"/proc/self/task/{os.getpid()}/children", "rb", buffering=0) as file:
-            return [int(word) for word in file.read().split()]
-    except OSError:
-        return []
+    with contextlib.suppress(ChildProcessError):
+        while dead := system.reap_child():
+            pid, status = dead
+            exits.append(Exit(pid, max(status, 0), max(-status, 0)))
+    return exits
 
 
 def signal_name(number: int) -> str:

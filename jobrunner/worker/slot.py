@@ -34,6 +34,7 @@ from jobrunner.shuffle.timing import stopwatch
 from jobrunner.shuffle.writer import MapOutputWriter
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.storage.text_writer import TextWriter
+from jobrunner.system import children
 from jobrunner.worker import ipc
 from jobrunner.worker.access import check_paths, explain_failure
 from jobrunner.worker.attempts import USER_KINDS
@@ -42,7 +43,7 @@ from jobrunner.worker.context import seed
 from jobrunner.worker.gpus import VISIBLE_GPUS
 from jobrunner.worker.job_code import JobCode, load_code, load_plan
 from jobrunner.worker.memory import GRACE_S, MEMORY_SIGNAL, memory_message, tree_bytes
-from jobrunner.worker.processes import children, keep_freed_memory, return_freed_memory
+from jobrunner.worker.processes import keep_freed_memory, return_freed_memory
 from jobrunner.worker.slot_owners import is_tiny
 from jobrunner.worker.user_code import describe_failure, original_error
 

@@ -32,7 +32,8 @@ from typing import Any
 
 from jobrunner import Count, Job, Sum, param
 from jobrunner.spec.load import load_settings
-from jobrunner.testing.local import LocalCluster, descendants, wait_until
+from jobrunner.system import descendants
+from jobrunner.testing.local import LocalCluster, wait_until
 
 _LINE = 16  # Bytes that a task leaves: when it began.
 _SAME_PACE = 0.8

@@ -21,7 +21,8 @@ from pathlib import Path
 from jobrunner import Count, Job
 from jobrunner.cluster.directory import Daemon
 from jobrunner.spec.load import load_settings
-from jobrunner.testing.local import LocalCluster, descendants
+from jobrunner.system import descendants
+from jobrunner.testing.local import LocalCluster
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 

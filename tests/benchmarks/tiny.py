@@ -28,7 +28,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from jobrunner.testing.local import LocalCluster, descendants
+from jobrunner.system import descendants
+from jobrunner.testing.local import LocalCluster
 from tests.benchmarks.warm import count_again
 
 HERE = Path(__file__).resolve().parents[2]

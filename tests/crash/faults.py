@@ -9,7 +9,8 @@ from jobrunner.failpoints import NAMES
 from jobrunner.master.commands import AnyCommand, decode_entry
 from jobrunner.protocol.client import JobState
 from jobrunner.raft.messages import EntryKind
-from jobrunner.testing.local import LocalCluster, descendants, wait_until
+from jobrunner.system import descendants
+from jobrunner.testing.local import LocalCluster, wait_until
 from tests.crash.cluster import committed_entries
 
 ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)

@@ -13,7 +13,8 @@ import pytest
 from jobrunner.api.handle import JobHandle
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState, JobStatus
-from jobrunner.testing.local import LocalCluster, descendants, wait_until
+from jobrunner.system import descendants
+from jobrunner.testing.local import LocalCluster, wait_until
 from tests.crash.cluster import Text, check_alone, check_output, cluster_for, make_text
 from tests.crash.faults import Faults, end_stopped, make_ready, process_state
 from tests.crash.jobs import slow_reduce, wordcount

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from jobrunner import Client
 from jobrunner.cluster.directory import ClusterDir, add_worker, free_ports
-from jobrunner.host import process_alive
 from jobrunner.spec.settings_file import dump_toml
+from jobrunner.system import process_alive
 from jobrunner.testing.local import wait_until
 from tests.crash.cluster import make_text, read_counts
 from tests.crash.jobs import slow_reduce, wordcount

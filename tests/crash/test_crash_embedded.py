@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.host import process_alive
 from jobrunner.ids import job_id_from_number
-from jobrunner.testing.local import descendants, wait_until
+from jobrunner.system import descendants, process_alive
+from jobrunner.testing.local import wait_until
 
 JOB = """
 import os, time

@@ -17,12 +17,12 @@ import msgspec
 import pytest
 
 from jobrunner.api.handle import JobHandle
-from jobrunner.host import process_alive
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.master.commands import EndSession
 from jobrunner.protocol.client import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
-from jobrunner.testing.local import LocalCluster, descendants, wait_until
+from jobrunner.system import descendants, process_alive
+from jobrunner.testing.local import LocalCluster, wait_until
 from tests.crash.cluster import (
     SETTINGS,
     Text,

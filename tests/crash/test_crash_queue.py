@@ -4,7 +4,8 @@ import resource
 from pathlib import Path
 
 from jobrunner.protocol.client import JobState
-from jobrunner.testing.local import descendants, wait_until
+from jobrunner.system import descendants
+from jobrunner.testing.local import wait_until
 from tests.crash.cluster import check_alone, cluster_for, make_text, read_counts
 from tests.crash.jobs import wordcount
 

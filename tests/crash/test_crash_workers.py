@@ -17,7 +17,8 @@ from jobrunner.api.client import Client
 from jobrunner.api.handle import JobHandle
 from jobrunner.api.job import Job
 from jobrunner.protocol.client import JobState, StageStatus
-from jobrunner.testing.local import LocalCluster, descendants, wait_until
+from jobrunner.system import descendants
+from jobrunner.testing.local import LocalCluster, wait_until
 from tests.crash.bad_jobs import Gate, held, large, random_map
 from tests.crash.cluster import Text, check_alone, check_output, cluster_for, make_text
 

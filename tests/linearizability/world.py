@@ -17,8 +17,8 @@ import msgspec
 
 from jobrunner.api.prepare import resolve_settings
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
-from jobrunner.host import process_started
 from jobrunner.protocol.client import MasterInfo
+from jobrunner.system import process_started
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.linearizability.checker import Operation, check
 from tests.linearizability.client import STOP

@@ -211,6 +211,6 @@ def ask_ray(address: str, code: str) -> str:
 
 def gone(pids: list[int]) -> Callable[[], bool]:
     """Whether none of these processes lives, some of which may not be buried yet."""
-    from jobrunner.host import process_alive
+    from jobrunner.system import process_alive
 
     return lambda: not any(process_alive(pid) for pid in pids)

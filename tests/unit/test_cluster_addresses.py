@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobrunner import host
+from jobrunner import system
 from jobrunner.cluster import addresses
 from jobrunner.cluster.addresses import BindAddress, master_address, worker_address
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
@@ -97,7 +97,7 @@ def test_bad_variable_is_refused_by_name(name: str, value: str, said: str) -> No
 
 def test_slots_come_from_settings_then_init_then_the_machine(tmp_path: Path) -> None:
     unsized, sized = cluster_at(tmp_path / "a", "a:1"), cluster_at(tmp_path / "b", "a:1", slots=70)
-    assert unsized.worker_slots(unsized.settings()) == host.processors()
+    assert unsized.worker_slots(unsized.settings()) == system.processors()
     assert sized.worker_slots(sized.settings()) == 70
     assert sized.worker_slots(Settings(worker=WorkerSection(slots=90))) == 90
     both = cluster_at(tmp_path / "c", "127.0.0.1:1", slots=70, settings=Settings(worker=WorkerSection(slots=90)))
@@ -116,7 +116,7 @@ def test_limits_of_the_cgroup_and_its_ancestors_apply(
     for name, text in {**files, "own": own}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(host, "_CGROUPS", tmp_path)
-    monkeypatch.setattr(host, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(system, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(system, "_OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
-    assert (host.processors(), host.machine_bytes()) == (3, 4096)
+    assert (system.processors(), system.machine_bytes()) == (3, 4096)

@@ -19,9 +19,10 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.local import ignored_options
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.host import process_alive, process_started, same_pid_space, this_host
+from jobrunner.host import same_pid_space, this_host
 from jobrunner.raft.store import read_identity
 from jobrunner.spec.settings import ClusterSection, RaftSection, Settings
+from jobrunner.system import process_alive, process_started
 
 
 def make(path: Path, masters: int = 3) -> ClusterDir:

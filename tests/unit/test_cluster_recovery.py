@@ -11,7 +11,6 @@ from jobrunner.cli.app import make_app
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.host import process_started
 from jobrunner.ids import ClientId, Epoch, MemberId
 from jobrunner.master.backup import state_of
 from jobrunner.master.commands import AnyCommand, BeginClient, CommandEntry, RunOperation, StopMaster, encode_entry
@@ -24,6 +23,7 @@ from jobrunner.raft.offline_log import replay
 from jobrunner.raft.ready import HardState, Save
 from jobrunner.raft.store import Store, read_identity
 from jobrunner.spec.settings import ClusterSection, Settings
+from jobrunner.system import process_started
 from jobrunner.worker.directory import open_directory
 
 NOW_MS = 1_800_000_000_000

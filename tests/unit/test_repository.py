@@ -1,9 +1,11 @@
 """The repository keeps its own rules: sizes, words, light imports. import-linter checks the layers."""
 
 import ast
+import os
 import re
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,18 @@ SOURCES = sorted((ROOT / "jobrunner").rglob("*.py"))
 FUNCTION_LINES_MAX = 70
 PAGE_LINES_MAX = 25
 FORBIDDEN_NAMES = re.compile(r"^(utils?|common|helpers?|base|managers?|.*_v2)$")
+LINUX_NAMES = re.compile(
+    r"prctl|mallopt|malloc_trim|waitid|pidfd_\w+|sched_\w+|fdatasync|posix_f\w+|copy_file_range|memfd_create|eventfd|"
+    r"pipe2|epoll|prlimit|sigtimedwait|sigwaitinfo|\w+xattr|unshare|setns|O_(DIRECT|TMPFILE|PATH|NOATIME)|MADV_\w+|"
+    r"SOCK_(SEQPACKET|CLOEXEC|NONBLOCK)|SO_PEERCRED|TCP_(USER_TIMEOUT|KEEPIDLE|CORK|QUICKACK)|F_[GS]ETPIPE_SZ|"
+    r"CLOCK_BOOTTIME|E(REMOTEIO|UCLEAN|NOMEDIUM|NOKEY|BADFD)|linux|psutil|ctypes|fork"
+)
+LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last one is the name of an abstract socket.
+LINUX_ALLOWED = {
+    "cluster/embedded.py": {"fork"},  # These two fork only in processes that `system.start_process` has started.
+    "worker/forkserver.py": {"fork"},
+    "storage/libhdfs.py": {"ctypes"},  # It calls libhdfs, not glibc.
+}
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -50,6 +64,36 @@ def test_a_plain_value_is_a_struct(path: Path) -> None:
             assert re.search(r"field\(.*(repr|init)=False", ast.unparse(node)), f"{node.name} may be a msgspec.Struct"
 
 
+def linux_uses(source: str) -> set[str]:
+    """Return the attributes, imports and strings of a module that need Linux."""
+    found = set()
+    for node in ast.walk(ast.parse(source)):
+        for field in ("attr", "module", "name" if isinstance(node, ast.alias) else "value"):
+            word = getattr(node, field, None)
+            if isinstance(word, str) and (LINUX_NAMES.fullmatch(word) or LINUX_PATHS.match(word)):
+                found.add(word)
+    return found
+
+
+def test_only_the_system_module_needs_linux() -> None:
+    uses = {str(path.relative_to(ROOT / "jobrunner")): linux_uses(path.read_text()) for path in SOURCES}
+    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system.py")
+    assert {name: words for name, words in uses.items() if words} == LINUX_ALLOWED
+
+
+@pytest.mark.parametrize(
+    "use",
+    ["open('/proc/self/stat')", "os.listdir('/sys')", "os.readlink('/proc/self/ns/pid')", "os.waitid", "os.fork()",
+     "ctypes.CDLL(None).prctl", "socket.SOCK_SEQPACKET"],
+)  # fmt: skip
+def test_the_run_without_linux_lacks_its_interfaces(use: str) -> None:
+    """Otherwise the smoke tests of the portable fallback would prove nothing."""
+    env = {**os.environ, "PYTHONPATH": str(ROOT / "tests/without_linux")}
+    command = [sys.executable, "-c", f"import ctypes, os, socket; print('ready'); {use}"]
+    result = subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+    assert (result.returncode, result.stdout) == (1, "ready\n")
+
+
 def test_importing_jobrunner_is_cheap() -> None:
     """A user's module that only names Job would cost half a second in every process."""
     heavy = ["pyarrow", "numpy", "pydantic", "aiohttp", "typer", "rich", "cloudpickle", "asyncio"]
@@ -71,6 +115,8 @@ def test_who_submits_a_job_imports_neither_arrow_nor_pydantic() -> None:
 def test_the_template_of_one_job_imports_no_more_than_most_jobs_need() -> None:
     """On the way to the first map each costs 10 to 70 ms: pyarrow imports the first two in passing (arrow.py)."""
     some = ["numpy.ma", "pyarrow.dataset", "http.client", "fsspec", "asyncio"]
+    if version("numpy").startswith("1."):  # It always imports numpy.ma.
+        some.remove("numpy.ma")
     code = (
         "import jobrunner.worker.forkserver as template, sys; template._import_modules(); "
         f"print([m for m in {some!r} if m in sys.modules])"

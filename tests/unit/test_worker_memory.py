@@ -13,12 +13,12 @@ from worker_fakes import Cluster, FakeJob, failed
 
 import jobrunner.worker.slot  # noqa: F401 - imported before the fork, so that each template starts at once
 from jobrunner import param
-from jobrunner.host import machine_bytes
 from jobrunner.ids import Token
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Failed, MapDone
 from jobrunner.shuffle.reducers import Sum
+from jobrunner.system import machine_bytes
 from jobrunner.worker import memory
 from jobrunner.worker.forkserver import ForkServerHandle
 from jobrunner.worker.memory import GRACE_S, MemoryWatch, Watched

@@ -42,7 +42,7 @@ from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, StorageFail
 from jobrunner.host import is_loopback
 from jobrunner.raft.store import MEMBER_FILE
 from jobrunner.rpc.address import join_address
-from jobrunner.worker.processes import die_with_parent
+from jobrunner.system import parent_death_hook
 
 logger = logging.getLogger(__name__)
 
@@ -322,7 +322,6 @@ class DaemonActor:
         path = os.pathsep.join(entry for entry in sys.path if entry)  # With the entries of Ray's runtime environment.
         env = {**os.environ, "PYTHONHASHSEED": str(file.hash_seed), "PYTHONPATH": path}
         self._log_path().parent.mkdir(mode=0o700, exist_ok=True)
-        parent = os.getpid()
         with self._log_path().open("ab") as log:
             return subprocess.Popen(
                 argv,
@@ -332,5 +331,5 @@ class DaemonActor:
                 env=env,
                 cwd=str(self._home),
                 start_new_session=True,
-                preexec_fn=lambda: die_with_parent(parent),  # noqa: PLW1509 - two system calls, no lock, no import.
+                preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
             )

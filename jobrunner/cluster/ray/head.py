@@ -15,8 +15,8 @@ from typing import Any
 
 from jobrunner.cluster.directory import free_ports
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.host import process_alive, process_started
 from jobrunner.spec.settings import Settings
+from jobrunner.system import process_alive, process_started
 
 _HEAD_S = 120.0  # For a new Ray head to start, on a busy machine.
 _STOP_S = 20.0

@@ -47,10 +47,11 @@ from jobrunner.cluster.ray.placement import (
     ray_ref,
 )
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
-from jobrunner.host import is_loopback, process_started
+from jobrunner.host import is_loopback
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
+from jobrunner.system import process_started
 
 _ANSWER_S = 10.0  # For the status of an actor.
 _STOP_S = 20.0

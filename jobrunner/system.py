@@ -1,0 +1,463 @@
+"""Everything that needs Linux, each with a portable fallback. No other module may use these interfaces.
+
+The fallback needs only POSIX and psutil. Other systems use it, and so does Linux with JOBRUNNER_PORTABLE=1.
+
+                                Linux               fallback
+    new Python process          fork                a fresh interpreter
+    death with the parent       prctl               a watchdog process that reads a pipe from the parent
+    processes and their memory  /proc               psutil
+    limits of a container       cgroups             none
+
+Apple's libraries can crash in a child that was forked after their first use. So the fallback forks only processes that
+`start_process` has started and that have run no user code, as the "forkserver" method of multiprocessing does.
+"""
+
+import contextlib
+import errno
+import fcntl
+import io
+import math
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable
+from functools import cache, lru_cache, partial
+from pathlib import Path
+from typing import Any
+
+LINUX = sys.platform == "linux" and os.environ.get("JOBRUNNER_PORTABLE", "") in ("", "0")
+if not LINUX:
+    try:
+        import psutil
+    except ImportError as error:
+        raise ImportError("off Linux or with JOBRUNNER_PORTABLE, jobrunner needs psutil: pip install psutil") from error
+
+CAN_FORK_USER_CODE = LINUX
+CAN_WATCH_PIPE = LINUX  # Whether the writer of a pipe can see that the reader has read everything.
+REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
+MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in the format of fstab. May be empty.
+
+_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_CHILD_POLL_S = 0.01
+
+_watchdogs: dict[int, int] = {}  # The pipe to the watchdog, by the pid that owns it: a fork needs its own.
+
+
+@cache
+def _libc() -> Any:
+    """Call this before a fork: the loader has a lock, and another thread may hold it during the fork."""
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
+# --- starting and ending processes ------------------------------------------------------------------------------------
+
+
+def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = ()) -> int:
+    """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
+
+    The caller closes its copies of those sockets. The child does not keep the sockets in `close`.
+    """
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if not LINUX:
+        return os.posix_spawn(sys.executable, _python_command(main), {**os.environ, "PYTHONHASHSEED": _hash_seed()})
+    _libc()
+    pid = os.fork()
+    if pid == 0:
+        for sock in close:
+            sock.close()
+        main()
+    return pid
+
+
+def _python_command(main: Callable[[], None]) -> list[str]:
+    """Return the command that runs `main` in a fresh interpreter. Makes the sockets in `main` inheritable."""
+    import pickle
+
+    def pass_socket(sock: socket.socket) -> Any:
+        sock.set_inheritable(True)
+        return _inherit_socket, (sock.fileno(),)
+
+    pickler = pickle.Pickler(data := io.BytesIO())
+    pickler.dispatch_table = {socket.socket: pass_socket}
+    pickler.dump(main)
+    code = f"import sys; sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}; "
+    return [sys.executable, "-c", f"{code}pickle.loads({data.getvalue()!r})()"]
+
+
+def _inherit_socket(fd: int) -> socket.socket:
+    os.set_inheritable(fd, False)
+    return socket.socket(fileno=fd)
+
+
+@cache
+def _hash_seed() -> str:
+    """All children must hash strings alike, as forks do: a retried task must iterate over a set in the same order."""
+    seed = os.environ.get("PYTHONHASHSEED", "")
+    return seed if seed.isdecimal() else str(int.from_bytes(os.urandom(4)))
+
+
+def parent_death_hook() -> Callable[[], None]:
+    """Return a function that a child calls right after the fork, to be killed when this process dies.
+
+    The function takes no lock and imports nothing, so it can be the `preexec_fn` of a subprocess.
+    """
+    parent = os.getpid()
+    if LINUX:
+        arm = partial(_libc().prctl, _PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    else:
+        arm = partial(_register, _watchdog())
+
+    def hook() -> None:
+        arm()
+        if os.getppid() != parent:  # The parent died before the call above.
+            os._exit(1)
+
+    return hook
+
+
+def _watchdog() -> int:
+    """Return the pipe to this process's watchdog. Start the watchdog if there is none, or if it was killed.
+
+    It is a process, because a thread in the child would not survive exec, or run while user code holds the GIL.
+    """
+    import subprocess
+
+    if (pipe := _watchdogs.get(os.getpid())) is not None:
+        try:
+            os.write(pipe, b"\n")
+            return pipe
+        except BrokenPipeError:
+            os.close(_watchdogs.pop(os.getpid()))
+    reader, pipe = os.pipe()
+    detach = ["/bin/sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh"]  # It must not be our child: fork servers kill those.
+    try:
+        null = subprocess.DEVNULL
+        subprocess.call([*detach, *_python_command(_watch)], stdin=reader, stdout=null, stderr=null, process_group=0)
+    except BaseException:
+        os.close(pipe)
+        raise
+    finally:
+        os.close(reader)
+    _watchdogs[os.getpid()] = pipe
+    return pipe
+
+
+def _register(pipe: int) -> None:
+    os.write(pipe, b"%d\n" % os.getpid())
+    os.close(pipe)
+
+
+def _watch() -> None:
+    """Read pids from stdin. It ends when the parent has died: then kill those processes."""
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    watched: list[Any] = []
+    for line in filter(str.strip, sys.stdin):
+        watched = [process for process in watched if process.is_running()]
+        with contextlib.suppress(psutil.Error):
+            watched.append(psutil.Process(int(line)))
+    for process in watched:
+        if process.is_running():  # False if another process has got its pid.
+            kill_group(process.pid)
+
+
+def kill_group(pid: int) -> None:
+    """Kill a child and its process group. The child must not be reaped yet.
+
+    The fallback also kills descendants that have left the group, because nobody can adopt them later.
+    """
+    others = [] if LINUX else descendants(pid)
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+    for each in (pid, *others):  # The child may not have made its group yet.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(each, signal.SIGKILL)
+
+
+def adopt_orphans() -> None:
+    """Become the parent of descendants whose own parent has died. The fallback cannot."""
+    if LINUX:
+        _libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def reap_child(pid: int = -1) -> tuple[int, int] | None:
+    """Reap the child `pid`, or any child, if it is dead, and kill the rest of its process group.
+
+    Return its pid and its exit status, which is negative for a signal. Raises ChildProcessError if there is no child.
+    """
+    status = None
+    if LINUX:  # Kill the group first: until the child is reaped, no other process can get its number.
+        dead = os.waitid(os.P_ALL if pid == -1 else os.P_PID, max(pid, 0), os.WEXITED | os.WNOWAIT | os.WNOHANG)
+        pid = dead.si_pid if dead is not None else 0
+    else:
+        pid, status = os.waitpid(pid, os.WNOHANG)
+    if not pid:
+        return None
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has only zombies.
+        os.killpg(pid, signal.SIGKILL)
+    return pid, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1] if status is None else status)
+
+
+def wait_for_child() -> None:
+    """Wait until a child may have died. Do not reap it."""
+    if not LINUX:
+        time.sleep(_CHILD_POLL_S)
+        return
+    with contextlib.suppress(ChildProcessError):
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
+
+
+def open_pid(pid: int) -> int | None:
+    """Return a descriptor that becomes readable when `pid` dies, or None if the system has none."""
+    if LINUX and hasattr(os, "pidfd_open"):
+        with contextlib.suppress(OSError):
+            return os.pidfd_open(pid)
+    return None
+
+
+# --- inspecting processes ---------------------------------------------------------------------------------------------
+
+
+def _stat(pid: int | str) -> list[str]:
+    """Return the fields of /proc/PID/stat after the name. Raises OSError."""
+    return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+
+
+def process_alive(pid: int) -> bool:
+    """Return whether `pid` is running or stopped. A zombie, which is dead but not yet reaped, is not alive."""
+    if LINUX:
+        try:
+            return _stat(pid)[0] not in ("Z", "X")
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) and os.path.exists("/proc/self/stat"):
+                return False
+    else:
+        with contextlib.suppress(psutil.Error):
+            return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return True
+
+
+def process_started(pid: int) -> int:
+    """Return when `pid` started, in a unit of the system (0 if unknown). Both together identify a process."""
+    if LINUX:
+        with contextlib.suppress(OSError, IndexError, ValueError):
+            return int(_stat(pid)[19])
+    else:
+        with contextlib.suppress(psutil.Error):
+            return int(psutil.Process(pid).create_time() * 1000)
+    return 0
+
+
+def children() -> list[int]:
+    """Return the pids of all children that are not reaped, also of adopted ones. Empty if the system does not tell."""
+    if not LINUX:
+        return [child.pid for child in psutil.Process().children()]
+    try:
+        with open(f"/proc/self/task/{os.getpid()}/children", "rb", buffering=0) as file:
+            return [int(word) for word in file.read().split()]
+    except OSError:
+        return []
+
+
+def descendants(pid: int) -> list[int]:
+    """Return the pids of a process's children, of their children, and so on. Reads the table of all processes."""
+    table = _children_by_parent()
+    pids = list(table.pop(pid, ()))
+    for each in pids:
+        pids += table.pop(each, ())
+    return pids
+
+
+def _children_by_parent() -> dict[int, list[int]]:
+    table: dict[int, list[int]] = {}
+    if LINUX:
+        for name in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):
+                parent = int(_stat(name)[1])
+                table.setdefault(parent, []).append(int(name))
+    else:
+        for pid in filter(None, psutil.pids()):  # On macOS, process 0 is its own parent.
+            with contextlib.suppress(psutil.Error):
+                table.setdefault(psutil.Process(pid).ppid(), []).append(pid)
+    return table
+
+
+@lru_cache(maxsize=1)
+def _children_by_parent_at(second: int) -> dict[int, list[int]]:
+    return _children_by_parent()
+
+
+def recent_children(pid: int) -> list[int]:
+    """Return the children of any process. Cheap enough for each tick: the fallback's answer may be a second old."""
+    if not LINUX:
+        return _children_by_parent_at(int(time.monotonic())).get(pid, [])
+    pids: list[int] = []
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(OSError, ValueError):  # This thread has just ended.
+                with open(f"/proc/{pid}/task/{thread}/children", "rb") as file:
+                    pids += map(int, file.read().split())
+    return pids
+
+
+def thread_count() -> int:
+    """Count the threads of this process, also those that libraries have started."""
+    return len(os.listdir("/proc/self/task")) if LINUX else int(psutil.Process().num_threads())
+
+
+def descriptor_end() -> int:
+    """Return a number above every open descriptor of this process."""
+    try:
+        return max(int(name) for name in os.listdir("/proc/self/fd" if LINUX else "/dev/fd")) + 1
+    except (OSError, ValueError):
+        return os.sysconf("SC_OPEN_MAX")
+
+
+def loaded_library(name: str) -> str | None:
+    """Return the path of a shared library that this process has loaded, such as "libhdfs". The fallback cannot tell."""
+    lines = Path("/proc/self/maps").read_text().splitlines() if LINUX else []
+    return next((line[line.index("/") :] for line in lines if f"/{name}.so" in line), None)
+
+
+# --- memory -----------------------------------------------------------------------------------------------------------
+
+
+def private_bytes(pid: int) -> int:
+    """Return the memory of a process that is not mapped from a file, or 0 if it is gone or not known.
+
+    The fallback counts mapped files too: macOS tells them apart only for root.
+    """
+    if not LINUX:
+        with contextlib.suppress(psutil.Error):
+            return int(psutil.Process(pid).memory_info().rss)
+        return 0
+    try:
+        with open(f"/proc/{pid}/statm", "rb") as file:
+            _, resident, shared, *_ = file.read().split()
+    except (OSError, ValueError):
+        return 0
+    return max(0, int(resident) - int(shared)) * _PAGE_BYTES
+
+
+def keep_heap(free_bytes: int) -> None:
+    """Have glibc's malloc keep up to `free_bytes` of freed memory. Forked children do the same."""
+    if LINUX and hasattr(_libc(), "mallopt"):
+        _libc().mallopt(_M_TRIM_THRESHOLD, free_bytes)
+        _libc().mallopt(_M_MMAP_THRESHOLD, _HEAP_LARGEST_BYTES)
+
+
+def trim_heap() -> None:
+    """Have glibc's malloc return freed memory to the system."""
+    if LINUX and hasattr(_libc(), "malloc_trim"):
+        _libc().malloc_trim(0)
+
+
+# --- the machine ------------------------------------------------------------------------------------------------------
+
+
+def pid_space() -> tuple[str, str]:
+    """Return the boot id and the pid namespace, or empty strings. Processes with equal ones see each other's pids."""
+    if not LINUX:
+        return f"{socket.gethostname()}-{psutil.boot_time():.0f}", ""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip(), os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return "", ""
+
+
+def processors() -> int:
+    """Return the number of CPUs that this process may use: its affinity, or its cgroup's quota, rounded up."""
+    counts = [len(os.sched_getaffinity(0)) if LINUX else os.cpu_count() or 1]
+    for group in _cgroups("cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            if len(numbers := _limits(group, *names)) == 2:
+                counts.append(math.ceil(numbers[0] / numbers[1]))
+    return min(counts)
+
+
+def machine_bytes() -> int:
+    """Return the memory of the machine, or the limit of this process's cgroup if that is less."""
+    try:
+        sizes = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES if LINUX else int(psutil.virtual_memory().total)]
+    except (OSError, ValueError):
+        return 0
+    for group in _cgroups("memory"):
+        sizes += _limits(group, "memory.max") + _limits(group, "memory.limit_in_bytes")
+    return min(sizes)
+
+
+def _cgroups(controller: str) -> list[Path]:
+    """Return the directories of this process's cgroups (v1 and v2) and of their ancestors, whose limits apply too.
+
+    A container may see its own cgroup at the root, so some of the directories may not exist.
+    """
+    if not LINUX:
+        return []
+    groups = [_CGROUPS, _CGROUPS / controller]
+    with contextlib.suppress(OSError):
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or controller in controllers.split(","):
+                own = Path(path.lstrip("/"))
+                groups += [_CGROUPS / (controller if controllers else "") / one for one in (own, *own.parents)]
+    return list(dict.fromkeys(groups))
+
+
+def _limits(group: Path, *names: str) -> list[int]:
+    """Return the positive numbers in files of a cgroup. Without a limit, a file is missing or says "max" or -1."""
+    try:
+        words = [word for name in names for word in (group / name).read_text().split()]
+    except OSError:
+        return []
+    return [int(word) for word in words if word.isdecimal() and int(word)]
+
+
+def uptime() -> float:
+    """Return seconds from a monotonic clock that also counts while the machine sleeps.
+
+    On macOS, CLOCK_MONOTONIC does so, but `time.monotonic` does not.
+    """
+    return time.clock_gettime(time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC)
+
+
+# --- files and sockets ------------------------------------------------------------------------------------------------
+
+
+def sync_data(fd: int) -> None:
+    """Write the data of a file to the disk."""
+    if LINUX:
+        os.fdatasync(fd)
+    elif hasattr(fcntl, "F_FULLFSYNC"):  # On macOS, fsync does not reach the disk.
+        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(fd)
+
+
+def packet_socketpair(packet_bytes: int) -> tuple[socket.socket, socket.socket]:
+    """Return connected sockets that keep the boundaries of packets. In the fallback, a reader sees no end of file."""
+    if LINUX:
+        return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    pair = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    for sock in pair:  # The buffers limit the size of a packet, on macOS to 2 KiB.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * packet_bytes)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * packet_bytes)
+    return pair
+
+
+def limit_unacknowledged(sock: socket.socket, timeout_ms: int) -> None:
+    """Have the kernel end a TCP connection whose data stays unacknowledged for so long. The fallback cannot."""
+    if LINUX:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)

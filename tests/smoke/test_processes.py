@@ -1,0 +1,97 @@
+"""What depends on the operating system. tests/README.md runs these tests with the portable fallback too."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from jobrunner import system
+from jobrunner.testing.local import wait_until
+
+PARENT = """
+import subprocess, sys
+from jobrunner import system
+print(subprocess.Popen(["sleep", "600"], process_group=0, preexec_fn=system.parent_death_hook()).pid, flush=True)
+sys.stdin.read()
+"""
+JOB = """
+import os, subprocess, time
+from pathlib import Path
+from jobrunner import Job, param
+
+def hang(line):
+    helper = subprocess.Popen(["sleep", "600"])
+    Path(param("pids")).write_text(f"{os.getpid()} {helper.pid}\\n")
+    time.sleep(600)
+    yield line, 1
+
+job = Job(map=hang)
+"""
+
+
+def is_gone(process: psutil.Process) -> bool:
+    try:
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.fixture
+def processes() -> Iterator[list[psutil.Process]]:
+    """Processes to kill after the test, in case it fails."""
+    found: list[psutil.Process] = []
+    yield found
+    for process in found:
+        if not is_gone(process):
+            process.kill()
+
+
+def test_stopped_child_dies_with_its_parent_after_exec(processes: list[psutil.Process]) -> None:
+    with subprocess.Popen([sys.executable, "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        processes.append(child := psutil.Process(int(parent.stdout.readline())))
+        assert system.process_alive(child.pid) and system.descendants(parent.pid) == [child.pid]
+        child.suspend()
+        parent.kill()
+    wait_until(lambda: is_gone(child), what="the death of the child")
+    assert not system.process_alive(child.pid)
+
+
+@pytest.mark.parametrize("victims", ["command", "command and its children"])
+def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Process], victims: str) -> None:
+    """The children of the command are the supervisor and the fork server, which otherwise end all other processes."""
+    pids, text, job = tmp_path / "pids", tmp_path / "in.txt", tmp_path / "job.py"
+    text.write_text("a\n")
+    job.write_text(JOB)
+    words = [sys.executable, "-m", "jobrunner", "run", job, text, "--masters", "1", "--param", f"pids={pids}"]
+    with subprocess.Popen(words, env={**os.environ, "TMPDIR": str(tmp_path)}) as run:
+        processes.append(command := psutil.Process(run.pid))
+        try:
+            wait_until(lambda: pids.exists() and pids.read_text().endswith("\n"), timeout_s=200, what="the map task")
+            processes += command.children(recursive=True)
+            slot, helper = map(int, pids.read_text().split())
+            assert {slot, helper} <= {process.pid for process in processes}
+            killed = [command, *(command.children() if victims != "command" else [])]
+            for number in (signal.SIGSTOP, signal.SIGKILL):  # None of them may react to the death of another.
+                for process in killed:
+                    process.send_signal(number)
+        finally:
+            run.kill()
+    spared = helper if system.LINUX and victims != "command" else 0  # The kernel kills only direct children.
+    wait_until(lambda: all(is_gone(each) for each in processes if each.pid != spared), what="the end of all processes")
+
+
+def test_new_processes_hash_strings_alike() -> None:
+    """A task that is retried on another worker must iterate over a set in the same order."""
+    code = (
+        "import os; from functools import partial; from jobrunner import system\n"
+        'main = partial(exec, \'import os; os.write(1, b"%d " % hash("key")); os._exit(0)\', {})\n'
+        "for _ in range(2): os.waitpid(system.start_process(main), 0)"
+    )
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
+    first, second = subprocess.check_output([sys.executable, "-c", code], env=env).split()
+    assert first == second
