@@ -155,13 +155,13 @@ def _summary(done: "MapDone | OutputDone") -> str:
 
 
 def _keep_output(done: "MapDone | OutputDone", home: Path, output: Path) -> None:
-    from jobrunner.commit.paths import staged_name
+    from jobrunner.commit.paths import hidden_name
     from jobrunner.protocol.worker import OutputDone
 
     assert isinstance(done, OutputDone), done
     output.mkdir(parents=True)
     for file in done.files:
-        written = next(home.rglob(staged_name(file.file)))
+        written = next(home.rglob(hidden_name(file.file)))
         (output / file.file).parent.mkdir(exist_ok=True)
         written.rename(output / file.file)
         print(f"{output / file.file}: {file.records} records, {file.bytes} bytes", file=sys.stderr)

@@ -94,8 +94,9 @@ class OutputWriter:
 class AttemptOutput:
     """The files of one attempt. Leaving the context discards them, unless they were sealed."""
 
-    def __init__(self, paths: StagingPaths, path: str, disk: Disk) -> None:
+    def __init__(self, paths: StagingPaths, path: str, disk: Disk, *, hides_parts: bool) -> None:
         self.path = path
+        self._hides_parts = hides_parts
         self._paths = paths
         self._disk = disk
         self._writers: dict[str, tuple[str, OutputWriter]] = {}
@@ -105,7 +106,7 @@ class AttemptOutput:
         """Create a file of the named output. Raises StageGone if the staging directory is gone."""
         assert not self._is_sealed and is_part_name(file_name), file_name
         try:
-            sink = self._disk.open_new(os.path.join(self.path, staged_name(file_name)))
+            sink = self._disk.open_new(os.path.join(self.path, staged_name(file_name, is_hidden=self._hides_parts)))
         except FileNotFoundError as error:
             raise staging_gone(self._paths, self._disk) from error
         writer = OutputWriter(sink, file_name)
@@ -149,7 +150,9 @@ class AttemptOutput:
             self.discard()
 
 
-def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> AttemptOutput:
+def open_attempt(
+    paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int, hides_parts: bool
+) -> AttemptOutput:
     """Make the attempt's directory.
 
     Raises Refused if the directory exists: the attempt ran before, and no path is written twice. Raises StageGone if
@@ -163,4 +166,4 @@ def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: in
     except FileNotFoundError as error:
         raise staging_gone(paths, disk) from error
     failpoint("commit.attempt.mkdir")
-    return AttemptOutput(paths, path, disk)
+    return AttemptOutput(paths, path, disk, hides_parts=hides_parts)

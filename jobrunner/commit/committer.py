@@ -182,7 +182,10 @@ class DirectoryCommitter:
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
         """Begin an attempt. Raises Refused if it has run before, StageGone if the staging directory is gone."""
-        return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)
+        hides = self._plan.output.hides_parts
+        return open_attempt(
+            self.paths, self._disk, partition=partition, attempt=attempt, token=token, hides_parts=hides
+        )
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         """Delete the files of an attempt that has lost or died. Never call this for a winner. Safe to repeat."""
@@ -267,7 +270,10 @@ class ObjectStoreCommitter:
         _set_up(self, lambda: self._retry.run(action, what="set up", url=self._shown), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
-        return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
+        hides = self._plan.output.hides_parts
+        return open_store_attempt(
+            self.paths, self.store, partition=partition, attempt=attempt, token=token, hides_parts=hides
+        )
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         discard_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)

@@ -40,6 +40,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     inputs: list[InputEntry]
     commit: str = "directory"  # How the output is published: a CommitKind.
     not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
+    keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -92,6 +93,7 @@ def make_record(
     inputs: Iterable[InputFile],
     commit: str = "directory",
     not_promised: Sequence[str] = (),
+    hides_parts: bool = False,
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners do not fit into one output."""
     record = CommitRecord(
@@ -103,6 +105,7 @@ def make_record(
         [InputEntry(shown_url(file.url), file.bytes, file.mtime_ns, file.etag) for file in inputs],
         commit,
         list(not_promised),
+        keeps_hidden=hides_parts and commit == "manifest",
     )
     _check_files(record.winners, where=f"the winners of {job}")
     return record
@@ -119,6 +122,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         inputs=plan.inputs,
         commit=plan.output.commit,
         not_promised=plan.output.not_promised,
+        hides_parts=plan.output.hides_parts,
     )
 
 
@@ -176,6 +180,7 @@ def listed_names(data: bytes) -> set[str]:
 
 
 def _part(record: CommitRecord, winner: Winner, file: OutputFile) -> Part:
+    kept = kept_path(record.job, winner, file.file, is_hidden=record.keeps_hidden)
     return Part(
         name=file.file,
         output=file.output,
@@ -185,7 +190,7 @@ def _part(record: CommitRecord, winner: Winner, file: OutputFile) -> Part:
         records=file.records,
         bytes=file.bytes,
         checksum=file.checksum,
-        path=kept_path(record.job, winner, file.file) if record.commit == "manifest" else "",
+        path=kept if record.commit == "manifest" else "",
         types=msgspec.json.decode(file.schema or file.types or b"[]"),
     )
 

@@ -2,13 +2,16 @@
 
     <parent>/<name>                              the output; appears by one rename
     <parent>/.<name>.jr-<job>/                   the staging directory, on the file system of the output
-        attempts/<partition>-<attempt>-<token>/  files of one attempt; the token makes the name unique
+        attempts/<partition>-<attempt>-<token>/  files of one attempt, with hidden names; the token makes it unique
         tmp/<uuid>                               files and directories before they get their names
         commit/<instance>/final/                 files of the winners; becomes the output
         commit/<instance>/old/output/            the output that this job replaces
         COMMIT.json                              the winners
     <parent>/.<name>.jr-<job>-trash/             the staging directory after the job, so that late steps find nothing
     <parent>/.<name>.jr-<job>-check/             the sentinel: an empty directory that the submitter makes
+
+Globs such as `lake/**/*.parquet` enter the staging directory. So a file has its part name there only just before the
+output appears, and a replaced file only until just after. At all other times it has a name that no such glob matches.
 
 Only a host that finds the sentinel sees the same storage as the submitter. If `<parent>` does not exist yet, the
 sentinel is in the nearest directory above it: parents that the submitter made might not be writable for workers.
@@ -31,6 +34,7 @@ from jobrunner.storage.urls import local_path
 SUCCESS = "_SUCCESS"
 BAD_RECORDS = "_bad_records"  # Directory in an output for records that the job left out. Also the name of that output.
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
+HIDDEN_SUFFIX = ".jr"
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
 _STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
@@ -150,6 +154,11 @@ def is_part_name(name: str) -> bool:
     return bool(name) and "/" not in name and "\0" not in name and name[0] not in "._"
 
 
-def staged_name(name: str) -> str:
+def hidden_name(name: str) -> str:
+    """Return a name for an output's file that neither `*.parquet`, `*.csv*` nor `part-*` matches. It has no slash."""
+    return f"_{name.replace('/', '-').replace('.', '_')}{HIDDEN_SUFFIX}"
+
+
+def staged_name(name: str, *, is_hidden: bool) -> str:
     """Return the name of an output's file in the attempt's directory, which has no subdirectories."""
-    return name.replace("/", "-")
+    return hidden_name(name) if is_hidden else name.replace("/", "-")

@@ -15,6 +15,9 @@ cleaned up. The publisher then gets FileNotFoundError and looks again: first at 
 output. If the staging directory is gone at the first look, and the output is not ours at the second, this can never
 change.
 
+Files get their part names by the move into final/. Those of the old output lose them when the rename is durable, and
+not before, because a retraction must be able to put the old output back by one rename.
+
 All this assumes that the host sees the job's storage. The committer proves that before it reports a refusal.
 """
 
@@ -40,13 +43,19 @@ from jobrunner.commit.paths import (
     SUCCESS,
     Instance,
     StagingPaths,
-    attempt_directory,
     staged_name,
 )
-from jobrunner.commit.staging import find_instance, move_to_trash, restore_old_output
+from jobrunner.commit.staging import (
+    find_instance,
+    hide_replaced_output,
+    hide_withdrawn_output,
+    move_to_trash,
+    restore_old_output,
+)
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import JobId
+from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
 
 _ROUNDS_MAX = 20  # A round ends early only if another process got further meanwhile, so a few are enough.
@@ -122,6 +131,8 @@ class Publisher:
         else:
             raise OSError(errno.EAGAIN, "the output keeps changing", self._paths.output)
         self._disk.sync_directory(self._paths.parent)
+        if self._record.if_exists == "replace":
+            hide_replaced_output(self._paths, self._disk)
         failpoint("commit.publish.reported")
 
     def _publish_once(self) -> bool:
@@ -138,8 +149,7 @@ class Publisher:
             return self._refuse_if_removed()
         self._refuse_unless_free(current)
         self._write_record()
-        self._collect_files(instance)
-        self._write_success(instance)
+        self._fill_final(instance)
         if self._record.if_exists == "replace" and not self._move_old_output(current, instance):
             return False
         failpoint("commit.publish.before")
@@ -174,27 +184,34 @@ class Publisher:
         self._disk.sync_directory(self._paths.staging)
         failpoint("commit.record.after")
 
-    def _collect_files(self, instance: Instance) -> None:
-        """Move the winners' files into final/ and check their sizes."""
+    def _fill_final(self, instance: Instance) -> None:
+        """Move the winners' files and _SUCCESS into final/, durably.
+
+        Globs find a file from its move on. So everything that takes time or may fail comes before the first move.
+        """
         directories = self._directories(instance)
         for directory in directories:
             self._make_directory(directory)
         if directories:
             self._disk.sync_directory(instance.final)  # Otherwise a power cut may take a directory and its files.
-        for winner in self._record.winners:
-            for file in winner.files:
-                target = os.path.join(instance.final, file.file)
-                self._move_file(winner, file.file, target, instance)
-                status = self._disk.stat(target)
-                if status is None:
-                    raise FileNotFoundError(errno.ENOENT, "moved on", target)
-                if status.st_size != file.bytes:
-                    what = f"{target} of attempt {_describe(winner)} has {status.st_size} bytes, not {file.bytes}"
-                    raise CorruptData(what, url=target)
-                failpoint("commit.move.one")
-        for directory in directories:
-            self._disk.sync_directory(directory)
+        files = [(winner, file) for winner in self._record.winners for file in winner.files]
+        sources = [self._find_file(winner, file, instance) for winner, file in files]
+        success = self._write_temporary(encode_manifest(make_manifest(self._record)))
+        failpoint("commit.success.temp")
+        for source, (winner, file) in zip(sources, files, strict=True):
+            target = os.path.join(instance.final, file.file)
+            try:
+                if source != target:
+                    self._disk.rename(source, target)
+            except FileNotFoundError:
+                if self._find_file(winner, file, instance) != target:
+                    raise
+            failpoint("commit.move.one")
         failpoint("commit.move.all")
+        self._disk.rename_record(success, os.path.join(instance.final, SUCCESS))
+        for directory in (*directories, instance.final):
+            self._disk.sync_directory(directory)
+        failpoint("commit.success.after")
 
     def _directories(self, instance: Instance) -> set[str]:
         """Return the directories in final/ that winners' files need."""
@@ -207,23 +224,26 @@ class Publisher:
         if self._disk.stat(path) is None:
             rename_unless_occupied(self._disk, self._make_temporary(), path)
 
-    def _move_file(self, winner: Winner, file: str, target: str, instance: Instance) -> None:
-        directory = attempt_directory(partition=winner.partition, attempt=winner.attempt, token=winner.token)
-        source = os.path.join(self._paths.attempts, directory, staged_name(file))
-        try:
-            self._disk.rename(source, target)
-        except FileNotFoundError:
-            # Files move only from source to target. If neither exists, but `final` still does, the file is lost.
-            if self._disk.stat(target) is None and self._disk.stat(instance.final) is not None:
-                what = f"{file}, written and synced by attempt {_describe(winner)}, is neither at {source} nor moved"
-                raise CorruptData(what, url=source) from None
+    def _find_file(self, winner: Winner, file: OutputFile, instance: Instance) -> str:
+        """Return the path of a winner's file, in its attempt's directory or in final/, and check its size.
 
-    def _write_success(self, instance: Instance) -> None:
-        temporary = self._write_temporary(encode_manifest(make_manifest(self._record)))
-        failpoint("commit.success.temp")
-        self._disk.rename_record(temporary, os.path.join(instance.final, SUCCESS))
-        self._disk.sync_directory(instance.final)
-        failpoint("commit.success.after")
+        The file has a hidden name unless an older version has planned the job.
+        """
+        directory = self._paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
+        sources = [os.path.join(directory, staged_name(file.file, is_hidden=is_hidden)) for is_hidden in (True, False)]
+        for path in (*sources, os.path.join(instance.final, file.file)):
+            status = self._disk.stat(path)
+            if status is None:
+                continue
+            if status.st_size != file.bytes:
+                what = f"{path} of attempt {_describe(winner)} has {status.st_size} bytes, not {file.bytes}"
+                raise CorruptData(what, url=path)
+            return path
+        # Files move only from source to target. If neither exists, but `final` still does, the file is lost.
+        if self._disk.stat(instance.final) is None:
+            raise FileNotFoundError(errno.ENOENT, "moved on", instance.final)
+        what = f"{file.file}, written and synced by attempt {_describe(winner)}, is neither in {directory} nor moved"
+        raise CorruptData(what, url=sources[0])
 
     def _move_old_output(self, current: OutputState, instance: Instance) -> bool:
         """Move an old output of ours to old/output, and occupy that path in any case. Return False to look again."""
@@ -235,6 +255,7 @@ class Publisher:
             if inspect_output(instance.old, self._disk).job is None:
                 message = f"{self._paths.output} was changed by somebody else meanwhile"
                 raise CommitRefused(message, url=self._paths.output)  # A retraction puts it back.
+            return True
         occupant = self._make_temporary()
         self._disk.mkdir(os.path.join(occupant, PLACEHOLDER))
         rename_unless_occupied(self._disk, occupant, instance.old)
@@ -276,6 +297,7 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
         prove_access()
     if disk.stat(paths.parent) is not None:
         disk.sync_directory(paths.parent)
+    hide_withdrawn_output(paths, disk)
     failpoint("commit.retract.after")
     return bool(is_published)
 

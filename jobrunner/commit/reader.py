@@ -17,7 +17,7 @@ from jobrunner.commit.store_paths import ROOT
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.ids import JobId
 from jobrunner.storage.filesystem import open_input
-from jobrunner.storage.urls import canonical_url, is_local, refuse_password, shown_url
+from jobrunner.storage.urls import canonical_url, compression_of, is_local, refuse_password, shown_url
 
 
 class Output(msgspec.Struct, frozen=True):
@@ -116,8 +116,8 @@ class Output(msgspec.Struct, frozen=True):
                 pyarrow.table({name: pyarrow.array([], "string") for name in ("key", "value")})
             )
         filesystem, root = url_to_fs(self.url if not is_local(self.url) else f"file://{self.url}")
-        if parts[0].name.endswith(".zst"):
-            filesystem = _unpacking(filesystem)
+        if compression_of(parts[0].name) and not self.path(parts[0]).endswith(".gz"):
+            filesystem = _unpacking(filesystem, parts[0].name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": _arrow_format(parts[0].name, parts[0].types), "filesystem": filesystem, **options}
         if "schema" not in options:
@@ -167,9 +167,11 @@ def _check_kept_files(output: str, manifest: Manifest) -> None:
         raise CorruptData(f"{message}; {manifest.job} failed, or somebody has deleted them", url=output)
 
 
-def _unpacking(filesystem: Any) -> Any:
-    """Wrap a filesystem so that it decompresses files: Arrow recognises .gz, but not .zst. Reads a whole part at
-    once."""
+def _unpacking(filesystem: Any, name: str) -> Any:
+    """Wrap a filesystem so that it decompresses files as the part `name`. Reads a whole part at once.
+
+    Arrow recognises only paths that end in .gz, which a hidden name does not.
+    """
     import pyarrow.fs
 
     from jobrunner.storage.compression import decompressed_blocks
@@ -177,7 +179,7 @@ def _unpacking(filesystem: Any) -> Any:
     class Unpacking(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
         def open_input_file(self, path: str) -> Any:
             with filesystem.open(path, "rb") as file:
-                return pyarrow.BufferReader(b"".join(decompressed_blocks(iter(lambda: file.read(1 << 20), b""), path)))
+                return pyarrow.BufferReader(b"".join(decompressed_blocks(iter(lambda: file.read(1 << 20), b""), name)))
 
     return pyarrow.fs.PyFileSystem(Unpacking(filesystem))
 

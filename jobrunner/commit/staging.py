@@ -10,7 +10,7 @@ import os
 import uuid
 
 from jobrunner.commit.disk import Disk, is_directory, mkdir_unless_there, rename_unless_occupied
-from jobrunner.commit.paths import PLACEHOLDER, Instance, StagingPaths
+from jobrunner.commit.paths import BAD_RECORDS, HIDDEN_SUFFIX, PLACEHOLDER, SUCCESS, Instance, StagingPaths, hidden_name
 from jobrunner.errors import CommitRefused, StageGone
 from jobrunner.failpoints import failpoint
 
@@ -128,6 +128,41 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
                 disk.rename(instance.old, paths.set_aside)
             disk.sync_directory(paths.parent)
     return is_unpublished
+
+
+def hide_replaced_output(paths: StagingPaths, disk: Disk) -> None:
+    """Hide the files of the old output. The caller has found the job's own output, and has made its name durable.
+
+    The old output will never be put back if a listing shows that `final` is gone, as in `restore_old_output`.
+    """
+    with contextlib.suppress(OSError):
+        instance = find_instance(paths, disk)
+        if instance is not None and disk.list(instance.path) == ["old"]:
+            _hide_files(instance.old, disk)
+
+
+def hide_withdrawn_output(paths: StagingPaths, disk: Disk) -> None:
+    """Hide the files in the trash that a publisher had moved into final/. Nobody can publish them any more."""
+    commit = paths.trashed(paths.commit)
+    with contextlib.suppress(OSError):
+        for name in disk.list(commit):
+            _hide_files(Instance(os.path.join(commit, name)).final, disk)
+
+
+def _hide_files(directory: str, disk: Disk) -> None:
+    """Give hidden names to the files of an output that only waits for clean-up. So a failure here is harmless.
+
+    Renaming takes the same time for any size, unlike deleting, and the directory stays occupied.
+    """
+    if not is_directory(disk.stat(directory)):  # Never follow a link.
+        return
+    for name in disk.list(directory):
+        path = os.path.join(directory, name)
+        if name == BAD_RECORDS:
+            _hide_files(path, disk)
+        elif name not in (SUCCESS, PLACEHOLDER) and not name.endswith(HIDDEN_SUFFIX):
+            with contextlib.suppress(FileNotFoundError):  # Another process was faster.
+                disk.rename(path, os.path.join(directory, hidden_name(name)))
 
 
 def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:

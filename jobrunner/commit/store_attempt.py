@@ -14,7 +14,7 @@ from types import TracebackType
 import msgspec
 
 from jobrunner.commit.attempt import OutputWriter
-from jobrunner.commit.paths import is_part_name
+from jobrunner.commit.paths import hidden_name, is_part_name
 from jobrunner.commit.store_paths import StorePaths
 from jobrunner.errors import Refused, StageGone
 from jobrunner.failpoints import failpoint
@@ -32,8 +32,10 @@ _sealed = msgspec.json.Decoder(dict[str, Staged])
 class StoreAttempt:
     """The files of one attempt. Leaving the context discards them, unless they were sealed."""
 
-    def __init__(self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:
-        self._paths, self._store = paths, store
+    def __init__(
+        self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
+    ) -> None:
+        self._paths, self._store, self._hides_parts = paths, store, hides_parts
         self._partition, self._attempt, self._token = partition, attempt, token
         self._writers: dict[str, tuple[str, OutputWriter, Sink]] = {}
         self._is_sealed = False
@@ -41,10 +43,11 @@ class StoreAttempt:
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file of the named output."""
         assert not self._is_sealed and is_part_name(file_name), file_name
-        source = f"{self._paths.data(**self._identity)}/{file_name}"
+        name = hidden_name(file_name) if self._hides_parts else file_name
+        source = f"{self._paths.data(**self._identity)}/{name}"
         metadata = {JOB: self._paths.job, TOKEN: str(self._token)}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
-        self._store.put(f"{self._paths.attempt(**self._identity)}/{file_name}.begun", _encode(sink.staged))
+        self._store.put(f"{self._paths.attempt(**self._identity)}/{name}.begun", _encode(sink.staged))
         writer = OutputWriter(sink, file_name)
         self._writers[file_name] = (output, writer, sink)
         failpoint("commit.attempt.mkdir")
@@ -88,7 +91,7 @@ class StoreAttempt:
 
 
 def open_store_attempt(
-    paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
+    paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
 ) -> StoreAttempt:
     """Begin an attempt. Raises StageGone if the job is over, Refused if this attempt has run before."""
     if store.head(paths.marker) is None:
@@ -97,7 +100,7 @@ def open_store_attempt(
     data = uuid.uuid4().hex.encode()
     if not store.create(claim, data) and store.read(claim)[0] != data:
         raise Refused(f"{claim} exists: this attempt has run before")
-    return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token)
+    return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token, hides_parts=hides_parts)
 
 
 def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:

@@ -7,7 +7,7 @@
     SUBMITTED                                the sentinel: only who finds it sees the same store as the submitter
     STAGE.json                               what set-up reserved; a step that does not find this file is late
     attempts/<partition>-<attempt>-<token>/  `claim`; `<file>.begun`, to withdraw a file; `sealed.json`, to release it
-    data/<partition>-<attempt>-<token>/      files before they are moved; with `manifest` they stay here
+    data/<partition>-<attempt>-<token>/      files with hidden names, until they move; with `manifest` they stay here
     COMMIT.json                              the winners
     REPLACED.json                            manifest of the output that this job replaces
     SUCCESS                                  _SUCCESS before it is moved
@@ -15,7 +15,7 @@
 
 import msgspec
 
-from jobrunner.commit.paths import SUCCESS, attempt_directory
+from jobrunner.commit.paths import SUCCESS, attempt_directory, hidden_name
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.worker import Winner
@@ -88,10 +88,10 @@ class StorePaths(msgspec.Struct, frozen=True):
         return StorePaths(self.url, self.output, job)
 
 
-def kept_path(job: JobId, winner: Winner, file: str) -> str:
+def kept_path(job: JobId, winner: Winner, file: str, *, is_hidden: bool) -> str:
     """Return the final path of a file of a `manifest` output, relative to the output."""
     directory = attempt_directory(partition=winner.partition, attempt=winner.attempt, token=winner.token)
-    return f"{ROOT}/{job}/data/{directory}/{file}"
+    return f"{ROOT}/{job}/data/{directory}/{hidden_name(file) if is_hidden else file}"
 
 
 def check_store_url(url: str) -> None:

@@ -204,7 +204,8 @@ class StorePublisher:
     def _release_file(self, winner: Winner, file: OutputFile, staged: Staged | None) -> None:
         target = self._paths.part(file.file)
         if self._is_manifest:
-            head = self._store.head(self._paths.part(kept_path(self._record.job, winner, file.file)))
+            path = kept_path(self._record.job, winner, file.file, is_hidden=self._record.keeps_hidden)
+            head = self._store.head(self._paths.part(path))
         else:
             head = self._store.head(target)
             if not self._is_ours(head, winner):

@@ -247,7 +247,7 @@ def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", c
     if compression != "none" and not isinstance(spec.output_format, Text | Lines | Csv | JsonLines):
         raise SpecError(f"output.compression: found {compression} with {spec.output_format}, allowed: only with lines")
     extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
-    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True)
+    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True, hides_parts=True)
     if capabilities is None:
         return plan
     return msgspec.structs.replace(

@@ -91,6 +91,7 @@ class OutputPlan(PlanValue, frozen=True):
     can_withdraw: bool = True
     not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
     has_sentinel: bool = False  # The submitter has made the sentinel (see commit/paths.py). Older clients make none.
+    hides_parts: bool = False  # Attempts write files under hidden names. Older workers could not publish those.
 
 
 class ShufflePlan(PlanValue, frozen=True):

@@ -52,7 +52,7 @@ class Replay(msgspec.Struct):
         Raises any error of the job's functions, and of importing, reading and writing.
         """
         output = msgspec.structs.replace(
-            plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False
+            plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False, hides_parts=True
         )
         plan = msgspec.structs.replace(plan, output=output)
         self._specs = {spec.name: spec for spec in plan.stages}

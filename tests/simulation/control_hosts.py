@@ -131,7 +131,9 @@ class DiskOutputs(Outputs):
 
     def _committer(self, id: JobId, disk: Any = None, *, stop_before: str = "") -> DirectoryCommitter:
         job = self._world.job(id)
-        output = OutputPlan(job.output, "replace" if job.replace else "error", Text(), "", has_sentinel=True)
+        output = OutputPlan(
+            job.output, "replace" if job.replace else "error", Text(), "", has_sentinel=True, hides_parts=True
+        )
         disk = disk or _HostDisk(self._disk, stop_before)
         return DirectoryCommitter(CommitPlan(id, output, [], 3, 1), disk=disk, sleep=lambda seconds: None)
 

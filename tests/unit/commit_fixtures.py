@@ -21,7 +21,7 @@ def make_plan(
     number: int, url: str, if_exists: IfExists = "error", commit: CommitKind = "directory", **capabilities: bool
 ) -> CommitPlan:
     """The plan of a job with one input file. `capabilities` are those of OutputPlan: `can_swap` and others."""
-    output = OutputPlan(url, if_exists, Text(), ".txt", commit, **capabilities)
+    output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
     return CommitPlan(job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], 3, 500)
 
 

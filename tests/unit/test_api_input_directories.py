@@ -168,7 +168,7 @@ def test_parts_that_only_the_manifest_names_are_read() -> None:
     try:
         run_job(make_store_commit(store, 1, path=path))
         parts = read("memory:///kept", "")
-        assert [part.rpartition("/")[2] for part in parts] == ["part-00000.txt", "part-00001.txt"]
+        assert [part.rpartition("/")[2] for part in parts] == ["_part-00000_txt.jr", "_part-00001_txt.jr"]
         assert read("memory:///kept", "out", "") == parts
         store.delete(f"/kept/{parts[1]}")
         with pytest.raises(SpecError, match=r"part-00001\.txt is missing"):

@@ -62,7 +62,7 @@ def test_what_is_sealed_is_described_by_size_records_and_checksum(tmp_path: Path
         OutputFile("bad", "bad-00000.txt", 0, 0, "crc32:00000000"),
         OutputFile("main", "part-00000.txt", 6, len(data), f"crc32:{zlib.crc32(data):08x}"),
     ]
-    assert (Path(attempt.path) / "part-00000.txt").read_bytes() == data
+    assert (Path(attempt.path) / "_part-00000_txt.jr").read_bytes() == data
     assert writer.closed and side.closed
 
 

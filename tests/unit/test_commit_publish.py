@@ -232,7 +232,7 @@ def test_a_lost_winner_is_damage_and_not_a_new_run(output: Path) -> None:
     """It was synced and sealed: that it is gone means the disk, or somebody, lost it."""
     commit = make_commit(output)
     winners = prepare(commit)
-    os.unlink(os.path.join(commit.paths.attempt(partition=1, attempt=0, token=101), "part-00001.txt"))
+    os.unlink(os.path.join(commit.paths.attempt(partition=1, attempt=0, token=101), "_part-00001_txt.jr"))
     with pytest.raises(CorruptData, match="attempt 0 of partition 1"):
         commit.publish(winners)
     assert not output.exists()
@@ -242,7 +242,7 @@ def test_a_winner_of_another_size_is_damage(output: Path) -> None:
     """_SUCCESS would promise bytes that are not there."""
     commit = make_commit(output)
     winners = prepare(commit)
-    path = os.path.join(commit.paths.attempt(partition=0, attempt=0, token=100), "part-00000.txt")
+    path = os.path.join(commit.paths.attempt(partition=0, attempt=0, token=100), "_part-00000_txt.jr")
     os.truncate(path, 3)
     with pytest.raises(CorruptData, match="has 3 bytes, not"):
         commit.publish(winners)
