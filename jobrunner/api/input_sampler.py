@@ -5,7 +5,8 @@ positions are not random, so a job that is submitted again under its id has the 
 """
 
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, cast
 
@@ -23,13 +24,13 @@ from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.input_formats import BatchSource, RecordSource, open_batches, open_records
 from jobrunner.storage.listing import Listing
 from jobrunner.worker.context import Task, running
-from jobrunner.worker.inputs import split_info
+from jobrunner.worker.inputs import MapInput, split_info
 from jobrunner.worker.map_task import MapRunner
 from jobrunner.worker.user_code import original_error, summary
 
 SAMPLES = 128
 SAMPLE_BYTES = 16_384
-_ROWS_MAX = 2_000  # Records of one sample. In a Parquet file, a sample is a row group.
+SAMPLE_ROWS_MAX = 2_000  # Records of one sample. In a Parquet file, a sample is a row group.
 _KEYS_MAX = 200_000
 
 
@@ -50,13 +51,27 @@ def sample_cuts(
     """
     whole_files = whole_files or isinstance(plan.format, Parquet)
     pieces = plan_samples([file.bytes for file in listing.files], whole_files=whole_files)
+    open_sample = partial(_SampledInput, plan, listing, pieces)
+    return cuts_of_sample(step, plan, open_sample, reducers=reducers, job=job, params=params)
+
+
+def cuts_of_sample(
+    step: Step,
+    plan: InputPlan,
+    open_sample: Callable[[Task, BadRecords], MapInput],
+    *,
+    reducers: int,
+    job: JobId,
+    params: dict[str, str],
+) -> list[bytes]:
+    """Map a sample in one task, and return the cut points of its keys. Raises SpecError."""
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
             with running(task):
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                mapped = MapRunner(_SampledInput(plan, listing, pieces, task, bad), ready_map(step), task)
-                keys = list(islice(mapped_keys(mapped), _KEYS_MAX))
+                mapped = MapRunner(open_sample(task, bad), ready_map(step), task)
+                keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
     except Exception as caught:
         error = original_error(caught)
         if isinstance(error, JobrunnerError):
@@ -128,7 +143,7 @@ class _FirstRecords:
 
 
 def _first(parts: Iterable[Any]) -> Iterator[Any]:
-    left = _ROWS_MAX
+    left = SAMPLE_ROWS_MAX
     for part in parts:
         yield part[:left]
         left -= len(part)
@@ -136,7 +151,7 @@ def _first(parts: Iterable[Any]) -> Iterator[Any]:
             break
 
 
-def mapped_keys(source: MapRunner) -> Iterator[bytes]:
+def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
     """Yield the encoded keys of all pairs that a map function gives.
 
     Raises UnsupportedKey, BadPair, and the function's own errors.

@@ -113,7 +113,7 @@ class Job:
                    JsonLines, Parquet, SequenceFile.
     output_format: "text" writes key, tab, value. Or "lines", "csv", "jsonl", "parquet", "arrow".
     steps:         [Step(...), Step(...)] instead of the functions. `map` of a later step gets the (key, value) pairs of
-                   the step before, in the order of their keys.
+                   the step before. Each task gets one part of them, in key order.
     inputs:        [Input(...), ...]: files that the job always reads, each with its own format or map function.
     files:         Files that the functions need. `open("stop.txt")` finds "data/stop.txt"; "PATH#NAME" renames it.
                    Relative paths begin in the current directory or beside the job file.

@@ -45,11 +45,7 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30) -> bytes:
     Raises SpecError with the name of a function that cannot be pickled, or of files that are too large.
     """
     try:
-        first, *later = map(_code_of, job.chain)
-        maps = tuple(source.map for source in job.sources)
-        if len(set(map(id, maps))) > 1:
-            first = msgspec.structs.replace(first, maps=maps)
-        pickled = pickle_code([first, *later])
+        pickled = pickle_code(step_codes(job))
     except Exception as error:  # Any: pickling runs __reduce__ and __getstate__ of the user's classes.
         raise _unpicklable(job, error) from error
     modules, installed = find_modules(pickled)
@@ -91,6 +87,15 @@ def _texts(pickled: Pickled, modules: list[ModuleSource]) -> dict[str, str]:
     files = {code.co_filename for code in pickled.codes}
     texts = {file: "".join(linecache.getlines(file)) for file in sorted(files - known) if not is_installed(file)}
     return {file: text for file, text in texts.items() if text}
+
+
+def step_codes(job: Job) -> list[StepCode]:
+    """Return the functions of each step."""
+    first, *later = map(_code_of, job.chain)
+    maps = tuple(source.map for source in job.sources)
+    if len(set(map(id, maps))) > 1:
+        first = msgspec.structs.replace(first, maps=maps)
+    return [first, *later]
 
 
 def _code_of(step: Step) -> StepCode:

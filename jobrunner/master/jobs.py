@@ -29,7 +29,7 @@ from jobrunner.protocol.client import (
     SubmitJob,
 )
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
-from jobrunner.spec.file_counts import BAD_RECORDS
+from jobrunner.spec.file_counts import too_many_bad_records
 
 CAUSE_CHARS_MAX = 500
 ALONE_AFTER_LOSSES = 2
@@ -345,11 +345,7 @@ class JobRecord(msgspec.Struct):
 
     def bad_records_error(self) -> str:
         """Return the error message if the job has left out more records than it may, else ""."""
-        count, allowed = self.counters.get(BAD_RECORDS.total, 0), self.submit.bad_records_max
-        if not 0 < allowed < count:
-            return ""
-        text = f"{count} bad records ({BAD_RECORDS.shown(self.counters)}), more than input.bad_records_max = {allowed}"
-        return f"{text}; the attempts' logs tell what is wrong with them"
+        return too_many_bad_records(self.counters, self.submit.bad_records_max)
 
     def reason(self) -> str:
         """Explain the phase that the job has just reached, or return "" if the phase explains itself."""

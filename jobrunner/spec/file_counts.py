@@ -54,6 +54,15 @@ def surplus(job: Mapping[str, int], task: Mapping[str, int]) -> set[str]:
     return UNDECODABLE.surplus(job, task) | BAD_RECORDS.surplus(job, task)
 
 
+def too_many_bad_records(counters: Mapping[str, int], allowed: int) -> str:
+    """Return the error message if a job has left out more records than it may, else "". `allowed` 0 is no limit."""
+    count = counters.get(BAD_RECORDS.total, 0)
+    if not 0 < allowed < count:
+        return ""
+    text = f"{count} bad records ({BAD_RECORDS.shown(counters)}), more than input.bad_records_max = {allowed}"
+    return f"{text}; the attempts' logs tell what is wrong with them"
+
+
 def closing_lines(counters: Mapping[str, int], *, output_stays: bool = True) -> Iterator[str]:
     """Yield messages about bad input for the user of a job that has succeeded.
 

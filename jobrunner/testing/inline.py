@@ -1,53 +1,61 @@
-"""run_inline: runs a job in this process, with the real shuffle, for quick tests of its functions."""
+"""run_inline: runs a job in this process, for quick tests of its functions.
+
+    Job ──► the client's checks and planner ──► JobPlan ──► the workers' map and reduce attempts, one after another
+
+Only the two ends differ from a real run: splits are lists of records, and parts are kept as lists of pairs.
+"""
 
 import logging
+import random
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from jobrunner.api.input_sampler import mapped_keys
-from jobrunner.api.job import Job, Step
-from jobrunner.api.side_files import read_side_files
-from jobrunner.ids import AttemptId, JobId, StageName, Token, job_id_from_number
-from jobrunner.planner.build import plan_shuffle
-from jobrunner.protocol.client import without_phases
-from jobrunner.shuffle.blocks import read_partition_bytes
-from jobrunner.shuffle.buffer import unzip
-from jobrunner.shuffle.columns import make_rows, value_column
-from jobrunner.shuffle.groups import ReadOnce
-from jobrunner.shuffle.keys import UnsupportedKey, encode_key, encode_keys
-from jobrunner.shuffle.partition import HASH_VERSION
-from jobrunner.shuffle.reduce import pairs_of
-from jobrunner.shuffle.runs import BytesRun
-from jobrunner.shuffle.total_order import TotalOrder, cut_points
-from jobrunner.shuffle.user_function import BadPair, combiner_of, function_name, ready_map
-from jobrunner.shuffle.writer import MapOutputWriter
-from jobrunner.spec.formats import Text
+import msgspec
+import numpy.random
+
+from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
+from jobrunner.api.job import Job
+from jobrunner.api.pickling import pack_job, step_codes
+from jobrunner.api.prepare import HASH_VERSION, check, make_request
+from jobrunner.commit.attempt import OutputWriter
+from jobrunner.commit.committer import AttemptFiles
+from jobrunner.errors import Fatal, SpecError
+from jobrunner.ids import AttemptId, job_id_from_number
+from jobrunner.planner.build import build_plan, input_plans
+from jobrunner.planner.code_bundle import open_code
+from jobrunner.planner.plan import JobPlan, blob_hash
+from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import OutputDone, Start
+from jobrunner.shuffle.decorators import takes_blocks
+from jobrunner.shuffle.keys import UnsupportedKey, encode_key
+from jobrunner.shuffle.total_order import TotalOrder
+from jobrunner.spec.file_counts import too_many_bad_records
 from jobrunner.spec.params import unread_warnings
-from jobrunner.spec.plan_values import InputPlan
-from jobrunner.spec.settings import LimitsSection, Settings, ShuffleSection
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.bad_records import BadRecords
-from jobrunner.storage.input_formats import BatchSource, RecordSource
+from jobrunner.storage.listing import Listing
 from jobrunner.storage.object_reuse import copy_if_mutable
-from jobrunner.storage.text_writer import BadOutput, as_pair
+from jobrunner.storage.text_writer import as_pair
 from jobrunner.storage.value_batches import batches_of
-from jobrunner.worker.context import SplitInfo, Task, running
-from jobrunner.worker.map_task import MapRunner
-from jobrunner.worker.reduce_task import CurrentKey, reduced_pairs
+from jobrunner.worker.context import SplitInfo, Task, is_built_in
+from jobrunner.worker.inputs import MapInput
+from jobrunner.worker.job_code import JobCode
+from jobrunner.worker.replay import LocalAttempts
 from jobrunner.worker.side_files import files_here
-from jobrunner.worker.user_code import name_function_in_errors
+from jobrunner.worker.task_storage import TaskStorage
 
 logger = logging.getLogger(__name__)
 
-_SPLIT = SplitInfo("<records>", 0, 0)
-_JOB: JobId = job_id_from_number(0)
-_MAP, _REDUCE = StageName("map"), StageName("reduce")
-_SHUFFLE = plan_shuffle(
-    Settings(shuffle=ShuffleSection(compression="none")), reducers=1, hash_version=HASH_VERSION
-)  # Callers pass the number of reducers themselves.
+Pairs = list[tuple[Any, Any]]
+
+_URL = "<records>"
+_JOB = job_id_from_number(0)  # Tasks are seeded from it, so each call gets the same random numbers.
+_SETTINGS = Settings(input=InputSection(split_files_max=1))
 
 
 def run_inline(
@@ -56,171 +64,172 @@ def run_inline(
     *,
     params: Mapping[str, object] | None = None,
     mappers: int = 2,
-    reducers: int = 2,
+    reducers: int | None = None,
     counters: dict[str, int] | None = None,
-) -> list[tuple[Any, Any]]:
+) -> Pairs:
     """Run `job` on `records` in this process, and return the output pairs.
 
         assert run_inline(job, ["a b", "b"]) == [("a", 1), ("b", 2)]
 
-    The pairs are in the order of their keys, or of the records if the job has no reduce.
-
-    records:  What the input format would give to `map`, such as lines. If `Job.inputs` have several map functions: one
-              list for each of them.
+    records:  What the input format would give to `map`, such as lines. If `Job.inputs` have several map functions or
+              formats: one list for each input.
     params:   {"name": value}, which the functions read with `param("name")`.
-    mappers, reducers: Number of tasks. There are two of each, so that the test finds functions that only work if one
-              task sees everything.
-    counters: A dict that gets the values of the job's counters.
+    mappers:  Number of splits of each input. They are consecutive, and the first ones have len(records) / mappers
+              records, rounded up. The default finds functions that only work if one task sees everything.
+    reducers: Number of reduce tasks. The pairs come part by part, exactly as a real run with this number writes them.
+              None: two tasks, and the pairs of a last step with a reduce are sorted by key.
+    counters: A dict that gets the counters that the functions have counted.
 
-    Raises what the functions raise. Unlike in a cluster, all tasks share the globals of this process.
+    Raises what the functions raise, and the errors with which a real run would refuse or fail the job.
+    Unlike in a cluster, all tasks share the globals of this process. The global random generators keep their state.
     """
-    with files_here(read_side_files(job, bytes_max=LimitsSection().job_bytes_max)):
-        return _InlineJob(job, params or {}, mappers, reducers, counters if counters is not None else {}).run(records)
+    splits = _cut_splits(job, records, max(1, mappers))
+    packed = pack_job(job, bytes_max=_SETTINGS.limits.job_bytes_max)
+    lists = _Lists([split for _, split in splits], job)
+    with (
+        _random_state_kept(),
+        files_here(open_code(packed).files),
+        tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
+    ):
+        plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
+        totals = _run_all(LocalAttempts(JobCode(plan, "", step_codes(job)), Path(home), storage=lists), plan)
+    if message := too_many_bad_records(totals, plan.input.bad_records_max):
+        raise Fatal(message)
+    for warning in unread_warnings(totals):
+        logger.warning("%s", warning)
+    if counters is not None:
+        counters.update({name: counters.get(name, 0) + n for name, n in totals.items() if not is_built_in(name)})
+    pairs = [pair for _, part in sorted(lists.parts.items()) for pair in part]
+    if reducers is None and job.chain[-1].reduce is not None:
+        with suppress(UnsupportedKey):  # The keys of the output may have any type.
+            return sorted(pairs, key=lambda pair: encode_key(pair[0]))
+    return pairs
 
 
-class _InlineJob:
-    """One call of run_inline: the settings, counters and bad records that all its tasks share."""
-
-    def __init__(
-        self, job: Job, params: Mapping[str, object], mappers: int, reducers: int, counters: dict[str, int]
-    ) -> None:
-        self._job = job
-        self._params = {name: str(value) for name, value in params.items()}
-        self._mappers, self._reducers = max(1, mappers), reducers
-        self._counters = counters
-        self._all_counters: Counter[str] = Counter()  # With the internal ones.
-        self._split: SplitInfo | None = _SPLIT
-        self._bad = BadRecords(InputPlan(Text(), "strict", 0, on_error=job.on_error))
-
-    def run(self, records: Iterable[Any]) -> list[tuple[Any, Any]]:
-        inputs = [(self._job.first, list(records))]
-        if not self._job.reads_alike:
-            steps = [replace(self._job.first, map=cast(Any, source.map)) for source in self._job.sources]
-            inputs = [(step, list(some)) for step, some in zip(steps, records, strict=True)]
-        for step in self._job.chain[1:]:
-            inputs = [(step, _stored(self._run_step(inputs)))]
-            self._split = None
-        pairs = self._run_step(inputs)
-        for warning in unread_warnings(self._all_counters):
-            logger.warning("%s", warning)
-        return pairs
-
-    def _run_step(self, inputs: list[tuple[Step, list[Any]]]) -> list[tuple[Any, Any]]:
-        """Run one step. Each input has its records, and the step with the map function for them."""
-        step = inputs[0][0]
-        tasks = [(each, share) for each, records in inputs for share in _shares(records, self._mappers)]
-        with tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as name:
-            scratch = Path(name)
-            if step.reduce is None:
-                return [
-                    pair
-                    for number, (each, share) in enumerate(tasks)
-                    for pair in self._map_to_output(each, share, self._task(_MAP, number, scratch))
-                ]
-            cuts = self._cut_points(tasks, scratch) if isinstance(step.partition, TotalOrder) else None
-            blocks = [
-                self._map_to_block(each, share, self._task(_MAP, number, scratch), scratch, cuts)
-                for number, (each, share) in enumerate(tasks)
-            ]
-            pairs: list[tuple[Any, Any]] = []
-            for partition in range(self._reducers):
-                pairs += self._reduce(step, blocks, self._task(_REDUCE, partition, scratch), scratch)
-        return sorted(pairs, key=lambda pair: encode_key(pair[0])) if _are_sortable(pairs) else pairs
-
-    def _task(self, stage: StageName, partition: int, scratch: Path) -> Task:
-        split = self._split if stage == _MAP else None
-        return Task(AttemptId(_JOB, stage, partition, 0), self._params, f"{scratch}/{stage}-{partition}", split)
-
-    def _mapper(self, step: Step, records: list[Any], task: Task) -> MapRunner:
-        function = ready_map(step)
-        return MapRunner(_RecordInput(records, self._bad, blocks=function.blocks), function, task)
-
-    def _cut_points(self, tasks: list[tuple[Step, list[Any]]], scratch: Path) -> list[bytes]:
-        """Return where partitions begin for TotalOrder(). The sample is the whole input."""
-        keys: list[bytes] = []
-        for number, (step, records) in enumerate(tasks):
-            with running(self._task(_MAP, number, scratch / "sample")) as task:
-                keys += mapped_keys(self._mapper(step, records, task))
-        return cut_points(keys, self._reducers)
-
-    def _map_to_output(self, step: Step, records: list[Any], task: Task) -> list[tuple[Any, Any]]:
-        with running(task):
-            mapper = self._mapper(step, records, task)
-            with mapper.locate_errors():
-                pairs = _copy_pairs(mapper.pairs())
-        self._add_counters(task)
-        return pairs
-
-    def _map_to_block(
-        self, step: Step, records: list[Any], task: Task, scratch: Path, cuts: list[bytes] | None
-    ) -> Path:
-        path = scratch / f"{task.partition}.jrb"
-        spills = scratch / f"spill-{task.partition}"
-        spills.mkdir()
-        with running(task):
-            writer = MapOutputWriter(
-                spills,
-                path,
-                task.attempt_id,
-                Token(task.partition + 1),
-                self._reducers,
-                _SHUFFLE,
-                combiner_of(step),
-                None if isinstance(step.partition, TotalOrder) else step.partition,
-                sort_values=step.sort_values,
-                cuts=cuts,
-            )
-            self._mapper(step, records, task).write_to(writer)
-            writer.finish()
-        self._add_counters(task)
-        return path
-
-    def _reduce(self, step: Step, blocks: list[Path], task: Task, scratch: Path) -> list[tuple[Any, Any]]:
-        merges = scratch / f"merge-{task.partition}"
-        merges.mkdir()
-        runs = [BytesRun(read_partition_bytes(block, task.partition), str(block)) for block in blocks]
-        name = f"reduce function {function_name(step.reduce)}"
-        with running(task), name_function_in_errors(name, BadOutput, BadPair):
-            pairs = reduced_pairs(runs, step.reduce, _SHUFFLE, merges, task, CurrentKey(), sort_values=step.sort_values)
-            copied = _copy_pairs(pairs)
-        self._add_counters(task)
-        return copied
-
-    def _add_counters(self, task: Task) -> None:
-        counted = task.counted()
-        self._all_counters.update(counted)
-        for name, amount in without_phases(counted).items():
-            self._counters[name] = self._counters.get(name, 0) + amount
+def _cut_splits(job: Job, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
+    """Return the records of each split, with the index of its input. Raises SpecError."""
+    inputs = [list(records)] if job.reads_alike else [list(some) for some in records]
+    if not job.reads_alike and len(inputs) != len(job.sources):
+        raise SpecError(f"records: found {len(inputs)} lists, allowed: {len(job.sources)}, one for each of Job.inputs")
+    splits = []
+    for source, some in enumerate(inputs):
+        size = -(-len(some) // mappers) or 1
+        splits += [(source, some[start : start + size]) for start in range(0, size * mappers, size)]
+    return splits
 
 
-class _RecordInput:
-    """A list of records as the input of a map attempt. With `blocks`, batches are lines as bytes."""
+def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, object] | None, reducers: int) -> JobPlan:
+    """Plan the job as a client does, with one file for each split. Raises SpecError."""
+    request = make_request(
+        job,
+        input=_URL if job.reads_alike else (),
+        output=_URL,
+        reducers=reducers if any(step.reduce is not None for step in job.chain) else None,
+        params=params,
+        job_id=_JOB,
+    )
+    spec = check(job, request, _SETTINGS)
+    cuts = None
+    if isinstance(job.first.partition, TotalOrder):
+        reading = input_plans(spec, _SETTINGS)[0]
+        cuts = cuts_of_sample(job.first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
+    files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
+    return build_plan(
+        spec, Listing(files), _SETTINGS, code=blob_hash(b""), output_url=_URL, hash_version=HASH_VERSION, cuts=cuts
+    )
+
+
+def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
+    """Run each task, stage by stage, and return the sums of all counters.
+
+    As in a cluster, a table is written again if a later one has widened the schema (master/schemas.py).
+    """
+    totals: Counter[str] = Counter()
+    schema, tables = "", {}
+    for stage in plan.stages:
+        for partition in range(stage.tasks):
+            attempt = AttemptId(plan.job, stage.name, partition, 0)
+            done = attempts.run(attempt, schema=schema)
+            totals.update(done.counters)
+            for file in done.files if isinstance(done, OutputDone) else ():
+                if file.schema:  # The writer has widened the schema that it was given, or has raised.
+                    schema = tables[attempt] = file.schema
+    for attempt, written in tables.items():
+        if written != schema:
+            attempts.run(msgspec.structs.replace(attempt, attempt=1), schema=schema)
+    return totals
+
+
+@contextmanager
+def _random_state_kept() -> Iterator[None]:
+    """Restore the global generators, which each task seeds."""
+    python_state, numpy_state = random.getstate(), numpy.random.get_state(legacy=False)
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        numpy.random.set_state(numpy_state)
+
+
+class _Lists(TaskStorage):
+    """Reads splits from lists of records. Keeps the pairs of each part in `parts`, and drops its bytes."""
+
+    def __init__(self, splits: list[list[Any]], job: Job) -> None:
+        self.parts: dict[int, Pairs] = {}
+        self._splits = splits
+        self._takes_blocks = [takes_blocks(source.map) for source in job.sources]
+
+    def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
+        blocks = self._takes_blocks[plan.source_of(task.partition)]
+        return _ListInput(self._splits[task.partition], task, bad, blocks=blocks)
+
+    def open_sample(self, task: Task, bad: BadRecords) -> MapInput:
+        """Return what a client samples of small files: the first records of each."""
+        records = [record for split in self._splits for record in split[:SAMPLE_ROWS_MAX]]
+        return _ListInput(records, task, bad, blocks=self._takes_blocks[0])
+
+    def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
+        return _DroppedFiles()
+
+    @contextmanager
+    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter) -> Iterator[Any]:
+        with super().write_part(plan, start, file) as writer:
+            keeping = _KeepingWriter(writer)
+            yield keeping
+        self.parts[start.attempt.partition] = keeping.pairs
+
+
+class _ListInput:
+    """A list of records as the input of a map attempt. With `blocks`, a batch is bytes."""
 
     bytes = 0
 
-    def __init__(self, records: list[Any], bad: BadRecords, *, blocks: bool) -> None:
-        self._records, self.bad, self._blocks = records, bad, blocks
+    def __init__(self, records: list[Any], task: Task, bad: BadRecords, *, blocks: bool) -> None:
+        self.bad = bad
+        self._records = list(map(copy_if_mutable, records))  # A function may change them, and may get them twice.
+        self._blocks = blocks
+        task.split = SplitInfo(_URL, 0, 0)
 
-    def records(self) -> Iterator[RecordSource]:
-        yield cast("RecordSource", _MemorySource([self._records] if self._records else []))
-
-    def batches(self) -> Iterator[BatchSource]:
+    def records(self) -> Iterator[Any]:
         if self._records:
-            yield cast("BatchSource", _MemorySource(list(self._batches())))
+            yield _ListSource([self._records])
+
+    def batches(self) -> Iterator[Any]:
+        if self._records and self._blocks:
+            yield _ListSource(["".join(f"{line}\n" for line in self._records).encode()])
+        elif self._records:
+            yield _ListSource(batches_of(self._records))
 
     def counters(self, records: int) -> dict[str, int]:
         return {}
 
-    def _batches(self) -> Iterable[Any]:
-        return ["".join(f"{line}\n" for line in self._records).encode()] if self._blocks else batches_of(self._records)
 
-
-class _MemorySource:
+class _ListSource:
     """Lists of records, or batches, that are in no file."""
 
     url = ""
 
-    def __init__(self, parts: list[Any]) -> None:
+    def __init__(self, parts: Iterable[Any]) -> None:
         self._parts = parts
 
     def __iter__(self) -> Iterator[Any]:
@@ -232,30 +241,54 @@ class _MemorySource:
         return None
 
 
-def _shares(records: list[Any], mappers: int) -> list[list[Any]]:
-    size = -(-len(records) // mappers) or 1
-    return [records[start : start + size] for start in range(0, size * mappers, size)]
+class _KeepingWriter:
+    """Keeps a copy of each pair that passes to the writer of the job's format, which refuses what it cannot write."""
 
+    def __init__(self, writer: Any) -> None:
+        self.pairs: Pairs = []
+        self._writer = writer
 
-def _stored(pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-    """Return the pairs as the next step would read them from a disk. Raises UnsupportedKey."""
-    keys, values = unzip(pairs)
-    return list(pairs_of(make_rows(encode_keys(keys), value_column(values))))
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._writer, name)
 
+    def write_pairs(self, pairs: Iterable[Any]) -> None:
+        self._writer.write_pairs(map(self._keep, pairs))
 
-def _copy_pairs(pairs: Iterable[Any]) -> list[tuple[Any, Any]]:
-    """Return output pairs as they are now: the functions may change them later. Raises BadOutput."""
-    copies = [(key, copy_if_mutable(value)) for key, value in map(as_pair, pairs)]
-    for _, value in copies:
-        if isinstance(value, ReadOnce):
-            raise BadOutput(repr(value))
-    return copies
-
-
-def _are_sortable(pairs: list[tuple[Any, Any]]) -> bool:
-    try:
-        for key, _ in pairs:
-            encode_key(key)
-    except UnsupportedKey:
+    def write_columns(self, keys: Any, values: Any) -> bool:
+        """Ask for pairs instead."""
         return False
-    return True
+
+    def _keep(self, pair: Any) -> Any:
+        key, value = as_pair(pair)
+        self.pairs.append((copy_if_mutable(key), copy_if_mutable(value)))
+        return pair
+
+
+class _DroppedFiles:
+    """The files of an attempt, described but not stored."""
+
+    def __init__(self) -> None:
+        self._writers: list[tuple[str, OutputWriter]] = []
+
+    def create(self, file_name: str, output: str = "main") -> OutputWriter:
+        writer = OutputWriter(_NoSink(), file_name)
+        self._writers.append((output, writer))
+        return writer
+
+    def seal(self) -> list[OutputFile]:
+        return [writer.describe(output) for output, writer in self._writers]
+
+    def discard(self) -> None:
+        self._writers.clear()
+
+    def __enter__(self) -> "_DroppedFiles":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.discard()
+
+
+class _NoSink:
+    def write(self, data: memoryview) -> None: ...
+    def sync(self) -> None: ...
+    def close(self) -> None: ...

@@ -13,7 +13,7 @@
 - `forkserver` and `slot` are the child processes. `map_task`, `reduce_task` and `commit_task` run attempts.
 - `context` is what user code sees: `task()`, `counter()`, `param()`.
 - `doctor` runs the checks of `jobrunner doctor`, and `inspection` is its child process for those that may block.
-- `replay` runs a failed attempt again, in the process of the user who debugs it.
+- `replay` runs attempts in the caller's process: a failed one for debugging, or all of them for `run_inline`.
 
 To start a worker, call `start_fork_server()` before the process has a thread or an event loop, then
 `run_worker_process(config, fork_server)`.

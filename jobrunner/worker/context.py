@@ -38,6 +38,11 @@ _BUILT_IN = re.compile(  # The names of jobrunner's own counters.
 )
 
 
+def is_built_in(counter_name: str) -> bool:
+    """Return True for the name of one of jobrunner's own counters."""
+    return _BUILT_IN.fullmatch(counter_name) is not None
+
+
 class OutsideTask(JobrunnerError):
     """`task()`, `counter()` or `param()` was called where no map or reduce function runs."""
 
@@ -163,7 +168,7 @@ class Task:
             name = str.__str__(name)  # Messages cannot carry a subclass, such as numpy's str_.
         known = self.counters.get(name)
         if known is None:
-            if _BUILT_IN.fullmatch(name):
+            if is_built_in(name):
                 raise SpecError(f"counter {name!r:.100}: the name is reserved for a built-in counter; choose another")
             if len(self.counters) >= COUNTERS_MAX or len(name) > NAME_CHARS_MAX:
                 raise SpecError(

@@ -27,6 +27,7 @@ from jobrunner.worker import ipc
 from jobrunner.worker.map_task import run_map
 from jobrunner.worker.module_state import state_left_by
 from jobrunner.worker.reduce_task import run_merge, run_reduce
+from jobrunner.worker.task_storage import FILES, TaskStorage
 
 
 class StageCode(msgspec.Struct, frozen=True):
@@ -41,13 +42,18 @@ class StageCode(msgspec.Struct, frozen=True):
     stateful: bool = False
 
     def run_attempt(
-        self, run: ipc.ExecuteAttempt, progress: Callable[[], None], on_fetched: Callable[[], None]
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        on_fetched: Callable[[], None],
+        storage: TaskStorage = FILES,
     ) -> MapDone | OutputDone:
         """Run an attempt to its end. Raises LostOutput, and any error of user code, reading or writing."""
         if run.start.kind is TaskKind.REDUCE:
-            return run_reduce(run, self.plan, self.step, progress, on_fetched, final=self.final)
-        run_task = run_merge if run.start.kind is TaskKind.MERGE else run_map
-        return run_task(run, self.plan, self.step, progress, on_fetched)
+            return run_reduce(run, self.plan, self.step, progress, on_fetched, final=self.final, storage=storage)
+        if run.start.kind is TaskKind.MERGE:
+            return run_merge(run, self.plan, self.step, progress, on_fetched)
+        return run_map(run, self.plan, self.step, progress, on_fetched, storage=storage)
 
 
 class JobCode(msgspec.Struct, frozen=True):

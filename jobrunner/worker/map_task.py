@@ -12,9 +12,8 @@ from contextlib import contextmanager
 from itertools import chain
 from operator import length_hint
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any, cast
 
-from jobrunner.commit.committer import committer_for
 from jobrunner.commit.paths import part_name
 from jobrunner.errors import JobrunnerError
 from jobrunner.failpoints import failpoint
@@ -31,15 +30,16 @@ from jobrunner.shuffle.user_function import BadPair, BadResult, UserFunction, co
 from jobrunner.shuffle.writer import MapOutputWriter
 from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.object_reuse import copy_if_mutable, copy_pair_if_mutable
-from jobrunner.storage.output_formats import describe, writing
+from jobrunner.storage.output_formats import describe
 from jobrunner.storage.text_batches import BatchReader, count_lines
 from jobrunner.storage.text_reader import BadInput
 from jobrunner.storage.text_writer import BadOutput
 from jobrunner.worker import ipc
 from jobrunner.worker.context import Task, running
 from jobrunner.worker.directory import empty_directory
-from jobrunner.worker.inputs import MapInput, Split, StepOutput, fetch_input
+from jobrunner.worker.inputs import MapInput, StepOutput, fetch_input
 from jobrunner.worker.reduce_task import bad_records_run, write_bad_records
+from jobrunner.worker.task_storage import FILES, TaskStorage
 from jobrunner.worker.user_code import (
     ProgressMeter,
     RecordCursor,
@@ -54,7 +54,13 @@ _BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
 
 
 def run_map(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, progress: Callable[[], None], on_fetched: Callable[[], None]
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StepCode,
+    progress: Callable[[], None],
+    on_fetched: Callable[[], None],
+    *,
+    storage: TaskStorage = FILES,
 ) -> MapDone | OutputDone:
     """Run one attempt to its end. Calls `on_fetched` once the output of the step before is here, if it reads that.
 
@@ -66,23 +72,23 @@ def run_map(
     if code.maps and not run.start.reads:
         code = code.for_source(plan.source_of(run.start.attempt.partition))
     try:
-        records, input_digest = _open_input(run, plan, task, on_fetched)
+        records, input_digest = _open_input(run, plan, task, on_fetched, storage)
         with running(task):
             mapper = MapRunner(records, ready_map(code), task)
             if not plan.shuffle.reducers:
-                return _map_to_output(run, plan, mapper, input_digest)
+                return _map_to_output(run, plan, mapper, input_digest, storage)
             return _map_to_blocks(run, plan, code, mapper, input_digest)
     finally:
         empty_directory(run.scratch)
 
 
 def _open_input(
-    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None]
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
 ) -> tuple[MapInput, int]:
     """Return the input, and its digest if another task has written it."""
     bad = BadRecords(plan.input)
     if not run.start.reads:
-        return Split(plan, plan.splits[run.start.attempt.partition], task, bad), 0
+        return storage.open_split(plan, task, bad), 0
     scratch = Path(run.scratch)
     fetched = fetch_input(run, plan, scratch, task.progress)
     on_fetched()
@@ -117,11 +123,13 @@ def _map_to_blocks(
     return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, counters, input_digest, summary.weights)
 
 
-def _map_to_output(run: ipc.ExecuteAttempt, plan: JobPlan, mapper: "MapRunner", input_digest: int) -> OutputDone:
+def _map_to_output(
+    run: ipc.ExecuteAttempt, plan: JobPlan, mapper: "MapRunner", input_digest: int, storage: TaskStorage
+) -> OutputDone:
     attempt, token = run.start.attempt, run.start.token
-    with committer_for(plan).open_attempt(attempt.partition, attempt.attempt, token) as output:
+    with storage.open_attempt(plan, run.start) as output:
         file = output.create(part_name(attempt.partition, plan.output.extension))
-        with mapper.locate_errors(), writing(plan.output, cast("BinaryIO", file), run.start.schema) as writer:
+        with mapper.locate_errors(), storage.write_part(plan, run.start, file) as writer:
             writer.write_pairs(mapper.pairs())
         describe(file, writer)
         write_bad_records(output, attempt.partition, (line for _, line in mapper.bad.lines()))

@@ -10,9 +10,9 @@ All input is fetched before user code runs, so lost map output is noticed early 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any
 
-from jobrunner.commit.committer import AttemptFiles, committer_for
+from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.paths import BAD_RECORDS, part_name
 from jobrunner.failpoints import failpoint
 from jobrunner.planner.code_bundle import StepCode
@@ -31,13 +31,14 @@ from jobrunner.shuffle.timing import phase, stopwatch
 from jobrunner.shuffle.user_function import BadPair, function_name, ready_function
 from jobrunner.shuffle.writer import NO_ROWS, MapOutputWriter, write_block
 from jobrunner.spec.plan_values import ShufflePlan
-from jobrunner.storage.output_formats import describe, writing
+from jobrunner.storage.output_formats import describe
 from jobrunner.storage.record_writers import PairWriter, RecordsWriter
 from jobrunner.storage.text_writer import BadOutput, TextWriter
 from jobrunner.worker import ipc
 from jobrunner.worker.context import Task, running
 from jobrunner.worker.directory import empty_directory
 from jobrunner.worker.inputs import fetch_input
+from jobrunner.worker.task_storage import FILES, TaskStorage
 from jobrunner.worker.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
 
 
@@ -54,14 +55,19 @@ def bad_records_run(lines: Sequence[tuple[str, str]], limits: ShufflePlan) -> Ro
 
 
 def reduce_bad_records(
-    run: ipc.ExecuteAttempt, plan: JobPlan, scratch: Path, progress: Callable[[], None], on_fetched: Callable[[], None]
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    scratch: Path,
+    progress: Callable[[], None],
+    on_fetched: Callable[[], None],
+    storage: TaskStorage,
 ) -> OutputDone:
     """Write the bad records of all maps, ordered by file and position. Raises LostOutput, OSError."""
     fetched = fetch_input(run, plan, scratch, progress)
     on_fetched()
     stopwatch.switch("reduce")
     attempt, token = run.start.attempt, run.start.token
-    with committer_for(plan).open_attempt(attempt.partition, attempt.attempt, token) as output:
+    with storage.open_attempt(plan, run.start) as output:
         rows = merge_all(fetched.runs, plan.shuffle, scratch, None)
         write_bad_records(output, 0, (line for some in rows for _, line in pairs_of(some)))
         progress()
@@ -89,6 +95,7 @@ def run_reduce(
     on_fetched: Callable[[], None],
     *,
     final: bool = True,
+    storage: TaskStorage = FILES,
 ) -> OutputDone | MapDone:
     """Run one attempt to its end. Calls `on_fetched` once all its input is here. Unless `final`, another step follows.
 
@@ -100,14 +107,15 @@ def run_reduce(
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
     try:
         if is_bad_records_task(plan, run):
-            return reduce_bad_records(run, plan, scratch, task.progress, on_fetched)
+            return reduce_bad_records(run, plan, scratch, task.progress, on_fetched, storage)
         fetched = fetch_input(run, plan, scratch, task.progress)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
         on_fetched()
         with running(task):
-            reduce = _reduce_to_output if final else _reduce_to_block
-            return reduce(run, plan, code, task, fetched, scratch)
+            if final:
+                return _reduce_to_output(run, plan, code, task, fetched, storage)
+            return _reduce_to_block(run, plan, code, task, fetched, scratch)
     finally:
         empty_directory(run.scratch)
 
@@ -146,7 +154,7 @@ def run_merge(
         empty_directory(run.scratch)
 
 
-class CurrentKey:
+class _CurrentKey:
     """The key of the group that the reduce function works on, for error messages."""
 
     def __init__(self) -> None:
@@ -180,21 +188,21 @@ class _RowCounter:
 
 
 def _reduce_to_output(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, scratch: Path
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
 ) -> OutputDone:
-    attempt, token, limits = run.start.attempt, run.start.token, plan.shuffle
-    current = CurrentKey()
-    with committer_for(plan).open_attempt(attempt.partition, attempt.attempt, token) as output:
+    attempt, token, limits, scratch = run.start.attempt, run.start.token, plan.shuffle, Path(run.scratch)
+    current = _CurrentKey()
+    with storage.open_attempt(plan, run.start) as output:
         file = output.create(part_name(attempt.partition, plan.output.extension))
         with (
             name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
             current.name_in_errors(),
-            writing(plan.output, cast("BinaryIO", file), run.start.schema) as writer,
+            storage.write_part(plan, run.start, file) as writer,
         ):
             if gives_rows(code.reduce) and not limits.sort_values:
                 _write_rows(writer, reduce_rows(_watched(fetched.runs, task), code.reduce, limits, scratch))
             else:
-                pairs = reduced_pairs(
+                pairs = _reduced_pairs(
                     fetched.runs, code.reduce, limits, scratch, task, current, sort_values=limits.sort_values
                 )
                 writer.write_pairs(ProgressMeter(task.progress).watch(pairs))
@@ -214,7 +222,7 @@ def _reduce_to_block(
     attempt, token, limits = run.start.attempt, run.start.token, plan.shuffle
     path = block_path(Path(run.directory, "blocks"), attempt, token)
     output = _RowCounter()
-    current = CurrentKey()
+    current = _CurrentKey()
 
     def counters() -> dict[str, int]:
         return _counters(task, output.rows)
@@ -228,7 +236,7 @@ def _reduce_to_block(
             summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
         else:
             writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits)
-            pairs = reduced_pairs(
+            pairs = _reduced_pairs(
                 fetched.runs, code.reduce, limits, scratch, task, current, sort_values=limits.sort_values
             )
             output.rows = writer.add(pairs, task.progress)
@@ -242,13 +250,13 @@ def _counters(task: Task, output_records: int) -> dict[str, int]:
     return {**task.counted(), **({"reduce.output_records": output_records} if output_records else {})}
 
 
-def reduced_pairs(
+def _reduced_pairs(
     runs: Sequence[Run],
     reduce: Any,
     limits: ShufflePlan,
     scratch: Path,
     task: Task,
-    current: CurrentKey,
+    current: _CurrentKey,
     *,
     sort_values: bool = False,
 ) -> Iterator[Any]:

@@ -1,7 +1,7 @@
 """Runs one attempt of a job again in this process, so that its user can debug it. Writes nothing to the job's output.
 
 A map reads its split again, which must not have changed. For a reduce, all maps of its step run again first, and before
-them the steps whose output they read.
+them the steps whose output they read. `run_inline` runs all attempts of a job in the same way.
 """
 
 from collections.abc import Callable, Iterable
@@ -11,14 +11,15 @@ import msgspec
 
 from jobrunner.commit.committer import committer_for
 from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, OutputDone, Start
 from jobrunner.worker import ipc
 from jobrunner.worker.context import seed
-from jobrunner.worker.job_code import JobCode, StageCode, load_code, load_plan
+from jobrunner.worker.job_code import JobCode, load_code, load_plan
+from jobrunner.worker.task_storage import FILES, TaskStorage
 
 _HERE = "replay"  # Stands for the id of a worker's directory.
 
@@ -42,9 +43,6 @@ class Replay(msgspec.Struct):
     code_file: str
     home: Path
     say: Callable[[str], None]
-    _specs: dict[StageName, StageSpec] = msgspec.field(default_factory=dict)
-    _code: dict[str, StageCode] = msgspec.field(default_factory=dict)
-    _done: dict[AttemptId, MapDone] = msgspec.field(default_factory=dict)  # Tasks that were run again.
 
     def run(self, attempt: AttemptId, plan: JobPlan, stage: StageSpec) -> MapDone | OutputDone:
         """Run the attempt to its end. `plan` and `stage` come from `plan_of`.
@@ -55,15 +53,26 @@ class Replay(msgspec.Struct):
             plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False, hides_parts=True
         )
         plan = msgspec.structs.replace(plan, output=output)
-        self._specs = {spec.name: spec for spec in plan.stages}
-        self._code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps).by_stage()
-        (self.home / "blocks").mkdir()
+        code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps)
         if stage.final:
             committer_for(plan).set_up()
-        return self._run(attempt)
+        return LocalAttempts(code, self.home, say=self.say).run(attempt)
 
-    def _run(self, attempt: AttemptId) -> MapDone | OutputDone:
-        """Run an attempt after all tasks whose output it reads."""
+
+class LocalAttempts:
+    """Runs attempts of one job in this process, as a slot does. Their map output stays in the directory `home`."""
+
+    def __init__(
+        self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, say: Callable[[str], None] = lambda text: None
+    ) -> None:
+        self.plan_file, self.home, self.say, self._storage = code.plan_file, home, say, storage
+        self._specs = {spec.name: spec for spec in code.plan.stages}
+        self._code = code.by_stage()
+        self._done: dict[AttemptId, MapDone] = {}
+        (home / "blocks").mkdir()
+
+    def run(self, attempt: AttemptId, *, schema: str = "") -> MapDone | OutputDone:
+        """Run an attempt after all tasks whose output it reads. `schema` is that of the tables written so far."""
         spec = self._specs[attempt.stage]
         outputs, share = "", None
         if spec.reads:
@@ -72,7 +81,9 @@ class Replay(msgspec.Struct):
             share = Share(0, attempt.partition, attempt.partition + 1) if one else None
             outputs = self._run_sources(attempt, source, [attempt.partition] if one else range(source.tasks))
         seed(attempt.task)
-        start = Start(attempt, Token(len(self._done) + 1), spec.kind, blob_hash(b""), spec.reads, share=share)
+        start = Start(
+            attempt, Token(len(self._done) + 1), spec.kind, blob_hash(b""), spec.reads, share=share, schema=schema
+        )
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,
@@ -82,7 +93,10 @@ class Replay(msgspec.Struct):
             cluster_token="",
             outputs=ipc.Outputs(outputs),
         )
-        return self._code[spec.name].run_attempt(run, lambda: None, lambda: None)
+        done = self._code[spec.name].run_attempt(run, lambda: None, lambda: None, self._storage)
+        if isinstance(done, MapDone):
+            self._done[attempt] = done
+        return done
 
     def _run_sources(self, reader: AttemptId, source: StageSpec, partitions: Iterable[int]) -> str:
         """Run tasks of a stage unless they are done. Return the file of their MapOutputs."""
@@ -91,9 +105,7 @@ class Replay(msgspec.Struct):
             attempt = AttemptId(reader.job, source.name, partition, 0)
             if attempt not in self._done:
                 self.say(f"{reader}: its input: {source.name} {partition + 1} of {source.tasks}")
-                result = self._run(attempt)
-                assert isinstance(result, MapDone), result
-                self._done[attempt] = result
+                self.run(attempt)
             done[partition] = self._done[attempt]
         file = self.home / f"outputs-{source.name}"
         file.write_bytes(msgspec.msgpack.encode(_map_outputs(done, source.tasks)))

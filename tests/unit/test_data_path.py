@@ -186,7 +186,7 @@ def play(seed: int, home: Path) -> None:
             small |= {"key_counts._FEW_ROWS": 0, "sorting._FEW_ROWS": 0}
         for name, value in small.items():
             stack.enter_context(patch(f"jobrunner.shuffle.{name}", value))
-        stack.enter_context(patch("jobrunner.worker.reduce_task.committer_for", lambda plan: case))
+        stack.enter_context(patch("jobrunner.worker.task_storage.committer_for", lambda plan: case))
         case.run()
     expected = case.expected()
     parts = [part.written.splitlines(keepends=True) for _, part in sorted(case.parts.items())]

@@ -84,7 +84,8 @@ def test_scalars_work_as_keys_and_sorted_values_of_a_job() -> None:
 
 
 def test_sum_of_timedeltas_is_no_integer() -> None:
-    ((_, total),) = run_inline(Job(map=lambda n: [("t", np.timedelta64(n, "ns"))], reduce=Sum()), [1000, 2000])
+    job = Job(map=lambda n: [("t", np.timedelta64(n, "ns"))], reduce=Sum(), output_format="arrow")
+    ((_, total),) = run_inline(job, [1000, 2000])
     assert read_back("arrow", [("t", total)]) == [("t", timedelta(microseconds=3))]
 
 

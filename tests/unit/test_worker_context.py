@@ -81,9 +81,10 @@ def test_counter_name_of_str_subclass_fits_in_a_message(name: str) -> None:
     ],
 )
 def test_param_takes_type_of_default(given: Any, default: Any, expected: Any) -> None:
-    job = Job(map=lambda line: [(line, param("wanted", default))])
-    pairs = run_inline(job, ["a", "b"], params={"wanted": given}, mappers=1)
-    assert [(type(value), value) for _, value in pairs] == [(type(expected), expected)] * 2
+    values: list[Any] = []  # No output format holds a set.
+    job = Job(map=lambda line: values.append(param("wanted", default)))
+    run_inline(job, ["a", "b"], params={"wanted": given}, mappers=1)
+    assert [(type(value), value) for value in values] == [(type(expected), expected)] * 2
 
 
 @pytest.mark.parametrize(
