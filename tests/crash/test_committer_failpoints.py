@@ -202,7 +202,9 @@ def test_a_crashed_retraction_is_finished_by_another(output: Path, name: str, cr
 
     with Reader(output) as reader:
         crash(name, steps)
-        steps()
+        if name.startswith("commit.retract."):  # The masters ask for clean-up only when they have this outcome.
+            assert refused.retract() == "withdrawn"
+        refused.clean_up()
     assert contents(output) == before and beside(output) == []
     assert [found for found in reader.seen if found is not None] == [before]
 

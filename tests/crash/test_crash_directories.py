@@ -47,6 +47,11 @@ def processes_of(directory: Path) -> list[int]:
     return found
 
 
+def wait_for_no_processes(directory: Path) -> None:
+    """A worker's children get their SIGKILL when it exits, so they may outlive `cluster down` for a moment."""
+    wait_until(lambda: not processes_of(directory), timeout_s=30, what="the end of all processes")
+
+
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
     """Of a cluster; whatever a failed test leaves running there is ended."""
@@ -69,7 +74,7 @@ def test_an_interrupted_start_leaves_no_daemon_that_nobody_finds(
     starting.wait(60)
     assert "accepts jobs" in jobrunner("cluster", "up", "--dir", home, *SMALL)
     jobrunner("cluster", "down", "--dir", home)
-    assert processes_of(home) == []
+    wait_for_no_processes(home)
 
 
 def test_a_worker_whose_directory_is_deleted_begins_anew(home: Path) -> None:
@@ -82,7 +87,7 @@ def test_a_worker_whose_directory_is_deleted_begins_anew(home: Path) -> None:
     assert read_counts(home.parent / "out") == text.counts
     assert "was deleted while it was in use" in (home / "worker-0" / "worker.log").read_text()
     jobrunner("cluster", "down", "--dir", home)
-    assert processes_of(home) == []
+    wait_for_no_processes(home)
 
 
 def test_a_master_whose_directory_is_deleted_ends_and_says_so(home: Path) -> None:
@@ -208,4 +213,4 @@ def test_a_worker_that_does_not_start_is_named_and_the_others_stay(home: Path) -
     assert after.file.masters[0].pid == cluster.file.masters[0].pid
     assert [old.pid == new.pid for old, new in zip(before, after.file.workers, strict=True)] == [True, False, False]
     jobrunner("cluster", "down", "--dir", home)
-    assert processes_of(home) == []
+    wait_for_no_processes(home)
