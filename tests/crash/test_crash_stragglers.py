@@ -37,7 +37,7 @@ def test_two_attempts_of_a_task_finish_and_one_counts(
     The agent of one of the two is stopped. Its slot finishes, and the agent hears that only after the other result.
     """
     text, gate = make_text(tmp_path / "in", files=4, lines=20, slow=4), Gate(tmp_path / "gate", stage)
-    with Client.from_dir(cluster.directory, settings=EACH_FILE_A_MAP) as client:
+    with Client.from_dir(cluster.directory, settings={**EACH_FILE_A_MAP, "attempt.speculation_percent": 10}) as client:
         id = client.submit(held, input=text.directory, output=tmp_path / "out", reducers=4, params=gate.params).id
     handle = cluster.client.job(id)
     for number in range(1, 4):

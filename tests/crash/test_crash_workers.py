@@ -324,7 +324,7 @@ def test_input_that_changes_fails_the_job_by_name(cluster: LocalCluster, tmp_pat
     assert status.state == JobState.FAILED
     assert status.error is not None and status.error.kind == "input_changed"
     assert "007.txt" in status.error.message
-    assert sum(stage.attempts["failed"] for stage in status.stages) == 1
+    assert not any(stage.attempts["failed"] for stage in status.stages), "no task is to blame"
     assert not run.output.exists()
     check_alone(run.output)
 

@@ -7,7 +7,7 @@ import pytest
 
 from jobrunner.api.input_directories import check_directories
 from jobrunner.commit.store_checks import check_store_output
-from jobrunner.errors import CommitRefused, SpecError
+from jobrunner.errors import SpecError, StageGone
 from jobrunner.ids import job_id_from_number
 from jobrunner.storage.capabilities import open_store, probe
 from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
@@ -148,7 +148,7 @@ def test_jobs_follow_each_other_at_one_output(store: ObjectStore, path: str) -> 
     if can_swap:
         second = make_commit(store, 2, path=path)
         run_job(second, 2)
-        with pytest.raises(CommitRefused):
+        with pytest.raises(StageGone):
             first.publish(winners)
         first.clean_up()
         assert seen_by_readers(store, path) == expected(second, 2)

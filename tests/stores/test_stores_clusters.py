@@ -11,7 +11,7 @@ import pytest
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.recovery import RecoveryOutcome, open_location
 from jobrunner.commit.store_checks import check_store_output
-from jobrunner.errors import CommitRefused, CorruptData, SpecError
+from jobrunner.errors import CommitRefused, CorruptData, SpecError, StageGone
 from jobrunner.protocol.worker import Winners
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import ObjectStore
@@ -61,7 +61,7 @@ class Publisher:
     def _run(self) -> None:
         try:
             self._commit.publish(self._winners)
-        except (CommitRefused, CorruptData) as error:
+        except (CommitRefused, CorruptData, StageGone) as error:
             self.error = error
 
     def end(self) -> Exception | None:
@@ -134,7 +134,7 @@ def test_what_a_failed_job_sent_late_finds_nothing(
         run_job(second)
     held.let_go.set()
     assert held.answered.wait(60) and held.status == 404
-    assert isinstance(publisher.end(), CommitRefused | CorruptData)
+    assert isinstance(publisher.end(), StageGone)
     if name == "_SUCCESS":
         assert files(store, path) == []
         run_job(second)
