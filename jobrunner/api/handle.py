@@ -104,7 +104,9 @@ class JobHandle:
 
         `stale`: let any master answer. The answer may be old, but also comes while no master leads.
         """
-        return self._connection.call(GetJob(self.id, stale), JobStatus)
+        status = self._connection.call(GetJob(self.id, stale), JobStatus)
+        delete_unseen_sentinel(status)
+        return status
 
     def wait(self, timeout: float | None = None) -> JobResult:
         """Wait until the job has ended, and return its result. `timeout` is in seconds.

@@ -32,6 +32,7 @@ from jobrunner.protocol.worker import Denial
 
 OUTPUT = 1 << OUTPUT_PATH
 _NAMED_MAX = 5  # Workers in one message.
+_REMOUNT_MS = 15_000  # A path that was accessible and is missing now may be back after this time.
 _TEXT_CHARS_MAX, _HOST_CHARS_MAX = 400, 100
 _PUBLISH, _CLEANUP = StageName(TaskKind.PUBLISH.value), StageName(TaskKind.CLEANUP.value)
 
@@ -128,18 +129,29 @@ def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
 
 
 def able_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
-    """Yield the live workers that are large enough for a task and have what it needs, as far as is known."""
+    """Yield the live workers that are large enough for a task and have what it needs, as far as is known.
+
+    A draining worker counts only while it still runs attempts of the job.
+    """
     needs = NO_NEEDS if stage.spec.kind in COMMIT_KINDS else job.submit.needs
     if not fits_any(needs, state.assigned.shapes):  # The job waits for a larger worker, and says so.
         needs = NO_NEEDS
-    for id in state.sessions.live:
+    for id, session in state.sessions.live.items():
         if job.exclusions.allows(id, needed, with_retries=False) and slots_for(needs, state.assigned.shape_of(id)):
-            yield id
+            attempts = state.assigned.by_session.get(id, {}).values()
+            if not state.sessions.is_draining(session) or any(one.attempt.job == job.submit.job for one in attempts):
+                yield id
+
+
+def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> list[WorkerSession]:
+    """Return the draining workers that may meet a requirement."""
+    draining = filter(state.sessions.is_draining, state.sessions.live.values())
+    return [one for one in draining if job.exclusions.allows(one.id, needed, with_retries=False)]
 
 
 def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
     """Return a requirement that no live worker meets. None: the job is not stranded."""
-    if not (job.exclusions.has_any and state.sessions.live):
+    if not job.exclusions.has_any or all(map(state.sessions.is_draining, state.sessions.live.values())):
         return None
     open_ones = open_requirements(job)
     return next((needed for stage, needed in open_ones if not any(able_workers(state, job, stage, needed))), None)
@@ -248,13 +260,27 @@ def patience_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
     rules = job.submit.rules
     if is_outcome_open(job):
         return rules.commit_timeout_ms
-    if job.phase in (JobPhase.FAILED, JobPhase.KILLED) and _has_begun(job.commit_stages[_CLEANUP]):
-        return 0  # Clean-up deletes the proof of access, so an attempt whose report was lost looks just like this.
-    is_live = state.sessions.by_directory.__contains__
-    may_return = any(not (paths & needed.paths or is_live(one)) for one, paths in job.exclusions.absent.items())
-    temporary = (denial for _, denial in _denials_of(job, needed) if denial.kind == DenialKind.TEMPORARY)
-    may_recover = any(_confirmed(job) >> denial.path & 1 for denial in temporary)
-    return rules.access_timeout_ms if may_return or may_recover else 0
+    if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
+        if _has_begun(job.commit_stages[_CLEANUP]):
+            return 0  # Clean-up deletes the proof of access, so an attempt whose report was lost looks just like this.
+        if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
+            return 0
+    if _may_return(state, job, needed):
+        return rules.access_timeout_ms
+    lost = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
+    if DenialKind.TEMPORARY in lost:
+        return rules.access_timeout_ms
+    return min(_REMOUNT_MS, rules.access_timeout_ms) if lost - {DenialKind.CHANGED} else 0
+
+
+def _may_return(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
+    """Return whether a worker that may meet a requirement is lost or drains, or has restarted before its mount."""
+    exclusions = job.exclusions
+    missing = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
+    unmounted = {worker.session.directory for worker in missing}
+    had_access = (one for one, paths in exclusions.absent.items() if not paths & needed.paths)
+    is_away = any(one in unmounted or one not in state.sessions.by_directory for one in had_access)
+    return is_away or bool(_draining_for(state, job, needed))
 
 
 def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
@@ -281,7 +307,7 @@ def give_up(state: MasterState, job: JobRecord) -> None:
     if needed is None:
         return
     output = job.submit.output
-    problem = f"no worker can {describe_requirement(job, needed)}: {describe_lacking(job, needed)}"
+    problem = f"no worker can {describe_requirement(job, needed)}: {describe_lacking(state, job, needed)}"
     if job.ended:
         is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
         if is_set_up and (job.phase == JobPhase.COMMITTED or not _has_begun(job.commit_stages[_CLEANUP])):
@@ -290,7 +316,7 @@ def give_up(state: MasterState, job: JobRecord) -> None:
     elif is_outcome_open(job):
         leave_outcome_open(state, job, problem)
     else:
-        job.error = job.error or _stranded_error(job, needed, problem)
+        job.error = job.error or _stranded_error(state, job, needed, problem)
         state.move_job(job, JobEvent.GIVE_UP)
 
 
@@ -308,25 +334,29 @@ def _end_clean_up(state: MasterState, job: JobRecord) -> None:
     state.move_job(job, JobEvent.CLEANED_UP)
 
 
-def _stranded_error(job: JobRecord, needed: Requirement, problem: str) -> JobError:
+def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, problem: str) -> JobError:
     denials = _denials_of(job, needed)
     if not denials or (needed.fetches and job.exclusions.cut_off):
         advice = "open the workers' ports to each other (`jobrunner worker --port`); `jobrunner doctor` tests them"
         return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
-    attempt = denials[-1][0].attempt
-    if all(denial.kind == DenialKind.CHANGED and _confirmed(job) >> denial.path & 1 for _, denial in denials):
+    attempt, paths = denials[-1][0].attempt, {denial.path for _, denial in denials}
+    differs = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
+    if differs and len(paths) == 1 and _confirmed(job) >> min(paths) & 1 and not _may_return(state, job, needed):
         message = f"{problem}; inputs must not change while the job runs"
         return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
     advice = "use storage that the workers share with the submitter; `jobrunner doctor URL` tests it"
+    if len(paths - {OUTPUT_PATH}) > 1:
+        advice += "; or set input.split_files_max = 1, so that no map needs two inputs"
     return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
 
 
 # --- for people ------------------------------------------------------------------------------------------------------
 
 
-def describe_lacking(job: JobRecord, needed: Requirement) -> str:
+def describe_lacking(state: MasterState, job: JobRecord, needed: Requirement) -> str:
     """Name some of the workers that do not meet a requirement, with their reasons."""
-    rows = [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
+    rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
+    rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     rows += _network_rows(job) if needed.fetches or needed.serves else ()
     more = f"; and {len(rows) - _NAMED_MAX} more" if len(rows) > _NAMED_MAX else ""
     return "; ".join(map(str, rows[:_NAMED_MAX])) + more

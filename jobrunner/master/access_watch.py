@@ -69,8 +69,9 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
         pause_s = min(_RECHECK_S_MAX, max(_RECHECK_S_MIN, waited_s * _BACKOFF))
         if access.has_network_retries(job, needed):
             has_news, pause_s = True, min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6))
-        elif waited_s * 1000 >= access.patience_ms(state, job, needed) and not _is_retrying(job):
-            return GiveUp(job.submit.job, job.phase)
+        elif waited_s * 1000 >= access.patience_ms(state, job, needed):
+            # No more checks: on a hung mount they would overlap, and one would always be running.
+            return None if _is_retrying(job) else GiveUp(job.submit.job, job.phase)
     if not has_news or now - timer.checked_at < pause_s:
         return None
     timer.checked_at = now

@@ -32,6 +32,7 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone
 
 _NAMED_MAX = 10  # Workers in one message.
+_ANNOUNCED_MAX = 100  # From this attempt on SIGTERM counts as a loss: the task may cause it, as under earlyoom.
 _WAITING_MAX = 512  # Attempts that a lost worker may have started, although the masters saw them wait.
 
 # --- different output ------------------------------------------------------------------------------------------------
@@ -87,6 +88,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     worker = f"worker {session.name} ({session.address})"
     state.chronicle.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
+    is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
     counts = state.level >= HOSTS_LEVEL and not (is_announced or state.sessions.is_draining(session))
     culprit = _count_loss(state, session, attempts) if counts else None
     # Followers come first, because they would be taken back with the attempt before them.

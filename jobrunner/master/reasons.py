@@ -58,7 +58,7 @@ def wait_reason(
     if _all_drain(state) and not any(stage.running for stage in job.all_stages()):
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
-        return _access_reason(job, needed, since_ms)
+        return _access_reason(state, job, needed, since_ms)
     due = commit_task_due(job.phase)
     if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
         return _lock_reason(state, job)
@@ -96,10 +96,10 @@ def _all_drain(state: MasterState) -> bool:
     return len(sessions.draining) >= len(sessions.live) and all(map(sessions.is_draining, sessions.live.values()))
 
 
-def _access_reason(job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
+def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
     purpose = ", to finish or undo its publication" if access.is_outcome_open(job) else ""
     text = f"a worker that can {access.describe_requirement(job, needed)}{purpose}"
-    return WaitReason(text, since_ms, access.describe_lacking(job, needed))
+    return WaitReason(text, since_ms, access.describe_lacking(state, job, needed))
 
 
 def guard_lock_status(state: MasterState, job: JobRecord) -> GuardLockStatus | None:

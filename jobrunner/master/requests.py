@@ -378,6 +378,10 @@ class Requests:
             raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs run already: limits.jobs_running_max")
+        # An older client makes no sentinel, so a worker could commit the job to its own disk.
+        is_unproved = not message.hosts and state.level >= HOSTS_LEVEL and "://" not in message.output
+        if is_unproved and len({session.host for session in state.sessions.live.values()}) > 1:
+            raise Refused(f"this client is too old to prove that all hosts share {message.output}: update it")
 
     async def _propose_with_follow_ups(self, controller: Controller, command: AnyCommand) -> Any:
         """Propose `command` together with the commands that will probably be due right after it."""

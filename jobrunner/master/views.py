@@ -76,7 +76,7 @@ def job_status(
     state: MasterState,
     job: JobRecord,
     *,
-    skew: bool = True,
+    in_list: bool = False,
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
 ) -> JobStatus:
     """Return the status of a job. Only the leader has `workers`, which tell whether attempts run or still import."""
@@ -84,6 +84,7 @@ def job_status(
     if error is not None and job.cleanup_error:
         message = f"{error.message} (and clean-up was given up: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
+    untidy = (f"clean-up was given up: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
     return JobStatus(
         job.submit.job,
         job.submit.name,
@@ -97,8 +98,8 @@ def job_status(
         error,
         job.cleaned_up,
         job.version,
-        job.submit.not_promised,
-        _skew(job) if skew else None,
+        (*job.submit.not_promised, *untidy),
+        None if in_list else _skew(job),
         user=job.submit.user,
         params=job.submit.params,
         command=job.submit.command,
@@ -114,7 +115,7 @@ def job_status(
         ahead=reason.ahead if reason else (),
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
         lock=guard_lock_status(state, job) if job.submit.guard else None,
-        excluded=excluded_workers(job),
+        excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients refuse the field.
     )
 
 
@@ -169,7 +170,7 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
     looked_at = ids[-_LOOKED_MAX:]
     wanted = _job_filter(request)
     found = [job for id in reversed(looked_at) if wanted(job := state.jobs[id])]
-    page, more = _page((job_status(state, job, skew=False) for job in found), bytes_max,
+    page, more = _page((job_status(state, job, in_list=True) for job in found), bytes_max,
                        min(request.limit or _JOBS_MAX, _JOBS_MAX))  # fmt: skip
     if more:
         return JobList(page, more, page[-1].id)

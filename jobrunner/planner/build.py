@@ -15,6 +15,7 @@ from jobrunner.spec.formats import EXTENSIONS, Csv, JsonLines, Lines, Text
 from jobrunner.spec.job import JobSpec, StepSpec
 from jobrunner.spec.plan_values import InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import Settings
+from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
     from jobrunner.storage.capabilities import StoreCapabilities
@@ -248,6 +249,7 @@ def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", c
         raise SpecError(f"output.compression: found {compression} with {spec.output_format}, allowed: only with lines")
     extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
     plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True)
+    plan = msgspec.structs.replace(plan, is_on_overlay=is_on_overlay(url))
     if capabilities is None:
         return plan
     return msgspec.structs.replace(

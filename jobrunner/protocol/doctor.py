@@ -65,6 +65,7 @@ class UrlSample(Message, frozen=True):
     is_complete: bool  # The listing has no other files.
     digests: list[str]  # Of the first bytes of the first files.
     marker_directory: str  # Where a temporary file disturbs no job. "": nowhere.
+    is_on_overlay: bool = False
 
 
 class CompareUrl(Message, frozen=True):

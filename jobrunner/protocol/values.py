@@ -127,7 +127,8 @@ class DenialKind(StrEnum):
     """The reason why a worker cannot access a path."""
 
     DEFINITE = "definite"  # The path is missing, is on other storage, or the worker lacks permission.
-    CHANGED = "changed"  # An input file is missing, or differs from the one that the submitter saw.
+    CHANGED = "changed"  # An input file differs from the one that the submitter saw.
+    MISSING = "missing"  # An input file was deleted, or is not mounted.
     TEMPORARY = "temporary"  # The storage does not respond.
 
 

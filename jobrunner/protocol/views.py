@@ -111,7 +111,7 @@ class GuardLockView(View, frozen=True):
 
 
 class JobView(View, frozen=True):
-    """A job. `waiting_for` is null while it makes progress. `skew` is null in lists of jobs.
+    """A job. `waiting_for` is null while it makes progress. In lists, `skew` is null and `excluded` is empty.
 
     `phases` has the kind of task, then the phase. `sources` has the first inputs. `ahead` has jobs with slots for which
     this one waits. `left_s` is a range of seconds, or null if nobody knows. `lock` is null without a guard. `excluded`

@@ -91,6 +91,7 @@ class OutputPlan(PlanValue, frozen=True):
     can_withdraw: bool = True
     not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
     has_sentinel: bool = False  # The submitter has made the sentinel (see commit/paths.py). Older clients make none.
+    is_on_overlay: bool = False  # For the submitter, the output is on an overlay file system (see storage/mounts.py).
 
 
 class ShufflePlan(PlanValue, frozen=True):

@@ -9,23 +9,20 @@ Locations only make a job faster. So a store that does not tell them is no error
 """
 
 import logging
-import os
-import re
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from heapq import nlargest
-from pathlib import Path
 from typing import Any
 
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage.filesystem import open_filesystem
+from jobrunner.storage.mounts import Mount, at_mount_of, read_mounts
 from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
 
 logger = logging.getLogger(__name__)
 
-MOUNTS = Path("/proc/self/mounts")
 _OWN_DISKS = frozenset(
     {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
      "vfat", "xfs", "zfs"}
@@ -37,14 +34,15 @@ _REQUESTS_MAX = 16  # At once.
 
 def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
     """Return the extents of the files whose hosts are known, by the index of the file."""
-    mounts = _read_mounts(DataHost(socket.gethostname(), is_private=True))
+    own = DataHost(socket.gethostname(), is_private=True)
+    hosts = {point: _host_behind(mount, own) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
         if file.bytes <= 0:
             continue
         if is_local(file.url):
-            if host := _host_of(file.url, mounts):
+            if host := at_mount_of(file.url, hosts):
                 extents[index] = [Extent(0, file.bytes, (host,))]
         elif scheme_of(file.url) in ("hdfs", "webhdfs"):
             by_name_node.setdefault(server_of(file.url), {})[index] = file
@@ -53,26 +51,11 @@ def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
     return extents
 
 
-def _read_mounts(own: DataHost) -> dict[str, DataHost | None]:
-    """Return the host behind each mount point. A later mount hides an earlier one at the same point."""
-    try:
-        lines = os.fsdecode(MOUNTS.read_bytes()).split("\n")
-    except OSError:  # Only Linux has this file.
-        return {}
-    mounts: dict[str, DataHost | None] = {}
-    for source, point, kind, options in (line.split(" ")[:4] for line in lines if line.count(" ") >= 3):
-        host = own if kind in _OWN_DISKS else None
-        if kind in _SERVED:  # The source is server:/path or //server/share.
-            address = next((one.removeprefix("addr=") for one in options.split(",") if one.startswith("addr=")), "")
-            host = DataHost(source.lstrip("/").partition("/")[0].removesuffix(":"), address)
-        mounts[re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), point).rstrip("/")] = host
-    return mounts
-
-
-def _host_of(path: str, mounts: dict[str, DataHost | None]) -> DataHost | None:
-    while path and path not in mounts:
-        path = path.rpartition("/")[0]
-    return mounts.get(path)
+def _host_behind(mount: Mount, own: DataHost) -> DataHost | None:
+    if mount.kind in _SERVED:  # The source is server:/path or //server/share.
+        address = next((one.removeprefix("addr=") for one in mount.options.split(",") if one.startswith("addr=")), "")
+        return DataHost(mount.source.lstrip("/").partition("/")[0].removesuffix(":"), address)
+    return own if mount.kind in _OWN_DISKS else None
 
 
 def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int, list[Extent]]]:

@@ -295,7 +295,7 @@ def check_unchanged(planned: InputFile) -> None:
     try:
         now = stat_input(planned.url)
     except FileNotFoundError as error:
-        raise changed(planned.url, "is gone") from error
+        raise changed(planned.url, "is gone", is_missing=True) from error
     if now.bytes != planned.bytes and planned.bytes != UNSIZED:
         raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
     if now.etag != planned.etag and now.etag and planned.etag:
@@ -311,7 +311,7 @@ def open_planned(planned: InputFile) -> Iterator[BinaryIO]:
     try:
         opened = open_input(planned.url)
     except FileNotFoundError as error:
-        raise changed(planned.url, "is gone") from error
+        raise changed(planned.url, "is gone", is_missing=True) from error
     with opened as file:
         try:
             yield file
@@ -320,5 +320,5 @@ def open_planned(planned: InputFile) -> Iterator[BinaryIO]:
             raise
 
 
-def changed(url: str, how: str) -> InputChanged:
-    return InputChanged(f"{url}: {how}; {_MUST_NOT}", url=url, how=f"{shown_url(url)}: {how}")
+def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
+    return InputChanged(f"{url}: {how}; {_MUST_NOT}", url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)

@@ -13,12 +13,13 @@ from functools import partial
 
 from jobrunner.commit.committer import committer_for
 from jobrunner.commit.disk import DEFINITE
-from jobrunner.errors import JobrunnerError
+from jobrunner.errors import JobrunnerError, StageGone
 from jobrunner.planner.input_paths import path_of_file
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import Denial, Start
 from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay
 from jobrunner.storage.text_reader import InputChanged, check_unchanged
 from jobrunner.storage.urls import is_local, local_path, shown_url
 
@@ -65,6 +66,8 @@ def _output_check(plan: JobPlan, *, thorough: bool) -> _Check:
     def check() -> None:
         committer = committer_for(plan)
         committer.prove_access()
+        if not plan.output.is_on_overlay and plan.output.has_sentinel and is_on_overlay(plan.output.url):
+            raise StageGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
         committer.check_writable(thorough=thorough)
 
     return OUTPUT_PATH, plan.output.url, check
@@ -120,7 +123,9 @@ def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> De
 
 def _denial(path: int, error: Exception) -> Denial:
     if isinstance(error, InputChanged):
-        return Denial(path, DenialKind.CHANGED, error.fields["how"])
+        return Denial(
+            path, DenialKind.MISSING if error.fields["is_missing"] else DenialKind.CHANGED, error.fields["how"]
+        )
     text, is_definite = str(error), isinstance(error, JobrunnerError | FileNotFoundError | PermissionError)
     if isinstance(error, OSError):
         text = f"{error.filename}: {error.strerror}" if error.filename and error.strerror else text

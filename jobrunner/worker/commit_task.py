@@ -4,6 +4,7 @@ A worker that was thought dead may repeat a commit task, even while another work
 this.
 """
 
+import errno
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,13 +13,14 @@ from contextlib import contextmanager
 import msgspec
 
 from jobrunner.commit.committer import committer_for
-from jobrunner.errors import CommitRefused
+from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Winners
 from jobrunner.worker import ipc
 
 _PROGRESS_S = 5.0
+_OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
@@ -38,6 +40,8 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
             if not committer.clean_up() and plan.output.has_sentinel:
                 committer.prove_access()
     except CommitRefused as error:
+        if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
+            raise StorageFailed(error.message, url=plan.output.url) from error
         outcome, detail = "refused", str(error)
     return CommitTaskDone(start.attempt, start.token, outcome, detail)
 

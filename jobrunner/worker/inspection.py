@@ -29,6 +29,7 @@ from jobrunner.protocol.values import Message
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_filesystem, preload, read_head, stat_input, use_config_dir
 from jobrunner.storage.listing import list_first
+from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay
 from jobrunner.storage.urls import canonical_url, is_local, scheme_of, server_of, shown_url
 
 FILES_MAX = 1_000  # In a sample.
@@ -101,7 +102,9 @@ def sample_url(text: str) -> UrlSample:
     while len(msgspec.msgpack.encode(files)) > _SAMPLE_BYTES_MAX:
         del files[len(files) // 2 :]
     digests = [_digest(file) for file in files[:_DIGESTS_MAX]]
-    return UrlSample(url, kind, files, len(files) == len(listed), digests, _marker_directory(url, kind))
+    return UrlSample(
+        url, kind, files, len(files) == len(listed), digests, _marker_directory(url, kind), is_on_overlay(url)
+    )
 
 
 def _marker_directory(url: str, kind: _Kind) -> str:
@@ -149,7 +152,9 @@ def compare_url(request: CompareUrl) -> UrlComparison:
     differences = ((file.url, _difference(file, listed.get(file.url), digests.get(file.url))) for file in sample.files)
     first = dict(islice(((url, text) for url, text in differences if text), _DIFFERENCES_MAX))
     write_error = ""
-    if request.write_to:
+    if request.write_to and not sample.is_on_overlay and is_on_overlay(sample.url):
+        write_error = f"it {ON_OVERLAY}"
+    elif request.write_to:
         try:
             _create(request.write_to)
         except Exception as error:  # Each store has errors of its own.

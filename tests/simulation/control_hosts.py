@@ -73,7 +73,7 @@ class Hosts:
     def denials(self, worker: str, job: JobId, paths: int) -> tuple[Denial, ...]:
         """Check paths as a slot does. Each split is an input path of its own."""
         maps = range(self._world.job(job).maps)
-        found = [Denial(n + 1, DenialKind.CHANGED, "is gone") for n in maps
+        found = [Denial(n + 1, DenialKind.MISSING, "is gone") for n in maps
                  if paths >> n + 1 & 1 and not self.sees_split(worker, job, n)]  # fmt: skip
         if paths >> OUTPUT_PATH & 1 and not self._world.outputs.at(worker).has_access(job):
             found.append(Denial(OUTPUT_PATH, DenialKind.DEFINITE, "is not mounted"))

@@ -13,7 +13,7 @@ from pyarrow.fs import PyFileSystem
 
 from jobrunner import Job, Sum
 from jobrunner.api.prepare import make_request, prepare, resolve_settings
-from jobrunner.storage import locations
+from jobrunner.storage import mounts
 from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.readahead import RangedFile
 from jobrunner.testing.local import LocalCluster, wait_until
@@ -63,8 +63,8 @@ def test_maps_run_on_the_one_host_that_has_a_file(
 ) -> None:
     """The first map on the other host would fail the job, and say that the file is gone."""
     monkeypatch.setattr(socket, "gethostname", lambda: "d0")
-    monkeypatch.setattr(locations, "MOUNTS", tmp_path / "mounts")
-    locations.MOUNTS.write_text(f"files:/ / nfs rw 0 0\n/dev/sdb {disk} ext4 rw 0 0\n")
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(f"files:/ / nfs rw 0 0\n/dev/sdb {disk} ext4 rw 0 0\n")
     (disk / "a.txt").write_bytes(TEXT)
     assert run(cluster, str(disk), tmp_path / "out") == ({f"block {number} on d0" for number in range(4)}, 4)
 

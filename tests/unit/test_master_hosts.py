@@ -228,6 +228,73 @@ def test_job_continues_when_its_only_storage_responds_again() -> None:
     assert status.state is JobState.COMMITTED and status.excluded == ()
 
 
+@pytest.mark.parametrize(("path", "kind"), [("/out", DenialKind.DEFINITE), ("/b", DenialKind.MISSING)])
+@pytest.mark.parametrize("returns", [True, False])
+def test_job_waits_briefly_for_a_mount_that_disappears(path: str, kind: DenialKind, returns: bool) -> None:
+    cluster = Hosts(1)
+    cluster.begin(maps=20)
+    cluster.until(lambda: cluster.workers_of("map"))
+    cluster.lacks, cluster.kind = {0: [path]}, kind
+    cluster.until(lambda: cluster.now > 10)
+    assert cluster.status.waiting_for == f"a worker that can access {path}"
+    if returns:
+        cluster.lacks = {}
+    assert cluster.to_end().state is (JobState.COMMITTED if returns else JobState.FAILED)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_job_waits_for_a_host_that_restarts_before_its_mount(returns: bool) -> None:
+    cluster = Hosts(1)
+    cluster.begin(maps=20, access_timeout_ms=40_000)
+    cluster.until(lambda: cluster.workers_of("map"))
+    cluster.lacks, cluster.kind = {0: ["/b"]}, DenialKind.MISSING
+    cluster.start(0)
+    cluster.until(lambda: cluster.now > 30)
+    assert cluster.status.waiting_for == "a worker that can access /b"
+    if returns:
+        cluster.lacks = {}
+    error = cluster.to_end().error
+    assert (error and error.kind) == (None if returns else "no_access")
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_job_waits_a_limited_time_for_a_draining_worker_with_the_only_access(returns: bool) -> None:
+    cluster = Hosts(2)
+    cluster.lacks = {1: ["/out"]}
+    cluster.propose(DrainWorkers([cluster.sessions[0]], True, "maintenance"))
+    cluster.begin(access_timeout_ms=8_000)
+    cluster.until(lambda: cluster.now > 6)
+    status = cluster.status
+    assert status.waiting_for == "a worker that can access /out"
+    assert status.waiting_behind.startswith("worker 0 on h0 (10.0.0.0:7200) is draining; worker 1 ")
+    if returns:
+        cluster.propose(DrainWorkers([cluster.sessions[0]], False, ""))
+    assert cluster.to_end().state is (JobState.COMMITTED if returns else JobState.FAILED) and cluster.now < 14
+
+
+def test_slow_checks_of_hung_mounts_do_not_extend_the_wait_forever() -> None:
+    cluster = Hosts(4, slots=1)
+    cluster.begin(maps=20, access_timeout_ms=5_000)
+    cluster.until(lambda: cluster.workers_of("map"))
+    cluster.lacks, cluster.kind = {number: ["/b"] for number in range(4)}, DenialKind.TEMPORARY
+    since: dict[int, float] = {}
+
+    def hangs(start: Start) -> bool:
+        return bool(start.check) and cluster.now < since.setdefault(start.token, cluster.now) + 4 + start.token % 3
+
+    cluster.until(lambda: cluster.record.ended, but=hangs)
+    assert cluster.job is JobState.FAILED
+
+
+def test_committed_job_says_that_its_clean_up_was_given_up() -> None:
+    cluster = Hosts(1)
+    cluster.begin()
+    cluster.until(lambda: cluster.running("cleanup"), but=lambda start: start.kind is TaskKind.CLEANUP)
+    cluster.lacks = {0: ["/out"]}
+    status = cluster.to_end()
+    assert status.state is JobState.COMMITTED and "`jobrunner gc`" in status.not_promised[-1]
+
+
 def test_avoided_worker_gets_the_tasks_that_no_other_can_run() -> None:
     cluster = Hosts(3)
     cluster.lacks = {1: ["/out"], 2: ["/out"]}
@@ -414,6 +481,18 @@ def test_announced_losses_never_count(how: str) -> None:
     cluster.begin(losses_max=2)
     assert len(kill_workers_of(cluster, lambda start: start.attempt.partition == 0, announce)) == 20
     assert cluster.job is JobState.COMMITTED
+
+
+def test_task_that_provokes_sigterm_fails_the_job_in_the_end() -> None:
+    cluster = Hosts(1, slots=1)
+    cluster.begin(maps=2, reduces=0)
+    for _ in range(400):
+        cluster.step(but=lambda start: start.kind is TaskKind.MAP)
+        if cluster.running("map"):
+            cluster.propose(LeaveSession(cluster.sessions[0], "it was told to stop"))
+            cluster.start(0)
+    error = cluster.status.error
+    assert error is not None and error.kind == "lost_worker"
 
 
 def test_losses_spread_over_tasks_never_fail_the_job() -> None:

@@ -12,7 +12,7 @@ from jobrunner.planner.build import plan_splits
 from jobrunner.planner.locations import hosts_of_split
 from jobrunner.protocol.locations import decode_locations, encode_locations
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
-from jobrunner.storage import locations
+from jobrunner.storage import locations, mounts
 
 MOUNTS = r"""/dev/sda1 / ext4 rw 0 0
 systemd-1 /data autofs rw 0 0
@@ -53,6 +53,6 @@ def test_a_file_lies_on_the_host_behind_its_mount(
     url: str, host: DataHost | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A store that tells no host, or does not answer, is no error."""
-    monkeypatch.setattr(locations, "MOUNTS", tmp_path / "mounts")
-    locations.MOUNTS.write_text(MOUNTS)
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(MOUNTS)
     assert locations.locate_files([InputFile(url, 5, 0)]) == ({0: [Extent(0, 5, (host,))]} if host else {})

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from jobrunner import Job, Sum
 from jobrunner.api.prepare import make_request, prepare, resolve_settings
@@ -20,6 +21,7 @@ from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Start
 from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage import mounts
 from jobrunner.storage.text_reader import changed
 from jobrunner.worker import access
 
@@ -55,6 +57,17 @@ def test_check_finds_an_empty_mount_point_and_a_stale_copy(plan: JobPlan, tmp_pa
     assert os.listdir(tmp_path / "shared") == []
 
 
+def test_overlay_fails_the_check_unless_the_submitter_uses_it_too(
+    plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(f"/dev/sda / ext4 rw 0 0\noverlay {tmp_path}/shared overlay rw 0 0\n")
+    below, above = (replace(plan, output=replace(plan.output, is_on_overlay=one)) for one in (False, True))
+    (denial,) = access.check_paths(start_of(plan), below)
+    assert denial.path == 0 and "overlay" in denial.reason
+    assert access.check_paths(start_of(plan), above) == ()
+
+
 def test_hung_mount_is_a_temporary_denial(plan: JobPlan, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = threading.Event()
     monkeypatch.setattr(access, "HANG_S", 0.01)
@@ -67,8 +80,9 @@ def test_hung_mount_is_a_temporary_denial(plan: JobPlan, monkeypatch: pytest.Mon
 def test_failure_is_a_denial_only_if_a_path_of_the_task_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
     full, reduce = OSError(errno.ENOSPC, "No space left"), start_of(plan, TaskKind.REDUCE)
     assert access.explain_failure(start_of(plan), plan, full) == access.explain_failure(reduce, plan, full) == ()
-    (denial,) = access.explain_failure(start_of(plan, partition=1), plan, changed(f"{tmp_path}/a/2.txt", "is gone"))
-    assert (denial.path, denial.kind) == (1, DenialKind.CHANGED)
+    gone = changed(f"{tmp_path}/a/2.txt", "is gone", is_missing=True)
+    (denial,) = access.explain_failure(start_of(plan, partition=1), plan, gone)
+    assert (denial.path, denial.kind) == (1, DenialKind.MISSING)
     shutil.rmtree(tmp_path / "shared")
     assert access.explain_failure(start_of(plan), plan, full) == ()
     assert [denial.path for denial in access.explain_failure(reduce, plan, full)] == [0]

@@ -1,0 +1,47 @@
+"""Reads this host's mount table."""
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from jobrunner.storage.urls import is_local, local_path
+
+MOUNTS = Path("/proc/self/mounts")
+ON_OVERLAY = "is on an overlay file system here, so the submitter would not see what this host writes"
+
+T = TypeVar("T")
+
+
+class Mount(NamedTuple):
+    source: str
+    kind: str
+    options: str
+
+
+def read_mounts() -> dict[str, Mount]:
+    """Return the mounts by mount point, without a trailing slash. A later mount hides an earlier one at its point."""
+    try:
+        lines = os.fsdecode(MOUNTS.read_bytes()).split("\n")
+    except OSError:
+        return {}
+    rows = (line.split(" ")[:4] for line in lines if line.count(" ") >= 3)
+    return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}
+
+
+def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
+    """Return the value for the mount point that an absolute path is below."""
+    while path and path not in by_point:
+        path = path.rpartition("/")[0]
+    return by_point.get(path)
+
+
+def is_on_overlay(url: str) -> bool:
+    """Return whether a URL is on an overlay, which shows the files of a lower directory but never writes to it."""
+    mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts()) if is_local(url) else None
+    return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
+
+
+def _unescaped(text: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), text)
