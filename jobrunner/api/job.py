@@ -1,7 +1,8 @@
 """Job, Step and Input: plain values that describe a job. Making one starts nothing and opens no file."""
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -96,6 +97,15 @@ class Input:
     map: Callable[..., Any] | None = None
 
 
+def _calling_module() -> str:
+    """Return the name of the module that is making a Job, or "" for code that `exec` runs."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
+        frame = frame.f_back
+    name = str(frame.f_globals.get("__name__"))
+    return name if getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals else ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
     """Describes a job: a map and a reduce function, or several steps. Making a Job starts nothing.
@@ -124,6 +134,8 @@ class Job:
     gpus:          GPUs of each of these tasks. It sees only its own (CUDA_VISIBLE_DEVICES).
     on_error:      If `map` raises for a record: "fail" fails the job, "skip" counts the record and goes on, "keep" also
                    writes it to `_bad_records/` in the output. At most `input.bad_records_max` records may be bad.
+    reuse_processes: Let a process run several tasks of this job even if the functions may leave state in it, such as a
+                   model in a `functools.cache`. The output must not depend on which tasks ran there before.
 
     Raises SpecError for values that cannot work together.
     """
@@ -145,6 +157,8 @@ class Job:
     cpus: float | None = None
     memory: int | str | None = None
     gpus: int | None = None
+    reuse_processes: bool = False
+    _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
 
     def __post_init__(self) -> None:
         read_needs(self.cpus, self.memory, self.gpus)

@@ -1,27 +1,29 @@
 """Finds the modules that travel with a job: its functions need them, and workers have not installed them.
 
-    functions ──► imports and names in them ──► local modules ──► their imports ──► ...
+    functions ──► their modules and imports ──► local modules ──► their imports ──► ...
 
 Imports are read from compiled code, so that imports inside functions count too. No module is imported for this.
 """
 
 import dis
 import importlib.util
+import linecache
 import os
 import sys
 from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from itertools import accumulate
 from opcode import opmap
 from types import CodeType, ModuleType
 from typing import Any
 
 import jobrunner
 from jobrunner.errors import SpecError
-from jobrunner.planner.code_bundle import ModuleSource, Pickled
+from jobrunner.planner.code_bundle import MAIN_ALIAS, ModuleSource
+from jobrunner.worker.fingerprint import nested_code
 
 MODULES_MAX = 2_000
-_SHORT_PICKLE_BYTES = 2_000
 _IMPORT = opmap["IMPORT_NAME"]
 _OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
@@ -32,20 +34,51 @@ _DYNAMIC = frozenset({"import_module", "__import__", "iter_modules", "walk_packa
 _GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
 
 
-def find_modules(pickled: Pickled) -> tuple[list[ModuleSource], list[str]]:
-    """Return the local modules that these functions need, and the names of the installed ones.
+_job_files: set[str] = set()  # Paths.
 
+
+def add_job_file(path: str) -> None:
+    """Ship this file with its jobs, even if it lies among installed packages."""
+    _job_files.add(path)
+
+
+def find_modules(
+    names: Iterable[str], codes: Iterable[CodeType], optional: Iterable[str]
+) -> tuple[list[ModuleSource], list[str]]:
+    """Return the local modules that these modules and functions need, and the names of the installed ones.
+
+    Workers need not have the packages that only the `optional` modules import, such as a script that submits the job.
     Raises SpecError if there are more than MODULES_MAX local modules.
     """
     search = _ModuleSearch()
-    text = pickled.data
-    # The cheaper test comes first: to search a short pickle, or to look at a module.
-    for name in list(sys.modules) if len(text) <= _SHORT_PICKLE_BYTES else _loaded():
-        if name.encode() in text:  # Other text may look like the name. Then a module travels for nothing.
+    for name in names:
+        search.need(name)
+    search.scan(codes, package="")
+    search.finish()
+    installed = set(search.installed)
+    for name in optional:
+        if name == "__main__":
+            search.add_main()
+        else:
             search.need(name)
-    search.scan(pickled.codes, package="")
     modules = search.finish()
-    return modules, sorted(name for name in search.installed if _is_here(name))
+    return modules, sorted(name for name in installed if _is_here(name))
+
+
+def is_local_module(name: str) -> bool:
+    """Return True if this process has imported the module, and it is not installed."""
+    spec = _loaded_spec(name)
+    return spec is not None and _is_local(spec)
+
+
+def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
+    """Yield the names of all modules that this code may import. Relative imports begin at `package`."""
+    for code in codes:
+        if not _DYNAMIC.isdisjoint(code.co_names):
+            yield from _loaded()
+        for name, members in _imports(code, package):
+            yield from accumulate(name.split("."), "{}.{}".format)
+            yield from (f"{name}.{member}" for member in members)
 
 
 def is_installed(file: str) -> bool:
@@ -74,6 +107,20 @@ class _ModuleSearch:
             )
         self._found[name] = ModuleSource(name, "")
         self._unread.append(name)
+
+    def add_main(self) -> None:
+        """Add the running script."""
+        main = sys.modules["__main__"]
+        file = str(main.__file__)
+        try:
+            with open(file, "rb") as opened:
+                source = opened.read()
+        except OSError:
+            source = "".join(linecache.getlines(file)).encode()
+        self._found[MAIN_ALIAS] = ModuleSource(MAIN_ALIAS, file, source, was_imported=True)
+        if main.__package__:
+            self.need(main.__package__)
+        self.scan(_compiled(source, file), package=main.__package__ or "")
 
     def scan(self, codes: Iterable[CodeType], *, package: str) -> None:
         """Add the modules that `codes` import. Relative imports begin at `package`."""
@@ -104,12 +151,9 @@ class _ModuleSearch:
             assert spec.origin is not None, name
             # The loader of pytest returns neither source nor code.
             loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(name, spec.origin)
-            self._found[name] = ModuleSource(name, spec.origin, loader.get_data(spec.origin), search)
-            try:
-                code = loader.get_code(name)
-            except SyntaxError:  # If a function imports the module, the import raises the same error.
-                continue
-            self.scan(_nested(code), package=package)
+            source = loader.get_data(spec.origin)
+            self._found[name] = ModuleSource(name, spec.origin, source, search, name in sys.modules)
+            self.scan(_compiled(source, spec.origin), package=package)
         return [self._found[name] for name in sorted(self._found)]
 
     def _spec(self, name: str) -> ModuleSpec | None:
@@ -160,6 +204,8 @@ def _is_local(spec: ModuleSpec) -> bool:
         file = os.path.join(next(iter(spec.submodule_search_locations)), "")
     else:
         return False
+    if file in _job_files:
+        return True
     if is_installed(file):
         return False
     root = os.path.dirname(file)
@@ -198,10 +244,11 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
             yield f"{above}.{name}" if name else above, members or ()
 
 
-def _nested(code: CodeType | None) -> Iterator[CodeType]:
-    """Yield a code object and all code objects inside it."""
-    waiting = [code] if code is not None else []
-    while waiting:
-        code = waiting.pop()
-        yield code
-        waiting += [const for const in code.co_consts if isinstance(const, CodeType)]
+@lru_cache(maxsize=256)
+def _compiled(source: bytes, file: str) -> Iterable[CodeType]:
+    """Return the code objects of a module that import something."""
+    try:
+        codes = nested_code(compile(source, file, "exec", dont_inherit=True))
+    except (SyntaxError, ValueError):  # If a function imports the module, the import raises the same error.
+        return []
+    return [code for code in codes if _IMPORT in code.co_code[::2] or not _DYNAMIC.isdisjoint(code.co_names)]

@@ -1,7 +1,8 @@
 """Pickles a job's functions, with all that they need and workers lack, into one code bundle.
 
-Functions of the user's own file travel by value, and modules that are not installed travel as source text. So workers
-run what was submitted, even if the files change later. Workers import installed packages from their own Python.
+Modules that are not installed ship as source text, and workers import them. So workers run what was submitted, even if
+the files change later. `snapshot.py` adds the values that the functions can reach. Workers import installed packages
+from their own Python.
 """
 
 import contextlib
@@ -9,60 +10,74 @@ import inspect
 import linecache
 import os
 import sys
-from collections.abc import Iterator
-from types import ModuleType
+from collections.abc import Iterable, Iterator
+from types import CodeType
 from typing import Any
 
-import cloudpickle
 import msgspec
 
 from jobrunner.api.job import Job, Step
 from jobrunner.api.local_modules import find_modules, is_installed
+from jobrunner.api.snapshot import JobSnapshot
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import (
     Bundle,
     ModuleSource,
-    Pickled,
     Requirements,
     SideFile,
     StepCode,
     pack_code,
     pickle_code,
 )
+from jobrunner.shuffle import local_classes
 from jobrunner.shuffle.total_order import TotalOrder
+from jobrunner.worker.random_numbers import generators_borrowed
 
 _KEYS = ("map", "reduce", "combine", "partition")
+_VALUES_BYTES_MIN = 1 << 16  # Values get this much in any case: if it is too much, the files are to blame.
 
 
-def pickle_by_value(module: ModuleType) -> None:
-    """From now on, pickle the functions and classes of `module` by value. The module must be in sys.modules."""
-    cloudpickle.register_pickle_by_value(module)
+def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> bytes:
+    """Return the job's functions, and all that travels with them, as one blob. The plan shares `bytes_max` with it.
 
-
-def pack_job(job: Job, *, bytes_max: int = 1 << 30) -> bytes:
-    """Return the job's functions, and all that travels with them, as one blob.
-
-    Raises SpecError with the name of a function that cannot be pickled, or of files that are too large.
+    Raises SpecError with the name of a function or global that cannot be pickled, or of files that are too large.
     """
-    try:
-        pickled = pickle_code(step_codes(job))
-    except Exception as error:  # Any: pickling runs __reduce__ and __getstate__ of the user's classes.
-        raise _unpicklable(job, error) from error
-    modules, installed = find_modules(pickled)
+    snapshot = JobSnapshot(step_codes(job), job._module)
+    imported = [name for name, module in snapshot.modules.items() if module.is_importable]
+    modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     files = _side_files(job, bytes_max)
     requirements = _requirements(job)
-    texts = _texts(pickled, modules)
-    packed = pack_code(Bundle(pickled.data, _sys_path(job), python, modules, texts, files, requirements, installed))
+    texts = _texts(snapshot.codes, modules)
+    bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.reuse_processes)
     sizes = {module.name: len(module.source) for module in modules}
     sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
-    if len(packed) > bytes_max and sum(sizes.values()) > len(pickled.data):
+    taken = sum(sizes.values()) + sum(map(len, texts.values()))
+    if taken > bytes_max // 16:  # Only then is the exact size worth a second compression.
+        taken = len(pack_code(bundle))
+    try:
+        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken - plan_bytes) * 63 // 64))
+    except SpecError:
+        raise
+    except Exception as error:  # Any: pickling runs __reduce__ and __getstate__ of the user's classes.
+        raise _unpicklable(job, error) from error
+    packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
+    if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
         from jobrunner.api.side_files import too_large
 
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
         raise SpecError(f"the job brings {len(packed)} bytes along, most of it in {named}; {too_large(bytes_max)}")
     return packed
+
+
+@contextlib.contextmanager
+def tasks_in_this_process(job: Job) -> Iterator[None]:
+    """Prepare this process for the job's tasks, as loading its bundle prepares that of a worker."""
+    snapshot = JobSnapshot(step_codes(job), job._module)
+    local_classes.register(snapshot.classes)
+    with generators_borrowed(snapshot.generators.values()):
+        yield
 
 
 def _side_files(job: Job, bytes_max: int) -> list[SideFile]:
@@ -81,10 +96,10 @@ def _requirements(job: Job) -> Requirements | None:
     return read_requirements(job)
 
 
-def _texts(pickled: Pickled, modules: list[ModuleSource]) -> dict[str, str]:
+def _texts(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:
     """Return the source of functions that are in no module of the job, such as a notebook's cells, for tracebacks."""
     known = {module.file for module in modules}
-    files = {code.co_filename for code in pickled.codes}
+    files = {code.co_filename for code in codes}
     texts = {file: "".join(linecache.getlines(file)) for file in sorted(files - known) if not is_installed(file)}
     return {file: text for file, text in texts.items() if text}
 

@@ -34,6 +34,8 @@ from jobrunner.shuffle.total_order import TotalOrder
 from jobrunner.spec.formats import Csv, JsonLines, SequenceFile, Text, input_format, output_format
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.system import machine_bytes
+from jobrunner.worker.import_guard import refuse_during_import
+from jobrunner.worker.random_numbers import draw_seeds
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,6 +52,7 @@ logger = logging.getLogger(__name__)
 HASH_VERSION = 1  # As in shuffle.partition, which would import numpy here. A test compares the two.
 _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
 _SPLITS_PER_SLOT = 4  # At least: then the last split, while other slots are idle, is a small part of the job.
+_PLAN_BYTES_PER_FILE = 48  # An estimate: the plan is made after the code is packed.
 _NAME_MAX = 200  # Characters of a user or a queue.
 _IN_MEMORY_FACTOR = 4  # If the memory is this multiple of the input, map output stays in the page cache.
 
@@ -92,6 +95,7 @@ def make_request(
 
     `command`: what `status` shows as the command that started the job. None: this program, without its arguments.
     """
+    refuse_during_import()
     if not isinstance(job, Job):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     if not isinstance(params, Mapping | None):
@@ -182,7 +186,7 @@ def prepare(
         settings = msgspec.structs.replace(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
         )
-    code = pack_job(job, bytes_max=settings.limits.job_bytes_max)
+    code = pack_job(job, bytes_max=settings.limits.job_bytes_max, plan_bytes=_PLAN_BYTES_PER_FILE * len(listing.files))
     if spec.has_reduce and request.reducers is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = isinstance(job.first.reduce, BuiltinReducer)
@@ -204,7 +208,8 @@ def prepare(
         shown_params=mask_params(request.params),
         command=request.command,
         shown_sources=_shown_sources(spec),
-        brings_files=bool(job.files or job.archives or job.requirements),
+        brings_files=bool(job.files or job.archives or job.requirements or job.reuse_processes),
+        seeds=draw_seeds(),
     )
     if built.submit.not_promised:
         logger.warning("output %s: %s", shown_url(output_url), "; ".join(built.submit.not_promised))

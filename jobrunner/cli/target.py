@@ -13,7 +13,7 @@ from types import ModuleType
 import msgspec
 
 from jobrunner.api.job import Job
-from jobrunner.api.pickling import pickle_by_value
+from jobrunner.api.local_modules import add_job_file
 from jobrunner.errors import SpecError
 
 DEFAULT_NAME = "job"
@@ -77,7 +77,7 @@ def _from_file(path: Path) -> ModuleType:
         raise
     except BaseException as error:
         raise _raised(str(path), error) from error
-    pickle_by_value(module)
+    add_job_file(str(path))
     return module
 
 

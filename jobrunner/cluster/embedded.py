@@ -167,7 +167,9 @@ def prefork_embedded() -> EmbeddedLauncher:
     In between, import all that the cluster's processes and the client need, so that the forks share the modules.
     """
     from jobrunner.gc_pause import gc_paused
+    from jobrunner.worker.import_guard import refuse_during_import
 
+    refuse_during_import()
     with gc_paused():
         _import_for_all()
         from jobrunner.worker.forkserver import start_fork_server

@@ -33,6 +33,7 @@ from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.client import MasterClient
 from jobrunner.spec.settings import Settings
 from jobrunner.system import process_started
+from jobrunner.worker.import_guard import refuse_during_import
 
 _POLL_S = 0.05
 _DOWN_S = 10.0  # From SIGTERM to SIGKILL.
@@ -46,6 +47,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
     logs. Then the daemons that this call started are stopped. If only workers, or a minority of the masters, do not
     start, the others go on and the error says so.
     """
+    refuse_during_import()
     directory = directory.absolute()
     with locked(directory):
         if (directory / CLUSTER_FILE).exists():

@@ -113,6 +113,7 @@ def build_job(
     command: str = "",
     shown_sources: tuple[str, ...] = (),
     brings_files: bool = False,
+    seeds: tuple[int, ...] = (),
 ) -> BuiltJob:
     """Build the plan, the blobs and the command that submits the job.
 
@@ -136,6 +137,7 @@ def build_job(
         uncut=uncut,
         brings_files=brings_files,
     )
+    plan = msgspec.structs.replace(plan, seeds=seeds)
     plan_blob = encode_plan(plan)
     can_split = has_builtin_reducer and len(spec.steps) == 1
     can_split &= not plan.input.keeps_bad_records  # The partition of bad records has no values to fold.

@@ -5,7 +5,6 @@ The client makes the bundle. Only worker processes open it. For masters it is ju
 
 import functools
 import io
-import sys
 import weakref
 import zlib
 from collections import ChainMap
@@ -16,6 +15,7 @@ from typing import Any
 import cloudpickle
 import msgspec
 
+MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
 _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
 
 
@@ -33,13 +33,6 @@ class StepCode(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, map=self.maps[source]) if self.maps else self
 
 
-class Pickled(msgspec.Struct, frozen=True):
-    """Pickled functions. `codes` has the code of functions pickled by value; workers import all others by name."""
-
-    data: bytes
-    codes: list[CodeType]
-
-
 class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
     """A module sent with the job. `file` is its path on the client, or "" for a package without `__init__.py`."""
 
@@ -47,6 +40,7 @@ class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
     file: str
     source: bytes = b""
     search: list[str] | None = None  # Directories with the modules of a package; None if this is no package.
+    was_imported: bool = False  # By the submitter, whose values stand in for statements that fail on a worker.
 
 
 class SideFile(msgspec.Struct, frozen=True, array_like=True):
@@ -76,6 +70,7 @@ class Bundle(msgspec.Struct, frozen=True):
     files: list[SideFile] = []
     requirements: Requirements | None = None
     installed: list[str] = []  # Top-level modules that functions import and that the worker must have.
+    reuse_processes: bool = False
 
     def load(self) -> list[StepCode]:
         """Unpickle the steps. This runs the imports of user code, and raises what they raise.
@@ -86,12 +81,11 @@ class Bundle(msgspec.Struct, frozen=True):
         return steps
 
 
-def pickle_code(value: Any) -> Pickled:
+def pickle_code(value: Any) -> bytes:
     """Pickle functions, or values that contain functions. Raises what pickling raises."""
     data = io.BytesIO()
-    pickler = _Pickler(data)
-    pickler.dump(value)
-    return Pickled(data.getvalue(), pickler.codes)
+    CodePickler(data).dump(value)
+    return data.getvalue()
 
 
 def pack_code(bundle: Bundle) -> bytes:
@@ -102,60 +96,31 @@ def open_code(data: bytes) -> Bundle:
     return msgspec.msgpack.decode(zlib.decompress(data), type=Bundle)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Also pickles functions with caches and weak dictionaries.
-
-    cloudpickle refuses them, or looks them up by name on the worker.
-
-    This class also keeps the file name of code, so that tracebacks and pdb show source lines. cloudpickle drops it
-    since 3.1.3.
-    """
+class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Also pickles cached properties and weak dictionaries, which cloudpickle refuses."""
 
     def __init__(self, file: io.BytesIO) -> None:
-        self.codes: list[CodeType] = []
-        more = {
-            CodeType: self._reduce_code,
-            _Cached: _reduce_cached,
-            functools.cached_property: _reduce_cached_property,
-            weakref.WeakKeyDictionary: _reduce_weak,  # functools.singledispatch uses one.
-            weakref.WeakValueDictionary: _reduce_weak,
-        }
-        self.dispatch_table = ChainMap(more, cloudpickle.Pickler.dispatch_table)
+        self.dispatch_table = REDUCERS
         super().__init__(file)
 
-    def _reduce_code(self, code: CodeType) -> tuple[Callable[..., CodeType], tuple[Any, ...]]:
-        self.codes.append(code)
-        make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
-        return make, tuple(code.co_filename if argument == _NO_FILE else argument for argument in arguments)
+
+def _reduce_code(code: CodeType) -> tuple[Callable[..., CodeType], tuple[Any, ...]]:
+    """Keep the file name, so that tracebacks and pdb show source lines. cloudpickle drops it since 3.1.3."""
+    make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
+    return make, tuple(code.co_filename if argument == _NO_FILE else argument for argument in arguments)
 
 
-_Cached: Any = type(functools.cache(len))
+CachedFunction: Any = type(functools.cache(len))
 
 
-def _reduce_cached(cached: Any) -> Any:
-    """Pickle a function under functools.cache or lru_cache with an empty cache."""
-    if _is_importable(cached):
-        return cached.__reduce__()
+def reduce_cached(cached: Any) -> Any:
+    """Pickle a function under functools.cache or lru_cache by value, with an empty cache."""
     state = {name: value for name, value in vars(cached).items() if name not in ("__wrapped__", "cache_parameters")}
     return _make_cached, (cached.__wrapped__, cached.cache_parameters()), state
 
 
 def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
-
-
-def _is_importable(function: Any) -> bool:
-    """Return True if a worker can import the function by name."""
-    module = sys.modules.get(function.__module__ or "")
-    if module is None or module.__name__ == "__main__":
-        return False
-    name, registered = module.__name__, cloudpickle.cloudpickle.list_registry_pickle_by_value()
-    if any(name == one or name.startswith(f"{one}.") for one in registered):
-        return False
-    value: Any = module
-    for part in function.__qualname__.split("."):
-        value = getattr(value, part, None)
-    return value is function
 
 
 def _reduce_cached_property(cached: "functools.cached_property[Any]") -> Any:
@@ -172,3 +137,14 @@ def _make_cached_property(function: Callable[..., Any], name: str | None) -> "fu
 
 def _reduce_weak(weak: Any) -> Any:
     return type(weak), (dict(weak),)
+
+
+REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
+    {
+        CodeType: _reduce_code,
+        functools.cached_property: _reduce_cached_property,
+        weakref.WeakKeyDictionary: _reduce_weak,  # functools.singledispatch uses one.
+        weakref.WeakValueDictionary: _reduce_weak,
+    },
+    cloudpickle.Pickler.dispatch_table,
+)

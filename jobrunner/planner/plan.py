@@ -121,8 +121,9 @@ class JobPlan(CommitPlan, frozen=True):
     storage_config_dir: str = ""  # Has options and credentials of stores; "" means fsspec's default place.
     later_shuffles: tuple[ShufflePlan, ...] = ()  # Of steps 1, 2 ...; `shuffle` is that of step 0.
     more_inputs: tuple[InputPlan, ...] = ()  # Of inputs 1, 2 ...; `input` is input 0.
-    brings_files: bool = False  # The job has side files or packages of its own.
+    brings_files: bool = False  # The job has side files, packages or state that no other job may see.
     input_paths: tuple[InputPath, ...] = ()
+    seeds: tuple[int, ...] = ()  # Of the global random generators.
 
     def source_of(self, partition: int) -> int:
         """Return the index of the input that a split belongs to."""

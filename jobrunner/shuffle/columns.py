@@ -17,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.arrow import binary_column, number_column
+from jobrunner.shuffle import local_classes
 from jobrunner.shuffle.keys import decode_keys, fixed_width, without_tags
 from jobrunner.shuffle.reducers import BadValue
 
@@ -52,13 +53,16 @@ def pickle_all(values: Sequence[Any]) -> list[bytes]:
     try:
         return [pickle.dumps(value, 5) for value in values]
     except _UNPICKLABLE:
-        return list(map(pickle_one, values))  # Raises BadValue for the right one.
+        return list(map(pickle_one, values))
 
 
 def pickle_one(value: Any) -> bytes:
     """Raises BadValue if the value cannot be pickled."""
     try:
-        return pickle.dumps(value, 5)
+        try:
+            return pickle.dumps(value, 5)
+        except _UNPICKLABLE:
+            return local_classes.dumps(value)
     except _UNPICKLABLE as error:
         kind = type(value).__name__
         raise BadValue(f"value {value!r:.200} of type {kind} cannot be pickled: {error}") from error

@@ -19,7 +19,7 @@ import numpy.random
 
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
-from jobrunner.api.pickling import pack_job, step_codes
+from jobrunner.api.pickling import pack_job, step_codes, tasks_in_this_process
 from jobrunner.api.prepare import HASH_VERSION, check, make_request
 from jobrunner.commit.attempt import OutputWriter
 from jobrunner.commit.committer import AttemptFiles
@@ -45,6 +45,7 @@ from jobrunner.storage.value_batches import batches_of
 from jobrunner.worker.context import SplitInfo, Task, is_built_in
 from jobrunner.worker.inputs import MapInput
 from jobrunner.worker.job_code import JobCode
+from jobrunner.worker.random_numbers import draw_seeds
 from jobrunner.worker.replay import LocalAttempts
 from jobrunner.worker.side_files import files_here
 from jobrunner.worker.task_storage import TaskStorage
@@ -54,7 +55,7 @@ logger = logging.getLogger(__name__)
 Pairs = list[tuple[Any, Any]]
 
 _URL = "<records>"
-_JOB = job_id_from_number(0)  # Tasks are seeded from it, so each call gets the same random numbers.
+_JOB = job_id_from_number(0)
 _SETTINGS = Settings(input=InputSection(split_files_max=1))
 
 
@@ -81,13 +82,14 @@ def run_inline(
     counters: A dict that gets the counters that the functions have counted.
 
     Raises what the functions raise, and the errors with which a real run would refuse or fail the job.
-    Unlike in a cluster, all tasks share the globals of this process. The global random generators keep their state.
+    Unlike in a cluster, all tasks share the globals of this process. Random generators keep their state.
     """
     splits = _cut_splits(job, records, max(1, mappers))
     packed = pack_job(job, bytes_max=_SETTINGS.limits.job_bytes_max)
     lists = _Lists([split for _, split in splits], job)
     with (
         _random_state_kept(),
+        tasks_in_this_process(job),
         files_here(open_code(packed).files),
         tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
     ):
@@ -134,9 +136,10 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         reading = input_plans(spec, _SETTINGS)[0]
         cuts = cuts_of_sample(job.first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
     files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
-    return build_plan(
+    plan = build_plan(
         spec, Listing(files), _SETTINGS, code=blob_hash(b""), output_url=_URL, hash_version=HASH_VERSION, cuts=cuts
     )
+    return msgspec.structs.replace(plan, seeds=draw_seeds())
 
 
 def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:

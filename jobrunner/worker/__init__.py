@@ -12,6 +12,7 @@
   `janitor` deletes the files of ended jobs.
 - `forkserver` and `slot` are the child processes. `map_task`, `reduce_task` and `commit_task` run attempts.
 - `context` is what user code sees: `task()`, `counter()`, `param()`.
+- `job_code` loads a job with `importing` and `restore`. `process_reuse` and `random_numbers` isolate its tasks.
 - `doctor` runs the checks of `jobrunner doctor`, and `inspection` is its child process for those that may block.
 - `replay` runs attempts in the caller's process: a failed one for debugging, or all of them for `run_inline`.
 

@@ -4,20 +4,13 @@ A process has at most one current task. Map and reduce tasks set it while user c
 `jobrunner.testing.run_inline`. Without a current task, all three functions raise OutsideTask.
 """
 
-import importlib.util
 import os
-import random
 import re
-import sys
 import time
-import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import InitVar, dataclass, field
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec
 from numbers import Number
-from types import ModuleType
 from typing import Any, NoReturn
 
 import msgspec
@@ -25,7 +18,7 @@ import msgspec
 from jobrunner.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.files import make_directories
-from jobrunner.ids import AttemptId, JobId, TaskId
+from jobrunner.ids import AttemptId, JobId
 from jobrunner.spec.params import MISSING, TaskParams
 
 PROGRESS_S = 0.2  # Between two messages to the agent at least.
@@ -235,47 +228,3 @@ def running(current: Task) -> Iterator[Task]:
         yield current
     finally:
         _current = None
-
-
-# --- random numbers: each attempt of a task gets the same ------------------------------------------------------------
-
-
-_NUMPY = "numpy.random"
-_seed = 0  # Of the running task.
-
-
-def seed(task: TaskId) -> None:
-    """Seed all global generators for this task."""
-    global _seed
-    _seed = zlib.crc32(str(task).encode())
-    random.seed(_seed)
-    numpy_random: Any = sys.modules.get(_NUMPY)
-    if numpy_random is not None:
-        numpy_random.seed(_seed)
-    elif _finder not in sys.meta_path:
-        sys.meta_path.insert(0, _finder)
-
-
-class _SeededImport(MetaPathFinder):
-    """Finds numpy.random where it is, and seeds it when it is loaded."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if fullname != _NUMPY:
-            return None
-        sys.meta_path.remove(self)
-        spec = importlib.util.find_spec(fullname)
-        loader: Any = spec.loader if spec is not None else None
-        if loader is not None:
-            load = loader.exec_module
-
-            def exec_module(module: Any) -> None:
-                load(module)
-                module.seed(_seed)
-
-            loader.exec_module = exec_module
-        return spec
-
-
-_finder = _SeededImport()

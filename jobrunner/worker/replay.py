@@ -17,7 +17,6 @@ from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, OutputDone, Start
 from jobrunner.worker import ipc
-from jobrunner.worker.context import seed
 from jobrunner.worker.job_code import JobCode, load_code, load_plan
 from jobrunner.worker.task_storage import FILES, TaskStorage
 
@@ -80,7 +79,6 @@ class LocalAttempts:
             one = spec.kind is TaskKind.MAP  # It reads the output of the task with the same number.
             share = Share(0, attempt.partition, attempt.partition + 1) if one else None
             outputs = self._run_sources(attempt, source, [attempt.partition] if one else range(source.tasks))
-        seed(attempt.task)
         start = Start(
             attempt, Token(len(self._done) + 1), spec.kind, blob_hash(b""), spec.reads, share=share, schema=schema
         )

@@ -39,7 +39,6 @@ from jobrunner.worker import ipc
 from jobrunner.worker.access import check_paths, explain_failure
 from jobrunner.worker.attempts import USER_KINDS
 from jobrunner.worker.commit_task import ProgressTicker, run_commit_task
-from jobrunner.worker.context import seed
 from jobrunner.worker.gpus import VISIBLE_GPUS
 from jobrunner.worker.job_code import JobCode, load_code, load_plan
 from jobrunner.worker.memory import GRACE_S, MEMORY_SIGNAL, memory_message, tree_bytes
@@ -129,7 +128,6 @@ class SlotProcess:
             with self._ticker.calling(progress):
                 self._plan = load_plan(run.plan)
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
-        seed(start.attempt.task)
         os.environ["TRACEPARENT"] = traceparent(start.attempt.job, start.attempt.stage)
         if self._code is None or self._code.plan_file != run.plan:
             self._code = load_code(self._code_file, run.plan) if self._code is None else self._code.for_job(run.plan)

@@ -12,7 +12,7 @@ from jobrunner.api.pickling import pack_job
 from jobrunner.cli.target import load_target
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import Bundle, open_code
-from jobrunner.worker.job_code import serve_modules
+from jobrunner.worker.importing import serve_modules
 
 
 @pytest.fixture(autouse=True)
@@ -133,11 +133,11 @@ def work(line):
 """
 
 
-def test_wrapped_functions_travel_by_value() -> None:
-    """Pickle names what functools.cache makes, and a worker has no module of that name; it refuses the others."""
+def test_wrapped_functions_are_rebuilt_if_the_import_does_not_define_them() -> None:
+    """Pickle names what functools.cache makes, and refuses the others."""
     found = bundle_of(WRAPPED)
-    del sys.modules["the_job"]  # Not served here: they need no module.
-    Path("the_job.py").unlink()
+    del sys.modules["the_job"]
+    Path("the_job.py").write_text("")
     (step,) = found.load()
     assert step.map("") == [
         *(34, "int", "other", "int", "shop", 8, "thing", "text", 7),

@@ -11,6 +11,7 @@ from jobrunner.api.pickling import pack_job
 from jobrunner.cli.target import load_target
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import open_code
+from jobrunner.worker.importing import serve_modules
 
 GOOD = "from jobrunner import Job\ndef split(line):\n    return [(line, HERE)]\nHERE = 3\njob = Job(map=split)\n"
 
@@ -50,13 +51,15 @@ def test_a_module_gives_its_job(tmp_path: Path) -> None:
     assert load_target("pack_of_jobs.count:job").job.first.map("a") == [("a", 3)]
 
 
-def test_functions_of_a_file_travel_by_value(tmp_path: Path) -> None:
+def test_job_file_ships_as_it_was_submitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker must run what was submitted, even if the file is changed or deleted before it starts."""
     path = tmp_path / "travelling.py"
     path.write_text(GOOD)
     bundle = open_code(pack_job(load_target(str(path)).job))
     path.unlink()
     del sys.modules["travelling"]
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    serve_modules(bundle)
     (step,) = bundle.load()
     assert step.map("a") == [("a", 3)]
     assert bundle.sys_path[0] == str(tmp_path)

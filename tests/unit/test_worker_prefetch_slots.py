@@ -43,7 +43,7 @@ def test_each_of_many_short_maps_has_its_own_log_and_one_that_dies_is_the_only_o
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
             count = 100
-            job = cluster.job(StepCode(speaks, Sum()), [f"{number}\n" for number in range(count)])
+            job = cluster.job(StepCode(speaks, Sum()), [f"{number}\n" for number in range(count)], reuse_processes=True)
             await asyncio.gather(cluster.master.do(job, TaskKind.MAP, 99), cluster.master.do(job, TaskKind.MAP, 98))
             starts = [job.start(cluster.master.token(), TaskKind.MAP, number) for number in range(98)]
             cluster.master.tell(*starts)

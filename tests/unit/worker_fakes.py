@@ -87,6 +87,7 @@ class FakeJob:
         sys_path: list[str] | None = None,
         params: dict[str, str] | None = None,
         brings_files: bool = False,
+        reuse_processes: bool = False,
     ) -> None:
         self.id: JobId = job_id_from_number(next(_jobs))
         self.output = root / f"out-{self.id}"
@@ -96,7 +97,7 @@ class FakeJob:
             path.write_text(text)
             inputs.append(InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns))
         python = f"{sys.version_info.major}.{sys.version_info.minor}"
-        self.code = pack_code(Bundle(pickle_code([step]).data, sys_path or [], python))
+        self.code = pack_code(Bundle(pickle_code([step]), sys_path or [], python, reuse_processes=reuse_processes))
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
             stages.append(StageSpec(StageName("reduce"), TaskKind.REDUCE, reducers, final=True, reads=StageName("map")))

@@ -1,0 +1,132 @@
+"""Imports a job's modules on a worker, from the source that was submitted.
+
+Each module keeps the name that its file has on the client. So tracebacks name this file, and a module finds the files
+beside it if it runs on the same machine. Tracebacks and pdb show the submitted lines, even if the file has changed.
+
+A top-level statement may need what only the submitter has: a file, an environment variable, command-line arguments. If
+it raises here, it is skipped with a warning, and `restore.py` supplies the submitter's values.
+"""
+
+import ast
+import contextlib
+import linecache
+import os
+import sys
+import traceback
+from collections.abc import Sequence
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import decode_source, spec_from_file_location
+from types import CodeType, ModuleType
+
+from jobrunner.errors import Fatal
+from jobrunner.planner.code_bundle import Bundle, ModuleSource
+from jobrunner.worker.import_guard import files_protected
+from jobrunner.worker.random_numbers import adopt_generators
+
+_ON_ERROR = "__jobrunner_skip__"
+_WARNINGS_MAX = 3  # For each module. Later errors mostly follow from the first.
+
+
+def serve_modules(bundle: Bundle) -> None:
+    """Have this process import the bundle's modules from the bundle."""
+    for module in bundle.modules:
+        if module.file:
+            _show_lines(module.file, module.source)
+    for file, text in bundle.texts.items():
+        _show_lines(file, text.encode())
+    sys.meta_path.insert(0, _BundleFinder({module.name: module for module in bundle.modules}))
+
+
+def _show_lines(file: str, source: bytes) -> None:
+    """Have tracebacks show these lines for `file`."""
+    try:
+        lines = decode_source(source).splitlines(keepends=True)
+    except (SyntaxError, UnicodeDecodeError):
+        return
+    linecache.cache[file] = (len(source), None, lines, file)  # Without a time, linecache never looks at the file.
+
+
+class _BundleFinder(MetaPathFinder):
+    def __init__(self, modules: dict[str, ModuleSource]) -> None:
+        self._modules = modules
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        module = self._modules.get(name)
+        if module is None:
+            return None
+        if not module.file:
+            spec = ModuleSpec(name, None, is_package=True)
+            spec.submodule_search_locations = module.search
+            return spec
+        return spec_from_file_location(
+            name, module.file, loader=_BundleLoader(module), submodule_search_locations=module.search
+        )
+
+
+class _BundleLoader(SourceFileLoader):
+    """Loads a module from its submitted source. Data files of its package are read from the disk."""
+
+    def __init__(self, module: ModuleSource) -> None:
+        super().__init__(module.name, module.file)
+        self._module = module
+        self._skipped = 0
+
+    def get_data(self, path: str) -> bytes:
+        return self._module.source if path == self.path else super().get_data(path)
+
+    def path_stats(self, path: str) -> dict[str, float]:
+        raise OSError("compiled files are of the file as it is now")
+
+    def exec_module(self, module: ModuleType) -> None:
+        if not self._module.was_imported:
+            super().exec_module(module)
+            # Generators that the functions can reach at submission are adopted by `restore`.
+            adopt_generators(list(vars(module).values()))
+            return
+        tree = ast.parse(self._module.source, self.path)
+        vars(module)[_ON_ERROR] = self._skip
+        with files_protected() if any(map(_may_change_files, tree.body)) else contextlib.nullcontext():
+            exec(_compile_with_handlers(tree, self.path), vars(module))
+        vars(module).pop(_ON_ERROR, None)
+
+    def _skip(self) -> None:
+        """Handle the error of a top-level statement."""
+        error = sys.exception()
+        assert error is not None
+        if isinstance(error, Fatal) or not isinstance(error, Exception | SystemExit):
+            raise error
+        self._skipped += 1
+        if self._skipped <= _WARNINGS_MAX and error.__traceback__ is not None:
+            where = f"{os.path.basename(self.path)}, line {error.__traceback__.tb_lineno}"
+            what = traceback.format_exception_only(error)[-1].strip()
+            outcome = "is skipped on this worker, and tasks get the submitter's globals"
+            print(f"jobrunner: {where} {outcome}: {what}", file=sys.stderr)
+
+
+def _may_change_files(statement: ast.stmt) -> bool:
+    """Return False for the statements that most job files consist of, which spares their tasks an audit hook."""
+    match statement:
+        case ast.Import() | ast.ImportFrom() | ast.FunctionDef() | ast.ClassDef():
+            return False
+        case ast.Assign(value=ast.Call(func=ast.Name(id="Job"))):
+            return False
+    return not is_main_guard(statement) and any(isinstance(node, ast.Call) for node in ast.walk(statement))
+
+
+def is_main_guard(statement: ast.stmt) -> bool:
+    guards = ("__name__ == '__main__'", "'__main__' == __name__")
+    return isinstance(statement, ast.If) and ast.unparse(statement.test) in guards
+
+
+def _compile_with_handlers(tree: ast.Module, file: str) -> CodeType:
+    """Compile a module with each top-level statement in a `try` block of its own."""
+    handler = ast.ExceptHandler(None, None, [ast.Expr(ast.Call(ast.Name(_ON_ERROR, ast.Load()), [], []))])
+    ast.fix_missing_locations(handler)
+    for number, statement in enumerate(tree.body):
+        is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+        if not (is_docstring or (isinstance(statement, ast.ImportFrom) and statement.module == "__future__")):
+            tree.body[number] = ast.copy_location(ast.Try([statement], [handler], [], []), statement)
+    return compile(tree, file, "exec", dont_inherit=True)

@@ -1,0 +1,150 @@
+"""Seeds random generators for each task: tasks draw different numbers, and a retry draws the same ones again.
+
+    submitter's global generators ─draw─► the job's seeds ─┐
+    state of a generator that the job has created ─────────┴─ hash with stage and partition ─► the task's seed
+
+So a seed that the user sets before the job is submitted decides the numbers of all its tasks.
+"""
+
+import copy
+import hashlib
+import importlib.util
+import random
+import struct
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from jobrunner.ids import TaskId
+
+_NUMPY = "numpy.random"
+_task: TaskId | None = None  # The last one that was seeded.
+_generators: dict[int, tuple[Any, bytes]] = {}  # Of the job in this process, by id, each with its first state.
+
+
+def draw_seeds() -> tuple[int, int]:
+    """Draw a job's seeds from the global generators of `random` and `numpy.random`."""
+    first = random.getrandbits(63)
+    numpy_random: Any = sys.modules.get(_NUMPY)
+    return first, first if numpy_random is None else int.from_bytes(numpy_random.bytes(7))
+
+
+def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
+    """Seed the global generators, and those of `adopt_generators`, for this task. `seeds` come from `draw_seeds`."""
+    global _task
+    _task = task
+    for_random, for_numpy = seeds or (task.job, task.job)  # Plans of older clients have no seeds.
+    random.seed(_derive(for_random))
+    _finder.seed = struct.unpack("4I", _derive(f"numpy {for_numpy}").to_bytes(16))
+    numpy_random: Any = sys.modules.get(_NUMPY)
+    if numpy_random is not None:
+        numpy_random.seed(_finder.seed)
+    elif _finder not in sys.meta_path:  # Importing it now would slow down the many jobs that never use it.
+        sys.meta_path.insert(0, _finder)
+    for generator, state in _generators.values():
+        _reseed(generator, state)
+
+
+def adopt_generators(values: Iterable[Any]) -> None:
+    """Have `seed_task` reseed the generators among these values. Otherwise all tasks would draw the same numbers."""
+    for value in values:
+        generator = value.bit_generator if type(value) is getattr(sys.modules.get(_NUMPY), "Generator", None) else value
+        if is_generator(generator) and id(generator) not in _generators and not global_generator_name(generator):
+            _generators[id(generator)] = generator, hashlib.sha256(repr(_state(generator)).encode()).digest()
+            if _task is not None:  # A task is importing a module.
+                _reseed(*_generators[id(generator)])
+
+
+@contextmanager
+def generators_borrowed(values: Iterable[Any]) -> Iterator[None]:
+    """Adopt these generators for tasks that run in the user's own process, and restore their states afterwards."""
+    global _task
+    _task = None
+    adopt_generators(values)
+    copies = [(generator, copy.deepcopy(generator)) for generator, _ in _generators.values()]
+    try:
+        yield
+    finally:
+        for generator, before in copies:
+            _copy_state(before, generator)
+        _generators.clear()
+        _task = None
+
+
+def is_generator(value: Any) -> bool:
+    """Return whether the value holds the state of a generator. A numpy Generator has it in its bit generator."""
+    numpy_random = sys.modules.get(_NUMPY)
+    kinds = (random.Random, *(getattr(numpy_random, name, ()) for name in ("RandomState", "BitGenerator")))
+    return issubclass(type(value), kinds) and not issubclass(type(value), random.SystemRandom)
+
+
+def global_generator_name(value: Any) -> str:
+    """Return the module whose global generator this is, or "". `from random import random` gives a method of one."""
+    names = ("random", _NUMPY) if is_generator(value) else ()
+    return next((name for name in names if name in sys.modules and value is global_generator(name)), "")
+
+
+def global_generator(module: str) -> Any:
+    imported = importlib.import_module(module)
+    return imported.mtrand._rand if module == _NUMPY else imported._inst
+
+
+def _derive(base: object) -> int:
+    assert _task is not None
+    return int.from_bytes(hashlib.sha256(f"{base} {_task.stage} {_task.partition}".encode()).digest()[:16])
+
+
+def _state(generator: Any) -> Any:
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    return copy.deepcopy(getattr(generator, "_bit_generator", generator)).random_raw(4).tolist()
+
+
+def _reseed(generator: Any, state: bytes) -> None:
+    seed, kind = _derive(state), type(generator)
+    if isinstance(generator, random.Random):
+        generator.seed(seed)
+    elif hasattr(generator, "set_state"):
+        _copy_state(kind(type(generator._bit_generator)(seed)), generator)
+    else:
+        _copy_state(kind(seed), generator)
+
+
+def _copy_state(source: Any, target: Any) -> None:
+    if isinstance(source, random.Random):
+        target.setstate(source.getstate())
+    elif hasattr(source, "set_state"):  # A RandomState also keeps a spare Gaussian number.
+        target.set_state(source.get_state(legacy=False))
+    else:
+        target.state = source.state
+
+
+class _SeededImport(MetaPathFinder):
+    """Finds numpy.random where it is, and seeds it when it is loaded."""
+
+    seed: Sequence[int] = ()
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname != _NUMPY:
+            return None
+        sys.meta_path.remove(self)
+        spec = importlib.util.find_spec(fullname)
+        loader: Any = spec.loader if spec is not None else None
+        if loader is not None:
+            load = loader.exec_module
+
+            def exec_module(module: Any) -> None:
+                load(module)
+                module.seed(self.seed)
+
+            loader.exec_module = exec_module
+        return spec
+
+
+_finder = _SeededImport()

@@ -1,0 +1,314 @@
+"""A job on a cluster behaves as the same code does in a plain Python process.
+
+The workers have another working directory and environment than the submitter, as on other hosts.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from textwrap import dedent, indent
+from typing import Any
+
+import pytest
+
+from jobrunner.testing import LocalCluster
+
+TASKS = 4
+HEADER = """\
+import json, os, sys
+from jobrunner import Job, Step, task
+
+def submit(job, name="out"):
+    settings = {"input.split_files_max": 1, "limits.job_bytes_max": 200_000}
+    job.run(input="in", output=name, cluster=os.environ["CLUSTER"], reducers=2 if job.first.reduce else None, settings=settings)
+"""  # noqa: E501
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    directory = tmp_path_factory.mktemp("imported") / "cluster"
+    with LocalCluster(masters=1, workers=2, slots=1, directory=directory, settings={"attempt.faults_max": 2}) as made:
+        yield made
+
+
+class Project:
+    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
+        self.cluster, self.directory = cluster, directory
+        (directory / "in").mkdir()
+        for number in range(TASKS):
+            (directory / "in" / f"{number}.txt").write_text(f"{number}\n")
+
+    def write(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(dedent(text))
+
+    def start(self, top: str, main: str = "submit(job)", *, style: str = "guard") -> "subprocess.CompletedProcess[str]":
+        """Run a script. `main` comes under its main guard, or at the top level, or all of it is run as a cell is."""
+        main = dedent(main)
+        tail = f'if __name__ == "__main__":\n{indent(main, "    ")}' if style == "guard" else main
+        script = f"{HEADER}{dedent(top)}\n{tail}\n"
+        self.write("script.py", script)
+        command = [sys.executable, *(("-c", script) if style == "cell" else ("script.py",)), "--factor", "7"]
+        environment = {**os.environ, "CLUSTER": str(self.cluster.directory), "RATE": "5"}
+        return subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
+
+    def run(self, top: str, main: str = "submit(job)", *, style: str = "guard") -> dict[str, list[Any]]:
+        done = self.start(top, main, style=style)
+        assert done.returncode == 0, done.stderr
+        return self.output()
+
+    def output(self, name: str = "out") -> dict[str, list[Any]]:
+        """Return the values of each key. The jobs write them as JSON."""
+        values = defaultdict(list)
+        for part in sorted((self.directory / name).glob("part-*")):
+            for line in part.read_text().splitlines():
+                key, value = line.split("\t")
+                values[key].append(json.loads(value))
+        return values
+
+
+@pytest.fixture
+def project(cluster: LocalCluster, tmp_path: Path) -> Project:
+    return Project(cluster, tmp_path)
+
+
+STYLES = ["guard", "no guard", "cell"]
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_submitters_values_reach_every_task(project: Project, style: str) -> None:
+    """On the workers, most of these statements give another value, or raise."""
+    project.write("stop.txt", "the a")
+    project.write(
+        "helper.py",
+        """
+        import os
+        RATE = int(os.environ["RATE"])
+        LEVEL = 0
+        HIDDEN = 0
+        TABLE = {}
+        def rated(n, rate=RATE): return n * rate + LEVEL
+        """,
+    )
+    top = """
+        import argparse, dataclasses, enum, functools, time, xml.sax.saxutils
+        import helper
+        from helper import TABLE
+
+        parser = argparse.ArgumentParser()
+        parser.add_argument("--factor", type=int, required=True)
+        ARGS = parser.parse_args()
+        with open("stop.txt") as file:
+            STOP = set(file.read().split())
+        SOFT = os.environ.get("RATE", "unset")
+        NOW = time.time_ns()
+        LATE, NESTED = None, {"list": []}
+        INNER = NESTED["list"]
+
+        def with_default(rate=os.environ["RATE"], *, soft=SOFT): return [rate, soft]
+        def scale(by): return lambda n: n * by
+        scaled = scale(int(os.environ.get("RATE", 1)))
+        @functools.cache
+        def cached(soft=SOFT): return soft
+        if "RATE" in os.environ:
+            def chosen(): return "with rate"
+        else:
+            def chosen(): return "without"
+
+        class Soft:
+            rate = SOFT
+            late = None
+        class Hard(Soft):
+            words = open("stop.txt").read()
+            def both(self): return [super().rate, self.words, self.late]
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class Options:
+            rate: str = SOFT
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class Strict:
+            rate: str = os.environ["RATE"]
+        STRICT = Strict()
+        class Mode(enum.Enum):
+            ON = SOFT
+
+        def observe():
+            return [
+                ARGS.factor, sorted(STOP), SOFT, NOW, LATE, ONLY_MAIN, NESTED, INNER is NESTED["list"], with_default(),
+                scaled(2), cached(), chosen(), Hard().both(), Options().rate, Mode.ON.value, STRICT == Strict(),
+                repr(STRICT), helper.rated(2), getattr(helper, "HID" + "DEN"), TABLE, TABLE is helper.TABLE,
+                xml.sax.saxutils.escape("<"),
+            ]
+        job = Job(map=lambda line: [("seen", json.dumps(observe()))])
+    """
+    main = """
+        LATE, ONLY_MAIN, Soft.late, helper.LEVEL, helper.HIDDEN = "late", [1], "set", 100, 3
+        INNER.append(1)
+        TABLE["a"] = 1
+        submit(job)
+        json.dump(observe(), open("plain.json", "w"))
+    """
+    seen = project.run(top, main, style=style)["seen"]
+    assert seen == [json.loads((project.directory / "plain.json").read_text())] * TASKS
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_classes_round_trip_through_shuffle_and_steps(project: Project, style: str) -> None:
+    top = """
+        import collections, dataclasses, enum, typing
+        @dataclasses.dataclass
+        class Sale:
+            amount: int
+            tags: list = dataclasses.field(default_factory=list)
+            class Note: pass
+        Point = collections.namedtuple("Point", "x y")
+        class Pair(typing.NamedTuple):
+            left: int
+            right: int = 2
+        class Color(enum.Enum):
+            RED = 1
+            def twice(self): return 2 * self.value
+
+        def make_job():
+            @dataclasses.dataclass
+            class Local:
+                n: int
+            def made(): return [Sale(1), Point(1, 2), Pair(1), Color.RED, Local(3), Late.ONE]
+            def check(values):
+                *values, note = values
+                assert type(note) is Sale.Note and Color.RED.twice() == 2
+                assert values == made() and list(map(type, values)) == list(map(type, made()))
+                return [*values, note]
+            first = Step(map=lambda line: [(line, [*made(), Sale.Note()])], reduce=lambda k, vs: [(k, check(*vs))])
+            second = Step(map=lambda pair: [("n", check(pair[1]))], reduce=lambda k, vs: [(k, len([*map(check, vs)]))])
+            return Job(steps=[first, second])
+    """
+    main = """
+        class Late(enum.IntEnum):
+            ONE = 1
+        submit(make_job())
+        from jobrunner.testing import run_inline
+        assert run_inline(make_job(), 'ab') == [('n', 2)]
+    """
+    assert project.run(top, main, style=style) == {"n": [TASKS]}
+
+
+def test_import_provides_large_and_unpicklable_objects_and_library_settings(project: Project) -> None:
+    top = """
+        import decimal, hashlib, threading
+        import numpy as np
+        decimal.getcontext().prec = 3
+        WORDS = {hashlib.md5(b"%d" % n).hexdigest() for n in range(20_000)}
+        LENGTHS = {word: len(word) for word in WORDS}
+        CONFIG = {"words": WORDS, "rate": os.environ.get("RATE")}
+        LOCK = threading.Lock()
+        class Model:
+            def __init__(self): self.weights = np.random.default_rng(1).random(100_000)
+            def __call__(self, line):
+                with LOCK:
+                    sizes = [len(LENGTHS), len(CONFIG["words"]), len(self.weights)]
+                yield "seen", json.dumps([*sizes, CONFIG["rate"], str(decimal.Decimal(1) / 3)])
+        job = Job(map=Model())
+    """
+    assert project.run(top)["seen"] == [[20_000, 20_000, 100_000, "5", "0.333"]] * TASKS
+
+
+@pytest.mark.parametrize(
+    ("value", "change", "style"),
+    [
+        ("[]", "TABLE.append(os.urandom(300_000))", "guard"),
+        ("os.urandom(300_000)", "pass", "guard"),
+        ("None", "import threading; TABLE = threading.Lock()", "guard"),
+        ("os.urandom(300_000)", "pass", "no guard"),
+    ],
+)
+def test_value_that_cannot_reach_tasks_is_refused_by_name(
+    project: Project, value: str, change: str, style: str
+) -> None:
+    top = f"TABLE = {value}\njob = Job(map=lambda line: [(line, int(bool(TABLE)))])"
+    done = project.start(top, f"{change}\nsubmit(job)", style=style)
+    assert done.returncode != 0 and "global 'TABLE' of __main__ cannot be sent to workers" in done.stderr
+
+
+def test_import_on_worker_starts_no_job_and_destroys_no_file(project: Project) -> None:
+    top = f"""
+        import pathlib, shutil, tempfile
+        os.chdir({str(project.directory)!r})
+        os.environ["CLUSTER"] = {str(project.cluster.directory)!r}
+        shutil.rmtree("out", ignore_errors=True)
+        pathlib.Path("submitter").write_text(str(os.getpid()))
+        with tempfile.TemporaryDirectory() as own:
+            pathlib.Path(own, "scratch").write_text("may be deleted")
+        job = Job(map=lambda line: [("left", json.dumps(os.path.exists(own)))])
+        submit(job, f"early-{{os.getpid()}}")
+    """
+    before = len(project.cluster.client.jobs())
+    output = project.run(top, "submit(job)\nsubmit(job, 'again')\nassert open('submitter').read() == str(os.getpid())")
+    assert output["left"] == [False] * TASKS
+    assert len(project.cluster.client.jobs()) == before + 3
+
+
+def test_state_stays_in_its_task_unless_the_job_asks_for_reuse(project: Project) -> None:
+    top = """
+        import types
+        STATE = types.SimpleNamespace(lines=[])
+        def count(line):
+            STATE.lines.append(line)
+            yield "lines", len(STATE.lines)
+        class Counting:
+            def count(self): return next(count(""))
+    """
+    main = """
+        submit(Job(map=count))
+        steps = [Step(map=lambda line: [(line, Counting())]), Step(map=lambda pair: [pair[1].count()])]
+        submit(Job(steps=steps), "value")
+        submit(Job(map=count, reuse_processes=True), "reused")
+        submit(Job(map=lambda line: [("pid", os.getpid())]), "stateless")
+    """
+    assert project.run(top, main)["lines"] == [1] * TASKS
+    assert project.output("value")["lines"] == [1] * TASKS
+    assert max(project.output("reused")["lines"]) > 1
+    assert len(set(project.output("stateless")["pid"])) < TASKS
+
+
+@pytest.mark.parametrize("style", ["guard", "cell"])
+def test_random_numbers_differ_between_tasks_repeat_on_retry_and_follow_the_seed(project: Project, style: str) -> None:
+    project.write("lazy.py", "import random\nOWN = random.Random(1)")
+    top = f"""
+        import random
+        import numpy as np
+        from numpy.random import rand
+        from random import gauss, random as draw
+        OWN, NEW, OLD = random.Random(1), np.random.default_rng(1), np.random.RandomState(1)
+        class Sampler:
+            def __init__(self): self.own = random.Random(2)
+            def __call__(self, line):
+                import lazy
+                numbers = [draw(), gauss(), random.random(), rand(), np.random.rand(), OWN.random(), NEW.random()]
+                numbers += [OLD.randn(), self.own.random(), lazy.OWN.random()]
+                first_try = {str(project.directory)!r} + f"/{{task().job}}-{{line}}"
+                if line == "0" and not os.path.exists(first_try):
+                    open(first_try, "w").write(repr(numbers))
+                    raise RuntimeError("once")
+                assert line != "0" or open(first_try).read() == repr(numbers)
+                yield "numbers", json.dumps(numbers)
+        job = Job(map=Sampler())
+    """
+    main = """
+        for name, seed in [("out", 1), ("same", 1), ("other", 2)]:
+            random.seed(seed)
+            np.random.seed(seed)
+            submit(job, name)
+        from jobrunner.testing import run_inline
+        random.seed(1)
+        np.random.seed(1)
+        json.dump([json.loads(text) for _, text in run_inline(job, "abcd", mappers=4)], open("inline.json", "w"))
+    """
+    tasks = project.run(top, main, style=style)["numbers"]
+    assert [len(set(column)) for column in zip(*tasks, strict=True)] == [TASKS] * 10
+    assert project.output("same")["numbers"] == tasks
+    inline = json.loads((project.directory / "inline.json").read_text())
+    assert [numbers[:-1] for numbers in inline] == [numbers[:-1] for numbers in tasks]  # All but those of `lazy`.
+    assert not set(project.output("other")["numbers"][0][:5]) & set(tasks[0])
