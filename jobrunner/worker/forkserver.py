@@ -21,11 +21,13 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from jobrunner import system
+from jobrunner.errors import SpecError
 from jobrunner.gc_pause import gc_paused
 from jobrunner.worker import ipc, processes
 from jobrunner.worker.memory import MEMORY_SIGNAL
@@ -58,11 +60,28 @@ def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
     """Fork the base fork server, which imports its modules while the caller goes on.
 
     Call this before the process has a loop or a thread. With `one_job`, slots import what only some jobs need.
+    Raises SpecError if the installed pyarrow and numpy do not work together.
     """
+    _check_numpy()
     ours, theirs = socket.socketpair()
     pid = system.start_process(partial(processes.run_child, partial(_base_main, theirs, one_job=one_job)))
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
+
+
+def _check_numpy() -> None:
+    """From version 26 on, pyarrow cannot be imported beside numpy 1, but does not tell installers so."""
+    numpy = find_spec("numpy")
+    if numpy is None or os.path.isdir(os.path.join(os.path.dirname(numpy.origin or ""), "strings")):
+        return  # Only numpy 2 has this package. The import below would slow down every start.
+    from importlib.metadata import PackageNotFoundError, version
+
+    with contextlib.suppress(PackageNotFoundError):
+        if version("numpy").startswith("1.") and int(version("pyarrow").partition(".")[0]) >= 26:
+            raise SpecError(
+                f"pyarrow {version('pyarrow')} does not work with numpy {version('numpy')}: "
+                "pip install 'pyarrow<26', or pip install 'numpy>=2'"
+            )
 
 
 def take_stdio(out: int, err: int) -> None:

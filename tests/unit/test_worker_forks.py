@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -81,3 +82,17 @@ def test_a_process_that_cannot_be_started_is_told_and_ends_no_template(monkeypat
     assert os.read(read, 1) == b"", "the agent sees the end of what the child would have written"
     os.close(read)
     theirs.close()
+
+
+def test_new_pyarrow_with_numpy_1_is_refused_before_any_process_starts(tmp_path: Path) -> None:
+    """pip installs this pair without a warning. Each worker would crash, and the job would blame its memory."""
+    for name, version in (("numpy", "1.26.4"), ("pyarrow", "26.0.0")):
+        (tmp_path / f"{name}-{version}.dist-info").mkdir()
+        (tmp_path / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+        (tmp_path / f"{name}.py").write_text("raise ImportError")
+    command = [sys.executable, "-m", "jobrunner", "run", "examples/wordcount.py", "LICENSE"]
+    env = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    result = subprocess.run(
+        command, capture_output=True, text=True, env=env, cwd=Path(__file__).parents[2], check=False
+    )
+    assert result.returncode == 2 and "pip install 'pyarrow<26'" in result.stderr, result.stderr
