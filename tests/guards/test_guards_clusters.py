@@ -70,7 +70,9 @@ def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guar
     wait_until(lambda: first.is_held, what="the other tool's lock")
     handle = life.submit()
     wait_until(lambda: waits(handle).startswith(f"held by {guard.holder}"), what="the reason")
-    assert handle.status().state == "queued" and not list(tmp_path.glob("*out*"))
+    assert handle.status().state == "queued" and [path.name for path in tmp_path.glob("*out*")] == [
+        f".out.jr-{handle.id}-check"
+    ]
     first.release()
     wait_until(lambda: runs(handle), what="the map")
     second = guard.want(life.lock)
