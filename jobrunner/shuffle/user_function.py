@@ -147,7 +147,7 @@ def _only_yields(code: CodeType) -> bool:
     for before, one in pairwise(dis.get_instructions(code)):
         if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
             source = before if one.opname == "RETURN_VALUE" and not one.is_jump_target else one
-            if source.opname not in ("LOAD_CONST", "RETURN_CONST") or source.argval is not None:
+            if source.opname not in ("LOAD_CONST", "RETURN_CONST", "LOAD_COMMON_CONSTANT") or source.argrepr != "None":
                 return False
     return True
 
