@@ -30,9 +30,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from jobrunner import Count, Job, Sum, param
 from jobrunner.spec.load import load_settings
-from jobrunner.system import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 
 _LINE = 16  # Bytes that a task leaves: when it began.
@@ -77,7 +78,7 @@ def run_jobs(jobs: int, *, at_once: bool) -> dict[str, float]:
         def watch() -> None:
             nonlocal peak
             while not ended.wait(0.2):
-                peak = max(peak, 1 + len(descendants(worker.pid)))
+                peak = max(peak, 1 + len(psutil.Process(worker.pid).children(recursive=True)))
 
         def submit(number: int) -> Any:
             return cluster.client.submit(small, input=[root / "in"], output=root / f"out-{number}", reducers=1)

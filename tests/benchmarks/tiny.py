@@ -28,7 +28,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from jobrunner.system import descendants
+import psutil
+
 from jobrunner.testing.local import LocalCluster
 from tests.benchmarks.warm import count_again
 
@@ -49,12 +50,12 @@ Figures = dict[str, float]  # In seconds.
 
 def processor_s(cluster: LocalCluster) -> float:
     """Return the processor time of this process and of the cluster's, also of those that have ended."""
-    ticks = 0
-    for daemon in (*cluster.masters, *cluster.workers):
-        for pid in {daemon.pid, *descendants(daemon.pid)}:
-            with contextlib.suppress(OSError):
-                ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
-    return time.process_time() + ticks / os.sysconf("SC_CLK_TCK")
+    seconds = time.process_time()
+    for daemon in (psutil.Process(one.pid) for one in (*cluster.masters, *cluster.workers)):
+        for process in (daemon, *daemon.children(recursive=True)):  # Earlier trees have no `jobrunner.system`.
+            with contextlib.suppress(psutil.NoSuchProcess):
+                seconds += sum(process.cpu_times()[:4])
+    return seconds
 
 
 def run_warm_jobs(source: Path, output: Path) -> Figures:
