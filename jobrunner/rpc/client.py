@@ -43,6 +43,7 @@ from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 
 _BEACONS_MISSED = 3  # A master is silent after this many intervals without a frame.
+_LAST_TRY_S = 0.25
 _QUICK_TRIES = 3  # Tries without a pause: a hint, a newer hint, and a wrong one.
 _PAUSE_START_S = 0.005
 _PAUSE_MAX_S = 0.2
@@ -155,7 +156,9 @@ class MasterClient:
             if self._closed:
                 search.failure = Unavailable("closed here")
                 break
-            connection = self._choose_master(search)
+            # A retry that has no time for its answer would turn a definite failure into an unknown outcome.
+            is_too_late = search.tries > 0 and left_s < min(_LAST_TRY_S, deadline_s / 4)
+            connection = None if is_too_late else self._choose_master(search)
             if connection is None:
                 self._raise_if_denied()
                 await self._wait_for_change(left_s)
