@@ -20,6 +20,7 @@ import math
 import os
 import signal
 import socket
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -324,6 +325,17 @@ def descriptor_end() -> int:
         return max(int(name) for name in os.listdir("/proc/self/fd" if LINUX else "/dev/fd")) + 1
     except (OSError, ValueError):
         return os.sysconf("SC_OPEN_MAX")
+
+
+def open_files() -> set[tuple[int, int]]:
+    """Return the descriptor and inode of each file, pipe and socket that this process has open."""
+    found = set()
+    for fd in range(3, descriptor_end()):
+        with contextlib.suppress(OSError):
+            status = os.fstat(fd)
+            if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
+                found.add((fd, status.st_ino))
+    return found
 
 
 def loaded_library(name: str) -> str | None:

@@ -5,6 +5,7 @@
 Imports are read from compiled code, so that imports inside functions count too. No module is imported for this.
 """
 
+import contextlib
 import dis
 import importlib.util
 import linecache
@@ -79,6 +80,16 @@ def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
         for name, members in _imports(code, package):
             yield from accumulate(name.split("."), "{}.{}".format)
             yield from (f"{name}.{member}" for member in members)
+
+
+def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
+    """Return all code of a local module that this process has not imported, and the package of its relative imports."""
+    with contextlib.suppress(OSError, SyntaxError, ValueError):
+        spec = _ModuleSearch()._spec(name)
+        if spec is not None and spec.has_location and spec.origin:
+            with open(spec.origin, "rb") as file:
+                return nested_code(compile(file.read(), spec.origin, "exec", dont_inherit=True)), spec.parent or ""
+    return (), ""
 
 
 def is_installed(file: str) -> bool:

@@ -31,15 +31,16 @@ from jobrunner.planner.code_bundle import (
 )
 from jobrunner.shuffle import local_classes
 from jobrunner.shuffle.total_order import TotalOrder
-from jobrunner.worker.random_numbers import generators_borrowed
+from jobrunner.worker.random_numbers import advance_generators, generators_borrowed
 
 _KEYS = ("map", "reduce", "combine", "partition")
 _VALUES_BYTES_MIN = 1 << 16  # Values get this much in any case: if it is too much, the files are to blame.
 
 
-def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> bytes:
+def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advances: bool = True) -> bytes:
     """Return the job's functions, and all that travels with them, as one blob. The plan shares `bytes_max` with it.
 
+    `advances`: draw from the job's global random generators afterwards, so that its next run gets other numbers.
     Raises SpecError with the name of a function or global that cannot be pickled, or of files that are too large.
     """
     snapshot = JobSnapshot(step_codes(job), job._module)
@@ -68,6 +69,8 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> byte
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
         raise SpecError(f"the job brings {len(packed)} bytes along, most of it in {named}; {too_large(bytes_max)}")
+    if advances:
+        advance_generators(snapshot.values())
     return packed
 
 
@@ -78,6 +81,7 @@ def tasks_in_this_process(job: Job) -> Iterator[None]:
     local_classes.register(snapshot.classes)
     with generators_borrowed(snapshot.generators.values()):
         yield
+    advance_generators(snapshot.values())
 
 
 def _side_files(job: Job, bytes_max: int) -> list[SideFile]:

@@ -11,10 +11,12 @@ import ast
 import contextlib
 import io
 import linecache
+import logging
+import re
 import sys
 import zlib
 from collections.abc import Iterable, Mapping
-from enum import EnumType
+from enum import Enum, EnumType
 from functools import lru_cache
 from types import (
     CellType,
@@ -31,7 +33,7 @@ import cloudpickle
 import msgspec
 
 from jobrunner.api.job import Job
-from jobrunner.api.local_modules import imported_names, is_local_module
+from jobrunner.api.local_modules import code_of_unimported, imported_names, is_local_module
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import CachedFunction, CodePickler, pickle_code, reduce_cached
 from jobrunner.worker import restore
@@ -52,9 +54,13 @@ from jobrunner.worker.restore import Place
 
 _READS_ANY_ATTRIBUTE = frozenset({"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"})
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
+_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # As pandas and DuckDB do.
+_NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
 _METHODS = (FunctionType, staticmethod, classmethod, property)
 _FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__")
 _CHUNK_BYTES = 1 << 20
+
+logger = logging.getLogger(__name__)
 
 
 class _Value(msgspec.Struct, eq=False):
@@ -63,6 +69,16 @@ class _Value(msgspec.Struct, eq=False):
     fingerprint: bytes = b""
     rank: tuple[bool, int] = (False, 0)  # Parts come before the whole, and methods before instances.
     problem: str = ""
+    is_too_large: bool = False
+    handle: type | None = None
+    linked: "_Value | None" = None  # Leads to the value that stands for all that share an object with this one.
+
+    @property
+    def group(self) -> "_Value":
+        one = self
+        while one.linked is not None:
+            one = one.linked
+        return one
 
 
 class JobSnapshot(Fingerprinter):
@@ -76,7 +92,10 @@ class JobSnapshot(Fingerprinter):
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
         self.used: set[str] = set()  # The modules that the steps have reached, which `home` may not be.
-        self._steps = steps
+        self._steps, self._home = steps, home
+        self._reading: _Value | None = None
+        self._holders: dict[int, tuple[Any, _Value]] = {}  # The first value with each instance, by the instance's id.
+        self._scanned: set[str] = set()
         self._annotations: list[Any] = []  # They are pickled with their functions, but not compared.
         self._own: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Of all `modules`, by the id of their values.
@@ -114,6 +133,10 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._libraries[value.__name__] = None
             return
+        if self._reading and (kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))):
+            first, group = self._holders.setdefault(id(value), (value, self._reading))[1].group, self._reading.group
+            if first is not group:
+                group.linked = first
         if kind is FunctionType and id(value) not in self._functions and not self.is_named(value):
             self._add_function(value)
         if id(value) not in self._values and value is not None and (kind is not tuple or value):
@@ -125,6 +148,10 @@ class JobSnapshot(Fingerprinter):
             for name, module in list(self._module_values.items()):
                 is_dynamic = not _READS_ANY_ATTRIBUTE.isdisjoint(self._names)
                 self._add_globals(name, _public(module) if is_dynamic else [*self._names, "__getattr__"])
+            for base in self.classes if "__subclasses__" in self._names else ():
+                subclasses: list[type] = type.__subclasses__(base)
+                for subclass in subclasses:
+                    self._add_class(subclass)
             if not self._unread and not self._annotations and len(self._shapes) == len(self.classes):
                 return
             while len(self._shapes) < len(self.classes):
@@ -134,9 +161,10 @@ class JobSnapshot(Fingerprinter):
             while self._annotations:
                 self.fingerprint(self._annotations.pop())
             while self._unread:
-                one = self._unread.pop()
+                one = self._reading = self._unread.pop()
                 one.fingerprint = self.fingerprint(one.value)
-                one.rank = self.has_own_instance, self.size
+                one.rank, one.handle = (self.has_own_instance, self.size), self.handle
+            self._reading = None
 
     def _add_module(self, name: str) -> None:
         self.used.add(name)
@@ -165,13 +193,25 @@ class JobSnapshot(Fingerprinter):
         names = [name for _, name in operations(code)]
         self._names |= dict.fromkeys(names)
         self._assigned |= {name for operation, name in operations(code) if operation == "STORE_GLOBAL"}
-        for name in imported_names(codes, function.__globals__.get("__package__") or ""):
-            if self.is_own(name):
-                self.visit(sys.modules[name])
+        self._add_imports(codes, function.__globals__.get("__package__") or "")
         if module is not None:
             self._add_module(module.__name__)
             is_dynamic = not _READS_ANY_GLOBAL.isdisjoint(names)
             self._add_globals(module.__name__, _public(module) if is_dynamic else global_names(code))
+            if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
+                texts = " ".join(const for one in codes for const in one.co_consts if isinstance(const, str))
+                self._add_globals(module.__name__, _NAME_IN_TEXT.findall(texts))
+
+    def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
+        """Add the job's modules that this code imports, also through modules that only tasks will import."""
+        for name in imported_names(codes, package):
+            if self.is_own(name):
+                self.visit(sys.modules[name])
+            elif name not in sys.modules and name not in self._scanned:
+                self._scanned.add(name)
+                inner, around = code_of_unimported(name)
+                self._names |= {name: None for code in inner for name in code.co_names}
+                self._add_imports(inner, around)
 
     def _add_globals(self, module: str, names: Iterable[str]) -> None:
         namespace = vars(sys.modules[module])
@@ -225,15 +265,24 @@ class JobSnapshot(Fingerprinter):
             self._leave_out(values, bytes_max)
             pickles = self._pickle_values(values, _LimitedBuffer(sys.maxsize))
         classes = [self._class_record(number, bytes_max) for number in range(len(self.classes))]
-        records = [
-            restore.SavedValue(
-                self._describe(one), one.places, one.fingerprint, one.problem, one.places[0][1] in self._assigned
-            )
-            for one in values
-        ]
+        numbers = {one: number for number, one in enumerate(values)}
+        records = [self._value_record(one, numbers[one.group]) for one in values]
         modules = list(self.modules.values())
         snapshot = restore.SavedJob(modules, self._submodules(), classes, records, pickles, bool(self.generators))
         return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
+
+    def _value_record(self, one: _Value, group: int) -> restore.SavedValue:
+        name, is_assigned = self._describe(one), one.places[0][1] in self._assigned
+        if one.problem and one.handle is not None:
+            kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
+            logger.warning("%s: a %s cannot be sent to workers; tasks use the one that their import makes", name, kind)
+        is_of_helper = all(isinstance(owner, str) and owner not in (self._home, "__main__") for owner, _ in one.places)
+        may_differ = is_of_helper and not one.is_too_large
+        return restore.SavedValue(name, one.places, one.fingerprint, one.problem, is_assigned, may_differ, group)
+
+    def values(self) -> list[Any]:
+        """Return the globals and class attributes that the steps can reach."""
+        return [one.value for one in self._values.values()]
 
     def _submodules(self) -> list[str]:
         """Return the modules that functions may reach as attributes, as after `import xml.dom` in another cell."""
@@ -272,6 +321,7 @@ class JobSnapshot(Fingerprinter):
             if total > bytes_max:
                 one.problem, total = too_large, total - sizes[one]
         for one in values:
+            one.is_too_large = one.problem == too_large
             if one.problem and not self._may_be_imported(one):
                 raise SpecError(
                     f"{self._describe(one)} cannot be sent to workers: {one.problem}; build it in setup(), or at the "

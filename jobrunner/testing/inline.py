@@ -85,7 +85,7 @@ def run_inline(
     Unlike in a cluster, all tasks share the globals of this process. Random generators keep their state.
     """
     splits = _cut_splits(job, records, max(1, mappers))
-    packed = pack_job(job, bytes_max=_SETTINGS.limits.job_bytes_max)
+    packed = pack_job(job, bytes_max=_SETTINGS.limits.job_bytes_max, advances=False)
     lists = _Lists([split for _, split in splits], job)
     with (
         _random_state_kept(),

@@ -104,8 +104,8 @@ class Task:
 
     @property
     def params(self) -> dict[str, str]:
-        """All parameters of the job, as text."""
-        return self.parameters.read_all()
+        """A copy of all parameters of the job, as text."""
+        return dict(self.parameters.read_all())
 
     @property
     def job(self) -> JobId:

@@ -11,7 +11,9 @@ import hashlib
 import inspect
 import marshal
 import sys
+import threading
 from collections.abc import Iterable
+from contextvars import ContextVar
 from enum import EnumType
 from functools import lru_cache
 from pickle import PickleBuffer
@@ -26,6 +28,10 @@ LARGE_ATOM_BYTES = 1024
 MISSING: Any = object()
 _MARSHAL_VERSION = 2  # The last one whose output does not depend on identity or interning.
 _FEW_PARTS = 64
+# Instances from these modules only hold the user's data, so one of them that contains a lock is not a handle.
+_CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
+_FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
+_FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
 
 
 class Fingerprinter:
@@ -39,6 +45,7 @@ class Fingerprinter:
         self.generators: dict[int, Any] = {}  # Random generators in all values so far, by id.
         self.size = 0
         self.has_own_instance = False
+        self.handle: type | None = None  # Of the last handle in the value. Only its type is in the fingerprint.
         self._is_ordered = True
         self._classes_by_name = False
         self._opaque = 0  # Counts objects that cannot be pickled.
@@ -56,7 +63,7 @@ class Fingerprinter:
 
         A value that is nested too deeply has the empty fingerprint, which must not count as equal to any.
         """
-        self.size, self.has_own_instance, self._is_ordered = 0, False, is_ordered
+        self.size, self.has_own_instance, self.handle, self._is_ordered = 0, False, None, is_ordered
         try:
             return self._hash("", [value])[0]
         except RecursionError:
@@ -73,6 +80,11 @@ class Fingerprinter:
         elif has_foreign_metaclass(kind):  # Such as pydantic's, which compiles the defaults of fields.
             with contextlib.suppress(Exception):
                 parts += [(one.name, one.default) for one in inspect.signature(kind).parameters.values()]
+                parts.append(vars(kind).get("model_config"))
+        for name in _FIELD_LISTS:
+            fields = vars(kind).get(name, ())
+            for field in fields.values() if isinstance(fields, dict) else fields:
+                parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
         self._classes_by_name = True  # A worker has not yet found the classes that come after this one.
         try:
             return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in kind.__bases__]])
@@ -156,7 +168,7 @@ class Fingerprinter:
         return self._hash("function", parts)
 
     def _of_instance(self, value: Any) -> Any:
-        kind, opaque = type(value), self._opaque
+        kind, opaque, is_container = type(value), self._opaque, type(value).__module__ in _CONTAINER_MODULES
         if is_generator(value):
             self.generators[id(value)] = value
         try:
@@ -165,11 +177,13 @@ class Fingerprinter:
             raise
         except Exception:  # The object may be a lock or a connection. This runs the user's __reduce__, too.
             self._opaque += 1
-            parts = [kind, getattr(value, "__dict__", None)]
+            parts = [kind, value.get(None) if kind is ContextVar else getattr(value, "__dict__", None)]
+            is_container = kind in (ContextVar, threading.local)
         result = self._hash("object", parts)
         if id(kind) in self.class_numbers:
             self.has_own_instance = True
-        elif self._opaque > opaque:  # A library's handle, such as a client, is different in each process.
+        elif self._opaque > opaque and not is_container:  # A handle, such as a client, differs in each process.
+            self.handle = self.handle if kind.__module__ in ("_thread", "threading") else kind
             return "handle", kind.__qualname__
         return result
 

@@ -327,7 +327,7 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
     _limit_time(request.import_timeout_ms / 1000)
     try:
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(system.thread_count())
+        result = ipc.ModulesImported(system.thread_count(), code.open_files)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)

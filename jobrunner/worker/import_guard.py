@@ -15,7 +15,7 @@ from typing import Any
 from jobrunner.errors import SpecError
 
 _IMPORTING = "JOBRUNNER_IMPORTING"  # In the environment, so that a `jobrunner run` in a subprocess sees it too.
-_FIX = 'move this under `if __name__ == "__main__":`'
+FIX = 'move this under `if __name__ == "__main__":`'
 _PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
 _importing_threads: list[int] = []  # Their changes to files are checked.
 _created: set[str] = set()  # Paths that the import has made, and so may change again.
@@ -36,7 +36,7 @@ def importing() -> Iterator[None]:
 def refuse_during_import() -> None:
     """Raise SpecError if a worker is importing a job's modules. Otherwise each worker would start the job again."""
     if _IMPORTING in os.environ:
-        raise SpecError(f"a worker's import starts no job or cluster: {_FIX}")
+        raise SpecError(f"a worker's import starts no job or cluster: {FIX}")
 
 
 @contextlib.contextmanager
@@ -73,7 +73,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         if not isinstance(arguments[index], int) and _holds_data(
             path := os.path.abspath(os.fsdecode(arguments[index]))
         ):
-            raise PermissionError(f"a worker's import does not delete or overwrite {path}: {_FIX}")
+            raise PermissionError(f"a worker's import does not delete or overwrite {path}: {FIX}")
 
 
 def _holds_data(path: str) -> bool:

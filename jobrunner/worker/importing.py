@@ -11,6 +11,7 @@ import ast
 import contextlib
 import linecache
 import os
+import re
 import sys
 import traceback
 from collections.abc import Sequence
@@ -18,12 +19,14 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from types import CodeType, ModuleType
+from typing import Any
 
 from jobrunner.errors import Fatal
 from jobrunner.planner.code_bundle import Bundle, ModuleSource
-from jobrunner.worker.import_guard import files_protected
-from jobrunner.worker.random_numbers import adopt_generators
+from jobrunner.worker.import_guard import FIX, files_protected
+from jobrunner.worker.random_numbers import importing_in_task
 
+_WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
 _ON_ERROR = "__jobrunner_skip__"
 _WARNINGS_MAX = 3  # For each module. Later errors mostly follow from the first.
 
@@ -82,11 +85,10 @@ class _BundleLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         if not self._module.was_imported:
-            super().exec_module(module)
-            # Generators that the functions can reach at submission are adopted by `restore`.
-            adopt_generators(list(vars(module).values()))
+            with importing_in_task(module):  # Generators that functions reach at submission are adopted by `restore`.
+                super().exec_module(module)
             return
-        tree = ast.parse(self._module.source, self.path)
+        tree = _WithoutTableWrites().visit(ast.parse(self._module.source, self.path))
         vars(module)[_ON_ERROR] = self._skip
         with files_protected() if any(map(_may_change_files, tree.body)) else contextlib.nullcontext():
             exec(_compile_with_handlers(tree, self.path), vars(module))
@@ -119,6 +121,20 @@ def _may_change_files(statement: ast.stmt) -> bool:
 def is_main_guard(statement: ast.stmt) -> bool:
     guards = ("__name__ == '__main__'", "'__main__' == __name__")
     return isinstance(statement, ast.If) and ast.unparse(statement.test) in guards
+
+
+class _WithoutTableWrites(ast.NodeTransformer):
+    """Makes statements such as `pq.write_table(...)` raise. `files_protected` cannot see compiled code write."""
+
+    def visit(self, node: ast.AST) -> Any:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                return node
+            case ast.Expr(value=ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name))) if _WRITES.fullmatch(name):
+                reason = ast.Constant(f"a worker's import writes no tables: {FIX}")
+                refusal = ast.Raise(ast.Call(ast.Name("PermissionError", ast.Load()), [reason], []))
+                return ast.fix_missing_locations(ast.copy_location(refusal, node))
+        return self.generic_visit(node) if isinstance(node, ast.stmt | ast.Module) else node
 
 
 def _compile_with_handlers(tree: ast.Module, file: str) -> CodeType:

@@ -91,9 +91,14 @@ class WarnChild(IpcMessage, frozen=True):
 
 
 class ModulesImported(IpcMessage, frozen=True):
-    """The job's modules are imported. With more than one of `threads`, no slot may be forked from this process."""
+    """The job's modules are imported.
+
+    No slot may be forked from this process if it has more than one of `threads`, or if the import has left
+    `open_files`: forks would share their offsets and connections.
+    """
 
     threads: int
+    open_files: int = 0
 
 
 class ImportFailed(IpcMessage, frozen=True):

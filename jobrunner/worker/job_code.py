@@ -10,6 +10,7 @@ from importlib.util import find_spec
 
 import msgspec
 
+from jobrunner import system
 from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.values import TaskKind
@@ -61,6 +62,7 @@ class JobCode(msgspec.Struct, frozen=True):
     plan_file: str
     steps: list[StepCode]
     stateful: frozenset[str] = frozenset()
+    open_files: int = 0  # That the import has left open.
 
     def for_job(self, plan_file: str) -> "JobCode":
         """Return the same functions with the plan of another job that has the same code."""
@@ -99,9 +101,13 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     for input_plan in (plan.input, *plan.more_inputs):
         input_formats.preload(input_plan.format)
     len(plan.splits)  # Decodes them now, once for all slots that are forked later.
+    files, directory = system.open_files(), os.getcwd() if bundle.files else ""
     with importing():
         steps = bundle.load()
-    code = JobCode(plan, plan_file, steps, frozenset() if bundle.reuse_processes else _stateful_stages(plan, steps))
+    if directory:  # A module may have changed it, but tasks find their side files there.
+        os.chdir(directory)
+    stateful = frozenset() if bundle.reuse_processes else _stateful_stages(plan, steps)
+    code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
     if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code

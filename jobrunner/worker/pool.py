@@ -213,13 +213,12 @@ class Pool:
         assert server.job is not None
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
-            if message.threads <= 1 and system.CAN_FORK_USER_CODE:
+            if message.threads <= 1 and not message.open_files and system.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
             elif system.CAN_FORK_USER_CODE:
-                self._events.warn(
-                    f"{server.job.owner}: its modules start threads at import ({message.threads} run): "
-                    "each slot imports for itself"
-                )
+                threads = f"start threads at import ({message.threads} run)"
+                what = threads if message.threads > 1 else "leave files or connections open at import"
+                self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports for itself")
         server.output.drain()
         self._end_import(server.job, message)
 

@@ -49,11 +49,39 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
         _reseed(generator, state)
 
 
-def adopt_generators(values: Iterable[Any]) -> None:
-    """Have `seed_task` reseed the generators among these values. Otherwise all tasks would draw the same numbers."""
+def advance_generators(values: Iterable[Any]) -> None:
+    """Draw from the generators among these values, as tasks will. Otherwise the next job would repeat their numbers."""
+    for generator in _own_generators(values):
+        if isinstance(generator, random.Random):
+            generator.random()
+        else:
+            getattr(generator, "_bit_generator", generator).random_raw()
+
+
+@contextmanager
+def importing_in_task(module: ModuleType) -> Iterator[None]:
+    """Keep a module that each task imports from giving all tasks the same numbers, by a seed or its own generators."""
+    before = {name: _state(global_generator(name)) for name in ("random", _NUMPY) if name in sys.modules}
+    yield
+    for name in ("random", _NUMPY):
+        if _task is not None and name in sys.modules and (state := _state(global_generator(name))) != before.get(name):
+            _reseed(global_generator(name), repr(state).encode())
+    values = list(vars(module).values())
+    instances = [value for value in values if type(value).__module__ == module.__name__]
+    adopt_generators([*values, *(part for one in instances for part in getattr(one, "__dict__", {}).values())])
+
+
+def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
     for value in values:
         generator = value.bit_generator if type(value) is getattr(sys.modules.get(_NUMPY), "Generator", None) else value
-        if is_generator(generator) and id(generator) not in _generators and not global_generator_name(generator):
+        if is_generator(generator) and not global_generator_name(generator):
+            yield generator
+
+
+def adopt_generators(values: Iterable[Any]) -> None:
+    """Have `seed_task` reseed the generators among these values. Otherwise all tasks would draw the same numbers."""
+    for generator in _own_generators(values):
+        if id(generator) not in _generators:
             _generators[id(generator)] = generator, hashlib.sha256(repr(_state(generator)).encode()).digest()
             if _task is not None:  # A task is importing a module.
                 _reseed(*_generators[id(generator)])
@@ -120,7 +148,7 @@ def _copy_state(source: Any, target: Any) -> None:
     elif hasattr(source, "set_state"):  # A RandomState also keeps a spare Gaussian number.
         target.set_state(source.get_state(legacy=False))
     else:
-        target.state = source.state
+        target.__setstate__(source.__getstate__())  # Since numpy 2 with the seed sequence, which `spawn` uses.
 
 
 class _SeededImport(MetaPathFinder):

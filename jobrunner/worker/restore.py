@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import Fatal
-from jobrunner.planner.code_bundle import MAIN_ALIAS
+from jobrunner.planner.code_bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.shuffle import local_classes
 from jobrunner.worker.fingerprint import MISSING, Fingerprinter, look_up
 from jobrunner.worker.random_numbers import adopt_generators
@@ -53,6 +53,8 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: bytes
     problem: str = ""  # Why the value is not in the pickles, so that the import has to make it.
     is_assigned: bool = False  # The job's functions assign to it.
+    may_differ: bool = False  # A helper module's client or pool, which each process makes for itself.
+    group: int = -1  # Values with the same number share objects, so they are kept or replaced together.
 
 
 class SavedJob(msgspec.Struct, frozen=True, array_like=True):
@@ -125,10 +127,15 @@ class _Restorer(Fingerprinter):
         self._set_internals(is_last_try=False)
         # All are compared before any is replaced, because one of them may be a part of another.
         imported = [self._find_equal(value) for value in snapshot.values]
+        replaced = {value.group for value, found in zip(snapshot.values, imported, strict=True) if found is MISSING}
+        pinned = {value.group for value in snapshot.values if value.problem}  # Only the import has these objects.
         pickles = _Unpickler(snapshot.pickles, self._resolve)
         for value, found in zip(snapshot.values, imported, strict=True):
             shipped = MISSING if value.problem else pickles.load()
-            self._values.append(shipped if found is MISSING else found)
+            is_replaced = found is MISSING or (value.group in replaced and value.group not in pinned)
+            self._values.append(shipped if is_replaced else found)
+            if replaced and type(found) is CachedFunction:  # The import may have cached results of other values.
+                found.cache_clear()
             for place in value.places:
                 self._assign(place, self._values[-1])
         self._set_internals(is_last_try=True)
@@ -194,14 +201,15 @@ class _Restorer(Fingerprinter):
         for one in candidates.values():
             if one is None and value.is_assigned:  # Such as a connection that each process opens at its first use.
                 return None
-            if self._is_incomparable(one):
+            if value.may_differ or self._is_incomparable(one):
                 print(f"jobrunner: {value.name} cannot be compared with the submitter's value; tasks use the one "
                       "that this worker's import has made", file=sys.stderr)  # fmt: skip
                 return one
         outcome = "gives it another value than the submitter has" if candidates else "does not set it"
         raise Fatal(
             f"{value.name} cannot be sent to workers ({value.problem}), and the import on this worker {outcome}; build "
-            "it at import from data that every worker has, or in setup(), or in a function with functools.cache"
+            "it at import from data that every worker has (sort what comes from a set), or in setup(), or in a "
+            "function with functools.cache"
         )
 
     def _is_incomparable(self, value: Any) -> bool:

@@ -5,10 +5,12 @@ The workers have another working directory and environment than the submitter, a
 
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from textwrap import dedent, indent
 from typing import Any
@@ -222,6 +224,8 @@ def test_import_provides_large_and_unpicklable_objects_and_library_settings(proj
         ("os.urandom(300_000)", "pass", "guard"),
         ("None", "import threading; TABLE = threading.Lock()", "guard"),
         ("os.urandom(300_000)", "pass", "no guard"),
+        ("__import__('argparse').Namespace(n=0, lock=__import__('threading').Lock())", "TABLE.n = 1", "guard"),
+        ("__import__('contextvars').ContextVar('n')", "TABLE.set(1)", "guard"),
     ],
 )
 def test_value_that_cannot_reach_tasks_is_refused_by_name(
@@ -230,6 +234,93 @@ def test_value_that_cannot_reach_tasks_is_refused_by_name(
     top = f"TABLE = {value}\njob = Job(map=lambda line: [(line, int(bool(TABLE)))])"
     done = project.start(top, f"{change}\nsubmit(job)", style=style)
     assert done.returncode != 0 and "global 'TABLE' of __main__ cannot be sent to workers" in done.stderr
+
+
+def test_files_and_connections_that_the_import_opens_work_in_every_task(project: Project) -> None:
+    project.write("words.txt", "a b")
+    with closing(sqlite3.connect(project.directory / "words.db")) as database:
+        database.executescript("create table words(word); insert into words values ('c');")
+    project.write(
+        "helper.py",
+        f"""
+        import sqlite3, threading, time
+        class Client:
+            def __init__(self): self.lock, self.started = threading.Lock(), time.time()
+        client = Client()
+        database = sqlite3.connect({str(project.directory / "words.db")!r})
+        """,
+    )
+    top = f"""
+        import helper
+        FILE = open({str(project.directory / "words.txt")!r})
+        def words(line):
+            with helper.client.lock:
+                rows = helper.database.execute("select * from words").fetchall()
+                yield "words", json.dumps([FILE.read(), rows])
+        job = Job(map=words)
+    """
+    done = project.start(top)
+    assert "global 'database' of helper: a sqlite3.Connection cannot be sent" in done.stderr
+    assert project.output()["words"] == [["a b", [["c"]]]] * TASKS
+
+
+def test_submitters_values_also_reach_tasks_indirectly(project: Project) -> None:
+    project.write("config.py", "LEVEL = 0")
+    project.write("lazy.py", "import config\ndef level(): return config.LEVEL")
+    top = f"""
+        import dataclasses, functools
+        import config, pyarrow as pa, pyarrow.parquet as pq
+        TABLE_FILE = {str(project.directory / "table.parquet")!r}
+        pq.write_table(pa.table({{"rate": [os.environ.get("RATE", "unset")]}}), TABLE_FILE)
+
+        class Rule: pass
+        class Above(Rule):
+            def limit(self): return OF_SUBCLASS
+        @dataclasses.dataclass
+        class Row:
+            n: int = dataclasses.field(metadata={{"min": os.environ.get("RATE")}})
+        @functools.cache
+        def limit(): return CACHED
+
+        RULES = [Rule(), Rule()]
+        ACTIVE, CACHED, OF_SUBCLASS, IN_TEXT = set(RULES), 0, 0, 0
+        limit()
+
+        def query(text): return sys._getframe(1).f_globals[text[1:]]
+        def seen(line):
+            import lazy
+            params = task().params
+            params["tasks"] = params.get("tasks", 0) + 1
+            yield "seen", json.dumps([
+                [rule in ACTIVE for rule in RULES], limit(), Rule.__subclasses__()[0]().limit(), query("@IN_TEXT"),
+                lazy.level(), dataclasses.fields(Row)[0].metadata["min"], params["tasks"],
+                pq.read_table(TABLE_FILE)["rate"].to_pylist(),
+            ])
+        job = Job(map=seen)
+    """
+    main = """
+        ACTIVE, CACHED, OF_SUBCLASS, IN_TEXT, config.LEVEL = {RULES[0]}, 1, 2, 3, 4
+        limit.cache_clear()
+        submit(job)
+    """
+    assert project.run(top, main)["seen"] == [[[True, False], 1, 2, 3, 4, "5", 1, ["5"]]] * TASKS
+
+
+def test_random_numbers_differ_between_runs_and_in_modules_that_tasks_import(project: Project) -> None:
+    project.write("lazy.py", "import random\nrandom.seed(42)")
+    top = """
+        import numpy as np, random
+        rng = np.random.default_rng(1)
+        def draw(line):
+            import lazy
+            yield "lazy", random.random()
+            yield "own", rng.random()
+            yield "spawned", rng.spawn(1)[0].random()
+        job = Job(map=draw)
+    """
+    first, second = project.run(top, "submit(job)\nsubmit(job, 'again')"), project.output("again")
+    assert len(set(first["lazy"])) == TASKS
+    assert len({*first["own"], *second["own"]}) == len({*first["spawned"], *second["spawned"]}) == 2 * TASKS
 
 
 def test_import_on_worker_starts_no_job_and_destroys_no_file(project: Project) -> None:
@@ -297,13 +388,15 @@ def test_random_numbers_differ_between_tasks_repeat_on_retry_and_follow_the_seed
         job = Job(map=Sampler())
     """
     main = """
+        def seed_all(seed):
+            for generator in (random, np.random, OWN, OLD):
+                generator.seed(seed)
+            NEW.bit_generator.state = np.random.PCG64(seed).state
         for name, seed in [("out", 1), ("same", 1), ("other", 2)]:
-            random.seed(seed)
-            np.random.seed(seed)
+            seed_all(seed)
             submit(job, name)
         from jobrunner.testing import run_inline
-        random.seed(1)
-        np.random.seed(1)
+        seed_all(1)
         json.dump([json.loads(text) for _, text in run_inline(job, "abcd", mappers=4)], open("inline.json", "w"))
     """
     tasks = project.run(top, main, style=style)["numbers"]
