@@ -59,6 +59,7 @@ def test_disk_that_map_output_has_filled_is_freed(cluster: Deployment) -> None:
 
 
 def test_disk_that_logs_have_filled_is_freed(cluster: Deployment) -> None:
+    cluster["a"].run("rm -rf /etc/jobrunner/jobs/*")  # Deleting the logs of earlier tests could make enough room.
     noisy = submit(cluster, "noisy", 3, "--param", "noise=2000000")
     assert cluster.wait(noisy)["state"] == "committed"
     wait_until(lambda: f"jobs/{noisy}" not in files(cluster, "jobs"), what="the deletion of the logs")
