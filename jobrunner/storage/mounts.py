@@ -3,11 +3,16 @@
 import os
 import re
 from collections.abc import Mapping
+from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
 from jobrunner.storage.urls import is_local, local_path
 from jobrunner.system import MOUNTS
 
+OWN_DISKS = frozenset(
+    {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
+     "vfat", "xfs", "zfs"}
+)  # fmt: skip
 ON_OVERLAY = "is on an overlay file system here, so the submitter would not see what this host writes"
 
 T = TypeVar("T")
@@ -34,6 +39,14 @@ def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
     while path and path not in by_point:
         path = path.rpartition("/")[0]
     return by_point.get(path)
+
+
+def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
+    """Return False only if an absolute path leads through this host's own disks alone. Touches no other mount."""
+    for prefix in accumulate(path.split("/"), "{}/{}".format):
+        if (prefix in mounts and mounts[prefix].kind not in OWN_DISKS) or os.path.islink(prefix):
+            return True
+    return "" not in mounts
 
 
 def is_on_overlay(url: str) -> bool:

@@ -9,7 +9,6 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
 
 from jobrunner.commit.committer import committer_for
 from jobrunner.commit.disk import DEFINITE
@@ -19,7 +18,7 @@ from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import Denial, Start
 from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay
+from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
 from jobrunner.storage.text_reader import InputChanged, check_unchanged
 from jobrunner.storage.urls import is_local, local_path, shown_url
 
@@ -83,23 +82,24 @@ def _input_check(path: int, file: InputFile) -> _Check:
 
 
 def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
-    """Run local checks in threads, because a system call on a dead mount never returns.
+    """Run checks of network mounts in threads, because a system call on a dead mount never returns.
 
-    Remote checks run in this thread: their libraries have timeouts, and fsspec would open a new session per thread.
+    The others run in this thread: stores have timeouts, and fsspec would open a new session per thread.
     """
     results: dict[int, Denial | None] = {}
 
     def run(path: int, check: Callable[[], None], tries: int) -> None:
         results[path] = _try(path, check, tries, plan.retry_ms / 1000)
 
-    local = [partial(run, path, check, 1) for path, url, check in checks if is_local(url)]
-    threads = [threading.Thread(target=target, name="access", daemon=True) for target in local]
+    mounts = read_mounts()
+    risky = {path: check for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)}
+    threads = [threading.Thread(target=run, args=(*one, 1), name="access", daemon=True) for one in risky.items()]
     deadline = time.monotonic() + HANG_S
     for thread in threads:
         thread.start()
     for path, url, check in checks:
-        if not is_local(url):
-            run(path, check, plan.publish_tries_max)
+        if path not in risky:
+            run(path, check, 1 if is_local(url) else plan.publish_tries_max)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no answer for {HANG_S:g} s") for path, url, _ in checks}

@@ -68,7 +68,15 @@ def test_overlay_fails_the_check_unless_the_submitter_uses_it_too(
     assert access.check_paths(start_of(plan), above) == ()
 
 
-def test_hung_mount_is_a_temporary_denial(plan: JobPlan, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_hung_mount_is_a_temporary_denial(
+    plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
+) -> None:
+    point = tmp_path / ("elsewhere" if is_linked else "a")
+    if is_linked:
+        (tmp_path / "a").symlink_to((tmp_path / "a").rename(point))
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(f"/dev/sda / ext4 rw 0 0\nfiles:/ {point} nfs rw 0 0\n")
     answers = threading.Event()
     monkeypatch.setattr(access, "HANG_S", 0.01)
     monkeypatch.setattr(access, "check_unchanged", lambda file: answers.wait())
