@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
@@ -24,13 +25,17 @@ class Mount(NamedTuple):
     options: str
 
 
-def read_mounts() -> dict[str, Mount]:
+def read_mounts() -> Mapping[str, Mount]:
     """Return the mounts by mount point, without a trailing slash. A later mount hides an earlier one at its point."""
     try:
-        lines = os.fsdecode(MOUNTS.read_bytes()).split("\n")
+        return _parse(MOUNTS.read_bytes())
     except OSError:
         return {}
-    rows = (line.split(" ")[:4] for line in lines if line.count(" ") >= 3)
+
+
+@lru_cache(maxsize=1)  # Each job reads the table several times, and it rarely changes.
+def _parse(table: bytes) -> Mapping[str, Mount]:
+    rows = (line.split(" ")[:4] for line in os.fsdecode(table).split("\n") if line.count(" ") >= 3)
     return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}
 
 
