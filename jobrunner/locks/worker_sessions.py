@@ -89,6 +89,10 @@ class SessionTable:
     def is_draining(self, session: WorkerSession) -> bool:
         return session.directory in self.draining
 
+    def all_drain(self) -> bool:
+        """Return whether every live worker drains. True if there is none."""
+        return len(self.draining) >= len(self.live) and all(map(self.is_draining, self.live.values()))
+
     def drain(self, session: WorkerSession, *, on: bool, reason: str) -> None:
         if on:
             self.draining.setdefault(session.directory, reason)

@@ -151,7 +151,7 @@ def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> li
 
 def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
     """Return a requirement that no live worker meets. None: the job is not stranded."""
-    if not job.exclusions.has_any or all(map(state.sessions.is_draining, state.sessions.live.values())):
+    if not job.exclusions.has_any or state.sessions.all_drain():
         return None
     open_ones = open_requirements(job)
     return next((needed for stage, needed in open_ones if not any(able_workers(state, job, stage, needed))), None)

@@ -55,7 +55,7 @@ def wait_reason(
     since_ms = job.story.latest_ms
     if not state.sessions.live:
         return WaitReason("a worker: none is alive", since_ms)
-    if _all_drain(state) and not any(stage.running for stage in job.all_stages()):
+    if state.sessions.all_drain() and not any(stage.running for stage in job.all_stages()):
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
         return _access_reason(state, job, needed, since_ms)
@@ -89,11 +89,6 @@ def without_majority(status: JobStatus) -> JobStatus:
     if status.waiting_for is None:
         return status
     return msgspec.structs.replace(status, waiting_for=NO_MAJORITY, waiting_since_ms=None, waiting_behind="")
-
-
-def _all_drain(state: MasterState) -> bool:
-    sessions = state.sessions
-    return len(sessions.draining) >= len(sessions.live) and all(map(sessions.is_draining, sessions.live.values()))
 
 
 def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:

@@ -250,8 +250,8 @@ def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", c
     if compression != "none" and not isinstance(spec.output_format, Text | Lines | Csv | JsonLines):
         raise SpecError(f"output.compression: found {compression} with {spec.output_format}, allowed: only with lines")
     extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
-    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True, hides_parts=True)
-    plan = msgspec.structs.replace(plan, is_on_overlay=is_on_overlay(url))
+    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True, hides_parts=True,
+                      is_on_overlay=is_on_overlay(url))  # fmt: skip
     if capabilities is None:
         return plan
     return msgspec.structs.replace(
