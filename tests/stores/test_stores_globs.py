@@ -97,5 +97,7 @@ def test_globs_find_no_unfinished_or_replaced_part(
             finally:
                 os.kill(pid, signal.SIGCONT)
         cluster.client.job(submitted).wait(120)
+        # The job ends before its clean-up does, and Polars fails if a directory is deleted while it lists it.
+        wait_until(lambda: not list(tmp_path.glob("lake/.day=2.*")), what="the clean-up")
         assert seen == dict.fromkeys(BEFORE, before) | dict.fromkeys(AFTER, after)
         assert read() == after and list(open_output(f"{lake}/day=2")) == [(key, 1)]
