@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 FIRST_PAGES = [ROOT / "README.md", ROOT / "docs/tutorial.md"]  # What a newcomer types.
 # tests/guards, tests/stores and tests/ray have what these need.
-SERVER_PAGES = [ROOT / "docs" / name for name in ("guards.md", "object-stores.md", "ray.md")]
+SERVER_PAGES = [ROOT / "docs" / name for name in ("external-locks.md", "object-stores.md", "ray.md")]
 
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install --quiet ."
 REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/e2e/test_pages.py runs it once as it stands.

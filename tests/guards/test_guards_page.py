@@ -1,4 +1,4 @@
-"""docs/guards.md beside real servers."""
+"""docs/external-locks.md beside real servers."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def test_the_page_does_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     try:
         (tmp_path / "page").mkdir()
         read(
-            ROOT / "docs/guards.md",
+            ROOT / "docs/external-locks.md",
             tmp_path / "page",
             dict(zip(("127.0.0.1:2379", "127.0.0.1:2181"), addresses, strict=True)),
         )
