@@ -1,4 +1,4 @@
-# Three masters and two workers on Kubernetes. Before it:
+# Three masters and two workers on Kubernetes. Create the secret first:
 #   jobrunner cluster certificates tls
 #   printf '[cluster]\ntls_ca = "/etc/jobrunner/ca.pem"\ntls_cert = "/etc/jobrunner/cert.pem"\ntls_key = "/etc/jobrunner/key.pem"\n' > k8s.toml
 #   printf '[web]\nlisten = "0.0.0.0:7180"\ntls_cert = "/etc/jobrunner/cert.pem"\ntls_key = "/etc/jobrunner/key.pem"\n' >> k8s.toml
@@ -7,14 +7,14 @@
 #     --address jobrunner-master-2.jobrunner-masters:7100
 #   kubectl create secret generic jobrunner --from-file files/cluster.toml --from-file files/cluster.json \
 #     --from-file files/token --from-file tls/ca.pem --from-file tls/cert.pem --from-file tls/key.pem
-# The image needs jobrunner and the packages of your jobs. Input and output must be where every worker reaches them: an
-# object store, or a volume that is mounted at one path everywhere.
+# The image needs jobrunner and your jobs' dependencies. Input and output must be accessible to every worker: use an
+# object store, or a volume that is mounted at the same path in every pod.
 apiVersion: v1
 kind: Service
 metadata: { name: jobrunner-masters }
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # Masters find each other before any of them leads.
+  publishNotReadyAddresses: true # Masters must reach each other before a leader is elected.
   selector: { app: jobrunner-master }
   ports: [{ port: 7100 }]
 ---
@@ -38,20 +38,20 @@ spec:
     spec:
       terminationGracePeriodSeconds: 30
       affinity:
-        podAntiAffinity: # One master a node: the loss of a node is then the loss of one.
+        podAntiAffinity: # One master per node, so losing a node loses at most one master.
           requiredDuringSchedulingIgnoredDuringExecution:
             - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: { app: jobrunner-master } } }
       containers:
         - name: master
           image: registry.example/jobrunner:latest
-          # The directory of a master is its identity: it is on the pod's own volume, beside copies of the files. A pod
-          # that comes back on a new volume joins the group that runs as a new member, and gets the log.
+          # A master's directory holds its identity. It is on the pod's own volume, next to copies of the cluster files.
+          # A pod that restarts on a new volume joins the running group as a new member and receives the log.
           command: [sh, -c]
           args:
             - cp -n /secret/cluster.toml /secret/cluster.json /secret/token /data/ &&
               exec jobrunner master --config /data/cluster.toml --id "${HOSTNAME##*-}" --init
           ports: [{ containerPort: 7100 }, { containerPort: 7180, name: pages }]
-          # Alive: the disk answers. Ready: it knows the leader and has caught up. A lost majority is no reason to restart.
+          # Live: the disk responds. Ready: the master knows the leader and has caught up. Loss of quorum causes no restart.
           startupProbe: { httpGet: { path: /livez, port: pages, scheme: HTTPS }, failureThreshold: 60, periodSeconds: 5 }
           livenessProbe: { httpGet: { path: /livez, port: pages, scheme: HTTPS }, failureThreshold: 6, periodSeconds: 10 }
           readinessProbe: { httpGet: { path: /readyz, port: pages, scheme: HTTPS }, periodSeconds: 5 }
@@ -90,8 +90,8 @@ spec:
             - { name: data, mountPath: /data }
             - { name: secret, mountPath: /secret, readOnly: true }
             - { name: secret, mountPath: /etc/jobrunner, readOnly: true }
-          # A worker takes its slots and its memory from the limits. Without them it would use the whole node.
+          # A worker derives its slots and memory from the limits. Without them, it would use the whole node.
           resources: { requests: { cpu: "2", memory: 2Gi }, limits: { cpu: "2", memory: 2Gi } }
       volumes:
         - { name: secret, secret: { secretName: jobrunner, defaultMode: 0400 } }
-        - { name: data, emptyDir: {} } # Map output; it can be made again.
+        - { name: data, emptyDir: {} } # Map output, which can be recomputed.

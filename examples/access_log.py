@@ -1,4 +1,4 @@
-"""Bytes that a web server sent, by status. Lines that are no log lines are left out and counted.
+"""Sum the bytes that a web server sent, by status code. Malformed lines are skipped and counted.
 
 jobrunner run examples/access_log.py examples/data/access
 """

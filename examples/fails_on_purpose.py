@@ -1,8 +1,8 @@
-"""A job that fails, to try out what to do then: docs/tutorial.md goes through it.
+"""A job that fails on purpose, for practicing debugging. See docs/tutorial.md for a walkthrough.
 
 jobrunner run examples/fails_on_purpose.py examples/data/access/monday.log
 
-It adds up the bytes of an access log by status. One line has "-" in the place of a number.
+It sums the response sizes in an access log by status code. One line has "-" instead of a number.
 """
 
 from collections.abc import Iterator

@@ -1,6 +1,8 @@
-r"""Lines that match a regular expression, with the file they are in. Map only: one part a map task, in input order.
+r"""Find the lines that match a regular expression, with their file names.
 
 jobrunner run examples/grep.py examples/data/access --param 'pattern= 40[0-9] '
+
+This is a map-only job: each map task writes one part, in input order.
 """
 
 import functools

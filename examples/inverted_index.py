@@ -1,4 +1,4 @@
-"""For each word the files that it is in.
+"""Build an inverted index that maps each word to the files that contain it.
 
 jobrunner run examples/inverted_index.py examples/data/rhymes
 """
@@ -12,13 +12,13 @@ from jobrunner import Job, task
 
 def words(line: str) -> Iterator[tuple[str, str]]:
     split = task().split
-    assert split is not None, "a map reads a split"
+    assert split is not None, "a map task always has a split"
     for word in re.findall(r"\w+", line.lower()):
         yield word, os.path.basename(split.path)
 
 
 def once(word: str, names: Iterator[str]) -> Iterator[tuple[str, str]]:
-    """Send each name once from a map task, however often the word is in the file."""
+    """Deduplicate the file names within a map task, so that each is shuffled only once per word."""
     for name in sorted(set(names)):
         yield word, name
 

@@ -1,8 +1,8 @@
-"""What each customer has spent: a join of two files, each with a map function of its own.
+"""Compute each customer's total spending by joining two files, each with its own map function.
 
 jobrunner run examples/join.py
 
-Customers without orders and orders of unknown customers are in the output, too: it is a full outer join.
+This is a full outer join: the output includes customers without orders and orders from unknown customers.
 """
 
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from typing import Any
 
 from jobrunner import Csv, Input, Job
 
-NAME, AMOUNT = 0, 1  # With sort_values the name comes before all amounts, so reduce needs no memory for them.
+NAME, AMOUNT = 0, 1  # With sort_values, the name arrives before the amounts, so reduce does not have to buffer them.
 Tagged = tuple[int, Any]
 
 

@@ -1,8 +1,8 @@
-"""The average length of a line, by the suffix of the file it is in.
+"""Compute the average line length for each file extension.
 
 jobrunner run examples/line_length.py examples/data
 
-Map and combine yield (lines, characters), which can be added in any order and grouping; only reduce divides.
+Map and combine yield (lines, characters), whose sum is associative and commutative. Only reduce divides.
 """
 
 import os
@@ -15,7 +15,7 @@ Totals = tuple[int, int]
 
 def measure(line: str) -> Iterator[tuple[str, Totals]]:
     split = task().split
-    assert split is not None, "a map reads a split"
+    assert split is not None, "a map task always has a split"
     yield os.path.splitext(split.path)[1] or "none", (1, len(line))
 
 

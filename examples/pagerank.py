@@ -1,8 +1,8 @@
-"""PageRank: pages that important pages link to are important. Ten rounds, each a step of the job.
+"""Compute PageRank in ten iterations, each of which is a step of the job.
 
 jobrunner run examples/pagerank.py examples/data/links.txt
 
-A line names a page and the pages that it links to, one at least. The ranks of all pages add up to their number.
+Each input line lists a page followed by at least one page that it links to. The ranks sum to the number of pages.
 """
 
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ def read(line: str) -> Iterator[Page]:
 
 
 def share(page: Page) -> Iterator[tuple[str, float | Links]]:
-    """Give each linked page an equal share of the rank, and the page itself its links for the next round."""
+    """Divide the page's rank equally among its links, and pass the link list on to the next iteration."""
     name, (rank, links) = page
     yield name, links
     for link in links:

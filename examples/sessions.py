@@ -1,8 +1,8 @@
-"""Visits to a web site: clicks of one user with less than half an hour between them.
+"""Group each user's clicks into visits. A gap of 30 minutes or more starts a new visit.
 
 jobrunner run examples/sessions.py examples/data/clicks.csv
 
-With sort_values the clicks of a user arrive in order of time, however many there are.
+With sort_values, a user's clicks arrive in chronological order, however many there are.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ def clicks(row: dict[str, str]) -> Iterator[tuple[str, datetime]]:
 
 
 def visits(user: str, times: Iterator[datetime]) -> Iterator[tuple[str, tuple[str, int]]]:
-    """Yield the start of each visit and its number of clicks."""
+    """Yield the start time and click count of each visit."""
     start = last = next(times)
     count = 1
     for time in times:

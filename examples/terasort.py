@@ -1,10 +1,10 @@
-"""Sort 100-byte records by their first 10 bytes, all parts together in one order: generate, sort, validate.
+"""Generate 100-byte records, sort them globally by their first 10 bytes, and validate the result.
 
 python examples/terasort.py generate records --mib 10
 jobrunner run examples/terasort.py records --output sorted --reducers 4
 python examples/terasort.py validate records sorted
 
-`examples/terasort.py:lines` sorts lines of text of any length instead.
+`examples/terasort.py:lines` sorts variable-length text lines instead.
 """
 
 import argparse
@@ -21,7 +21,7 @@ LENGTH, KEY = 100, 10
 
 @batch
 def record(records: pa.RecordBatch) -> pa.RecordBatch:
-    """Records(100, 10) gives columns key and value already."""
+    """Return the batch unchanged, since Records(100, 10) already provides the key and value columns."""
     return records
 
 
@@ -41,14 +41,14 @@ lines = Job(map=line_as_key, reduce=Each(), partition=TotalOrder(), output_forma
 
 
 def generate(directory: Path, mib: int, seed: int) -> None:
-    """Random keys, and the number of the record; one file for every 64 MiB. The same seed gives the same bytes."""
+    """Write numbered records with random keys, one file per 64 MiB. The output is deterministic for a given seed."""
     directory.mkdir(parents=True)
     left, number = (mib << 20) // LENGTH, 0
     while left:
         count = min(left, (64 << 20) // LENGTH)
-        chance = np.random.default_rng([seed, number])
+        rng = np.random.default_rng([seed, number])
         cells = np.full((count, LENGTH), ord("."), np.uint8)
-        cells[:, :KEY] = chance.integers(33, 127, (count, KEY), np.uint8)
+        cells[:, :KEY] = rng.integers(33, 127, (count, KEY), np.uint8)
         cells[:, KEY : KEY + 16] = np.frombuffer(
             b"".join(b"%016x" % index for index in range(number << 32, (number << 32) + count)), np.uint8
         ).reshape(count, 16)
@@ -58,7 +58,7 @@ def generate(directory: Path, mib: int, seed: int) -> None:
 
 
 def validate(source: Path, output: Path) -> str:
-    """What is wrong with `output`, or "": the same records, by an order-free sum, and no key below the one before."""
+    """Return an error message, or "" if `output` is sorted and has the same order-independent checksum as `source`."""
     expected, found = (sum_of(path) for path in (parts(source), parts(output)))
     if found != expected:
         return f"{found[0]} records with sum {found[1]:016x}, expected {expected[0]} with sum {expected[1]:016x}"
@@ -67,13 +67,13 @@ def validate(source: Path, output: Path) -> str:
         cells = np.fromfile(path, np.uint8).reshape(-1, LENGTH)
         keys = np.ascontiguousarray(cells[:, :KEY]).view(f"S{KEY}").ravel()
         if len(keys) and (bool((keys[1:] < keys[:-1]).any()) or bytes(keys[0]) < last):
-            return f"{path}: a key is below the one before"
+            return f"{path}: keys are out of order"
         last = bytes(keys[-1]) if len(keys) else last
     return ""
 
 
 def sum_of(paths: list[Path]) -> tuple[int, int]:
-    """Records, and the sum of their hashes."""
+    """Return the number of records and the sum of their hashes."""
     weights = np.random.default_rng(7).integers(1, 1 << 63, LENGTH, np.uint64)
     count, total = 0, 0
     for path in paths:
@@ -91,8 +91,8 @@ def parts(directory: Path) -> list[Path]:
 
 
 def main() -> int:
-    words = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    commands = words.add_subparsers(dest="command", required=True)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    commands = parser.add_subparsers(dest="command", required=True)
     make = commands.add_parser("generate")
     make.add_argument("directory", type=Path)
     make.add_argument("--mib", type=int, default=64)
@@ -100,11 +100,11 @@ def main() -> int:
     check = commands.add_parser("validate")
     check.add_argument("source", type=Path)
     check.add_argument("output", type=Path)
-    asked = words.parse_args()
-    if asked.command == "generate":
-        generate(asked.directory, asked.mib, asked.seed)
+    args = parser.parse_args()
+    if args.command == "generate":
+        generate(args.directory, args.mib, args.seed)
         return 0
-    wrong = validate(asked.source, asked.output)
+    wrong = validate(args.source, args.output)
     print(wrong or "sorted, and complete", file=sys.stderr if wrong else sys.stdout)
     return 1 if wrong else 0
 

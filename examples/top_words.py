@@ -1,4 +1,4 @@
-"""The most frequent words, the most frequent first: two steps, the second of which reads what the first has counted.
+"""Find the most frequent words in two steps: count all words, then select the top ones in descending order.
 
 jobrunner run examples/top_words.py examples/data/rhymes --param words=3
 """
@@ -15,7 +15,7 @@ def words(line: str) -> Iterator[tuple[str, int]]:
 
 
 class Top:
-    """Of each share of the counted words, and then of all of them, the `words` most frequent (default 10)."""
+    """A mapper that keeps the `words` (default 10) most frequent words of its task. `best` merges the results."""
 
     def __init__(self) -> None:
         self.heap: list[tuple[int, str]] = []
