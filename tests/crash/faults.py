@@ -1,5 +1,6 @@
 """Failpoints of a running cluster, armed one at a time by files; and looks at what a test has struck."""
 
+import contextlib
 import os
 import signal
 from collections.abc import Iterator
@@ -99,3 +100,39 @@ def committed_commands(cluster: LocalCluster, slot: int) -> Iterator[AnyCommand]
 def count_commands(cluster: LocalCluster, kind: type) -> int:
     """How many commands of a kind are committed, by the master that knows most."""
     return max(sum(isinstance(c, kind) for c in committed_commands(cluster, m.id)) for m in cluster.masters)
+
+
+def worker_of(cluster: LocalCluster, pid: int) -> int:
+    """The number of the worker that `pid` is, or is a child of."""
+    for daemon in cluster.workers:
+        if pid == daemon.pid or pid in descendants(daemon.pid):
+            return daemon.id
+    raise AssertionError(f"{pid} is of no worker")
+
+
+def kill_worker_of(cluster: LocalCluster, pid: int) -> None:
+    """Kill the agent that `pid` is or belongs to, and see its children go."""
+    number = worker_of(cluster, pid)
+    forked = descendants(cluster.workers[number].pid)
+    cluster.kill_worker(number)
+    wait_until(lambda: all(process_state(child) in ("", "Z") for child in forked), what="the end of what it forked")
+    cluster.start_missing(wait=False)
+
+
+def stopped(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+    except OSError:
+        return False
+
+
+def stopped_slots(cluster: LocalCluster, number: int) -> list[int]:
+    daemon = cluster.workers[number]
+    return [pid for pid in descendants(daemon.pid) if stopped(pid)] if daemon.alive else []
+
+
+def wake_slots(cluster: LocalCluster) -> None:
+    for number in range(len(cluster.workers)):
+        for pid in stopped_slots(cluster, number):
+            with contextlib.suppress(ProcessLookupError):  # It was killed since it was seen.
+                os.kill(pid, signal.SIGCONT)

@@ -13,10 +13,9 @@ import pytest
 from jobrunner.api.handle import JobHandle
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState, JobStatus
-from jobrunner.system import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.crash.cluster import Text, check_alone, check_output, cluster_for, make_text
-from tests.crash.faults import Faults, end_stopped, make_ready, process_state
+from tests.crash.faults import Faults, end_stopped, kill_worker_of, make_ready, process_state, worker_of
 from tests.crash.jobs import slow_reduce, wordcount
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
@@ -186,23 +185,6 @@ def test_a_reduce_by_hand_is_committed_like_any_other(field: Field) -> None:
 
 
 # --- what is struck --------------------------------------------------------------------------------------------------
-
-
-def worker_of(cluster: LocalCluster, pid: int) -> int:
-    """The number of the worker that `pid` is, or is a child of."""
-    for daemon in cluster.workers:
-        if pid == daemon.pid or pid in descendants(daemon.pid):
-            return daemon.id
-    raise AssertionError(f"{pid} is of no worker")
-
-
-def kill_worker_of(cluster: LocalCluster, pid: int) -> None:
-    """Kill the agent that `pid` is or belongs to, and see its children go."""
-    number = worker_of(cluster, pid)
-    forked = descendants(cluster.workers[number].pid)
-    cluster.kill_worker(number)
-    wait_until(lambda: all(process_state(child) in ("", "Z") for child in forked), what="the end of what it forked")
-    cluster.start_missing(wait=False)
 
 
 def is_alone(output: Path) -> bool:

@@ -7,7 +7,7 @@ from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.crash.bad_jobs import lopsided
 from tests.crash.cluster import check_output, cluster_for, make_text
-from tests.crash.test_crash_workers import stopped_slots, wake_slots
+from tests.crash.faults import stopped_slots, wake_slots
 
 SPLIT = {"input.split_files_max": 1, "shuffle.split_factor": 2, "shuffle.split_bytes_min": 1}
 

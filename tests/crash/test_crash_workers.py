@@ -1,10 +1,8 @@
 """Workers killed, stopped and woken, their disks damaged and full: the job goes on, and its output is right."""
 
-import contextlib
 import hashlib
 import os
 import shutil
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -17,10 +15,10 @@ from jobrunner.api.client import Client
 from jobrunner.api.handle import JobHandle
 from jobrunner.api.job import Job
 from jobrunner.protocol.client import JobState, StageStatus
-from jobrunner.system import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.crash.bad_jobs import Gate, held, large, random_map
 from tests.crash.cluster import Text, check_alone, check_output, cluster_for, make_text
+from tests.crash.faults import stopped_slots, wake_slots
 
 MAPS = 8
 EACH_FILE_A_MAP = {"input.split_files_max": 1}
@@ -84,25 +82,6 @@ class Run:
         status = self.handle.ended(120, tidy=True)
         check_output(self.cluster, status, text or self.text)
         return {stage.name: stage for stage in status.stages}
-
-
-def stopped(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
-    except OSError:
-        return False
-
-
-def stopped_slots(cluster: LocalCluster, number: int) -> list[int]:
-    daemon = cluster.workers[number]
-    return [pid for pid in descendants(daemon.pid) if stopped(pid)] if daemon.alive else []
-
-
-def wake_slots(cluster: LocalCluster) -> None:
-    for number in range(len(cluster.workers)):
-        for pid in stopped_slots(cluster, number):
-            with contextlib.suppress(ProcessLookupError):  # It was killed since it was seen.
-                os.kill(pid, signal.SIGCONT)
 
 
 def wake_until_ended(run: Run) -> None:

@@ -27,7 +27,7 @@ from typing import Any, Literal
 
 from jobrunner.testing.local import wait_until
 from tests.documentation import ROOT, blocks
-from tests.hosts.namespaces import Host, Switch
+from tests.hosts.namespaces import SHARED, Host, Switch
 
 Role = Literal["master", "worker"]
 Deploy = Callable[..., "Deployment"]  # The fixture `deploy`, with the arguments of `Deployment.start`.
@@ -239,3 +239,17 @@ def write_text(directory: Path, *, files: int = 60) -> dict[str, int]:
         shutil.copy(source, directory / f"{source.stem}.txt")
         counts.update(source.read_text(encoding="utf-8").replace("\\", "\\\\").split())  # Text output escapes.
     return dict(counts)
+
+
+# The last file blocks its map until the test creates the file `go`, so the job cannot end before the fault.
+HELD_JOB = f"""
+import os, time
+from jobrunner import Job, Sum
+
+def words(line):
+    while line == "HOLD" and not os.path.exists("{SHARED}/go"):
+        time.sleep(0.05)
+    return [(word, 1) for word in line.split()]
+
+job = Job(map=words, reduce=Sum())
+"""

@@ -2,21 +2,8 @@
 
 from jobrunner.testing.local import wait_until
 from tests.crash.cluster import read_counts
-from tests.hosts.deployment import MASTER_PORT, WORKER_PORT, Deploy, page_block, write_text
+from tests.hosts.deployment import HELD_JOB, MASTER_PORT, WORKER_PORT, Deploy, page_block, write_text
 from tests.hosts.namespaces import SHARED
-
-# The last file blocks its map until the test creates the file `go`, so the job cannot end before the fault.
-HELD_JOB = f"""
-import os, time
-from jobrunner import Job, Sum
-
-def words(line):
-    while line == "HOLD" and not os.path.exists("{SHARED}/go"):
-        time.sleep(0.05)
-    return [(word, 1) for word in line.split()]
-
-job = Job(map=words, reduce=Sum())
-"""
 
 
 def test_word_count_is_right_after_the_leaders_host_loses_power(deploy: Deploy) -> None:

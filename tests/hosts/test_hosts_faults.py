@@ -12,9 +12,8 @@ import pytest
 
 from jobrunner.testing.local import wait_until
 from tests.crash.cluster import read_counts
-from tests.hosts.deployment import Deploy, Deployment, Machine, write_text
+from tests.hosts.deployment import HELD_JOB, Deploy, Deployment, Machine, write_text
 from tests.hosts.namespaces import SHARED
-from tests.hosts.test_hosts_deploy import HELD_JOB
 
 REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "6"))
 POINTS = "/tmp/home"  # Each host's own directory for failpoints.

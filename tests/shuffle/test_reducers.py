@@ -17,7 +17,7 @@ from jobrunner.shuffle.composite import compose, split_composite
 from jobrunner.shuffle.keys import encode_key, encode_keys
 from jobrunner.shuffle.reducers import BadValue, BuiltinReducer
 from jobrunner.testing import run_inline
-from tests.unit.test_shuffle_pipeline import Pairs, check_order, collect, keys, model, run, small, write
+from tests.support.shuffle_pipeline import Pairs, check_order, collect, keys, model, run, small, write
 
 numbers = st.integers(-5, 5) | st.integers() | st.booleans() | st.sampled_from([(1 << 63) - 1, -(1 << 63)])
 halves = st.integers(-1000, 1000).map(lambda number: number / 2)

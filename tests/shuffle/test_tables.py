@@ -25,7 +25,7 @@ from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.storage.text_batches import BatchReader
 from jobrunner.storage.text_reader import BadInput, LineReader
 from jobrunner.testing import run_inline
-from tests.unit.test_shuffle_pipeline import collect, run, small, write
+from tests.support.shuffle_pipeline import collect, run, small, write
 
 columns = st.sampled_from(
     [

@@ -10,7 +10,7 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Ended, Failed, Start, Stop
 from jobrunner.worker import actions as todo
 from jobrunner.worker.attempts import Attempts
-from tests.unit.test_worker_attempts import Worker, failed, map_done, start
+from tests.support.worker_core import Worker, failed, map_done, start
 
 
 class Process:

@@ -15,10 +15,9 @@ from jobrunner.commit.reader import open_output
 from jobrunner.errors import SpecError
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
-from tests.crash.faults import process_state
-from tests.crash.test_crash_commit import worker_of
+from tests.crash.faults import process_state, worker_of
 from tests.stores.gcs_server import gcs_endpoint
-from tests.stores.test_stores_torture import KILLED, Field, Poller, field_on, ready, torture
+from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
 
 # One job dies at each kind of step, a publisher three times, as often as a task may. The rest is for bad days.
 STRUCK = [

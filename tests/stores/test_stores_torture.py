@@ -4,185 +4,28 @@ A poller reads the output all through and keeps what a reader may see: nothing, 
 JOBRUNNER_TORTURE=1 adds the cases that find nothing the others would not, but on a bad day.
 """
 
-import json
-import os
-import threading
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from jobrunner.api.handle import JobHandle
 from jobrunner.commit.reader import open_output
 from jobrunner.commit.verify import verify_output
 from jobrunner.failpoints import NAMES
-from jobrunner.protocol.client import JobState, JobStatus
-from jobrunner.storage.capabilities import open_store
+from jobrunner.protocol.client import JobState
 from jobrunner.storage.object_store import ObjectStore
-from jobrunner.testing.local import LocalCluster, wait_until
-from tests.crash.cluster import Text, cluster_for, make_text
-from tests.crash.faults import Faults, end_stopped, make_ready, process_state
+from jobrunner.testing.local import wait_until
+from tests.crash.faults import end_stopped, kill_worker_of, process_state, worker_of
 from tests.crash.jobs import wordcount
-from tests.crash.test_crash_commit import kill_worker_of, worker_of
 from tests.stores.hdfs_server import webhdfs
 from tests.stores.servers import StoreServer
+from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
 
-# Every step of the commit, and the leader at its decisions; several in one job, no more than three of one task, which
-# may fail so often.
-KILLED = [
-    ["commit.setup.before", "commit.attempt.mkdir", "commit.record.temp", "commit.record.after", "commit.move.one",
-     "commit.cleanup.trash"],
-    ["commit.setup.after", "commit.attempt.written", "commit.move.all", "commit.success.temp", "commit.success.after",
-     "commit.cleanup.after", "master.seal.applied"],
-    ["master.commit.applied", "commit.attempt.synced", "commit.publish.before", "commit.publish.after",
-     "commit.publish.reported"],
-    ["commit.replace.moved"],
-]  # fmt: skip
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
-torture = [pytest.mark.torture, pytest.mark.skipif(not os.environ.get("JOBRUNNER_TORTURE"), reason="JOBRUNNER_TORTURE")]
 ZOMBIES = [
     "commit.setup.before", "commit.publish.before",
     *(pytest.param(name, marks=torture) for name in ("commit.attempt.synced", "commit.record.temp", "commit.move.one",
                                                      "commit.replace.moved", "commit.cleanup.trash")),
 ]  # fmt: skip
-
-
-@dataclass
-class Field:
-    cluster: LocalCluster
-    faults: Faults
-    text: Text
-    store: ObjectStore
-    scheme: str = "s3"
-    replaces: bool = False  # Whether one output may replace another there, if the scheme alone does not say so.
-    used: list[str] = field(default_factory=list)
-
-    def new_output(self) -> str:
-        self.used.append(f"test/case-{len(self.used)}/out")
-        return self.used[-1]
-
-    def submit(self, path: str, *, replace: bool = False) -> JobHandle:
-        return self.cluster.client.submit(
-            wordcount, input=[f"{self.scheme}://test/words"], output=f"{self.scheme}://{path}", reducers=3,
-            if_exists="replace" if replace else "error",
-        )  # fmt: skip
-
-    def check(self, status: JobStatus) -> None:
-        """Right, whole, and nothing else of ours below or beside the output."""
-        assert status.state == JobState.COMMITTED, status
-        assert status.not_promised
-        path = status.output.partition("://")[2]
-        assert counts_of(self.store, path, status.id) == self.text.counts
-        listed = [f"{path}/{place_of(part)}" for part in read_manifest(self.store, path)["parts"]]
-        assert self.store.list_files(path) == sorted([f"{path}/_SUCCESS", *listed]) and self.store.uploads(path) == []
-
-
-def counts_of(store: ObjectStore, path: str, job: str = "") -> dict[str, int]:
-    """Of what the manifest lists. Raises FileNotFoundError if there is none."""
-    manifest = read_manifest(store, path)
-    assert not job or manifest["job"] == job
-    return count_parts(store, path, manifest)
-
-
-def read_manifest(store: ObjectStore, path: str) -> dict[str, Any]:
-    return json.loads(store.read(f"{path}/_SUCCESS")[0])  # type: ignore[no-any-return]
-
-
-def place_of(part: dict[str, Any]) -> str:
-    """Where a part is, from the output."""
-    return part.get("path") or part["name"]  # type: ignore[no-any-return]
-
-
-def count_parts(store: ObjectStore, path: str, manifest: dict[str, Any]) -> dict[str, int]:
-    """They must all be there, as the manifest says."""
-    counts: Counter[str] = Counter()
-    for part in manifest["parts"]:
-        data = store.read(f"{path}/{place_of(part)}")[0]
-        assert len(data) == part["bytes"], f"{part['name']} is not what was committed"
-        for line in data.decode().splitlines():
-            word, count = line.split("\t")
-            assert word not in counts
-            counts[word] = int(count)
-    return dict(counts)
-
-
-class Poller:
-    """A reader that never stops looking at one output: nothing, then all of `right`, for good.
-
-    `replaces`: the output of one job, perhaps nothing, then that of the next, for good. What is replaced while it is
-    read may be found damaged, but only once its manifest has gone.
-    """
-
-    def __init__(self, store: ObjectStore, path: str, right: dict[str, int], *, replaces: bool = False) -> None:
-        self.looks = 0
-        self.wrong: list[object] = []
-        self.jobs: list[str] = []  # Whose outputs were seen, each once, in their order.
-        self._replaces = replaces
-        self._store, self._path, self._right = store, path, right
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-
-    def _run(self) -> None:
-        while not self._stop.wait(0.02):
-            self.looks += 1
-            try:
-                manifest = read_manifest(self._store, self._path)
-            except FileNotFoundError as error:
-                if self.jobs and not self._replaces:
-                    self.wrong.append(error)
-                continue
-            if manifest["job"] not in self.jobs[-1:]:
-                self.jobs.append(manifest["job"])
-            self._look_at(manifest)
-
-    def _look_at(self, manifest: dict[str, Any]) -> None:
-        try:
-            counts = count_parts(self._store, self._path, manifest)
-        except (FileNotFoundError, AssertionError) as error:
-            if not self._replaces or self._is_there(manifest):
-                self.wrong.append(error)
-        else:
-            if counts != self._right:
-                self.wrong.append(counts)
-
-    def _is_there(self, manifest: dict[str, Any]) -> bool:
-        try:
-            return read_manifest(self._store, self._path) == manifest
-        except FileNotFoundError:
-            return False
-
-    def __enter__(self) -> "Poller":
-        self._thread.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._stop.set()
-        self._thread.join()
-        if error == (None, None, None):
-            assert self.looks and not self.wrong, self.wrong[:3]
-            assert len(self.jobs) <= 1 + self._replaces, self.jobs
-
-
-@contextmanager
-def field_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Field]:
-    """A cluster whose daemons, as this process, find a store's server by `env`."""
-    faults = Faults(root / "faults")
-    text = make_text(root / "in", files=2, lines=50)
-    before = dict(os.environ)
-    os.environ.update(env)
-    try:
-        store = open_store(f"{scheme}://test/words")[0]
-        for file in text.directory.iterdir():
-            store.put(f"test/words/{file.name}", file.read_bytes())
-        with cluster_for(root, workers=3, slots=1, env={**faults.env, **env}) as cluster:
-            yield Field(cluster, faults, text, store, scheme)
-    finally:
-        os.environ.clear()
-        os.environ.update(before)
 
 
 @pytest.fixture(scope="module")
@@ -195,15 +38,6 @@ def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory
 def torn(shared: Field) -> Iterator[Field]:
     with ready(shared):
         yield shared
-
-
-@contextmanager
-def ready(field: Field) -> Iterator[None]:
-    """For one test: every daemon runs, and no fault is left of the test before."""
-    field.faults.clear()
-    make_ready(field.cluster, workers=2)
-    yield
-    field.faults.clear()
 
 
 def test_all_steps_are_killed_at() -> None:

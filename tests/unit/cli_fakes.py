@@ -2,10 +2,17 @@
 
 import asyncio
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
+from typer.testing import CliRunner
 
+from jobrunner import Client
+from jobrunner.cli import clusters, jobs, logs, run
+from jobrunner.cli.app import make_app
+from jobrunner.cli.connect import ClusterAddress
 from jobrunner.errors import UnknownJob
 from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName, Token, job_id_from_number
 from jobrunner.protocol.client import (
@@ -181,3 +188,29 @@ def cluster_info(slots: int = 3) -> ClusterInfo:
         ],
         jobs={"running": 1, "committed": 2},
     )
+
+
+WORDCOUNT = (
+    "from jobrunner import Job, Sum\ndef words(line):\n    return [(line, 1)]\njob = Job(map=words, reduce=Sum())\n"
+)
+
+
+@pytest.fixture
+def masters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeMasters:
+    fake = FakeMasters()
+    for module in (clusters, jobs, logs, run):
+        monkeypatch.setattr(module, "open_client", lambda *_, **__: Client.over(fake))
+    monkeypatch.setattr(logs, "locate", lambda *_: ClusterAddress(("a:1",), "", "token", tmp_path))
+    monkeypatch.setenv("JOBRUNNER_CLUSTER", "a:1")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "wordcount.py").write_text(WORDCOUNT)
+    (tmp_path / "in.txt").write_text("a\n")
+    return fake
+
+
+def invoke(*words: str, status: int = 0) -> tuple[str, str]:
+    """(stdout, stderr) of a command that must end with `status`."""
+    result = CliRunner().invoke(make_app(), words)
+    assert result.exit_code == status, (result.exit_code, result.output)
+    assert 'Traceback (most recent call last):\n  File "/' not in result.stderr
+    return result.stdout, result.stderr

@@ -14,7 +14,7 @@ from jobrunner import AsyncClient, Client, LockBusy, LockInDoubt, LockLost, Spec
 from jobrunner.api.kv import Compare, Put
 from jobrunner.locks.lease import LeaseState
 from jobrunner.protocol.locks import KeepAlive, Release
-from tests.unit.test_api_locks import TTL, FakeMasters, wait_for
+from tests.support.api_lock_fakes import TTL, FakeMasters, wait_for
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import contextlib
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -14,14 +14,8 @@ from typer.testing import CliRunner
 from jobrunner import Client, LockBusy, LockInDoubt, LockLost, Refused, SpecError, Unavailable, Unknown
 from jobrunner.cli.app import make_app
 from jobrunner.cli.present_locks import change_object, locks_text
-from jobrunner.ids import ClientId, Epoch, Token
+from jobrunner.ids import ClientId, Token
 from jobrunner.locks.lease import BEATS, LeaseState
-from jobrunner.master.commands import CommandEntry, EndClient
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.invariants import check_state
-from jobrunner.master.requests import Requests
-from jobrunner.master.state import MasterState
-from jobrunner.master.state_machine import apply_entry
 from jobrunner.protocol.cluster_views import locks_view
 from jobrunner.protocol.locks import (
     Acquire,
@@ -38,65 +32,7 @@ from jobrunner.protocol.locks import (
     Release,
     Transact,
 )
-from jobrunner.spec.settings import Settings
-
-TTL = 1.0  # For so long a busy machine may leave a test without the processor.
-
-
-class FakeMasters:
-    """One master that always leads; `silent` answers nothing, `deaf` no request or operation of this class,
-    `doubled` carries every request out twice."""
-
-    settings = Settings()
-
-    def __init__(self) -> None:
-        self.state = MasterState()
-        self.leader = Controller(Epoch(1), 0.0, LeaderLimits(5, 4, 3))
-        self.requests = Requests(self)  # type: ignore[arg-type]
-        self.silent = self.doubled = False
-        self.deaf: type | None = None
-        self.asked: list[Any] = []
-
-    def now(self) -> float:
-        return 0.0
-
-    def wall_ms(self) -> int:
-        return 90_000
-
-    def leading(self) -> Controller:
-        return self.leader
-
-    async def barrier(self) -> None:
-        pass
-
-    async def propose(self, command: Any) -> Any:
-        return self.apply(command)
-
-    def apply(self, command: Any) -> Any:
-        result = apply_entry(self.state, CommandEntry(1, 1000, Epoch(1), command))
-        check_state(self.state)
-        self.requests.applied()
-        if isinstance(result, Exception):
-            raise result
-        return result
-
-    async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
-        if self.silent or (self.deaf and isinstance(getattr(message, "operation", message), self.deaf)):
-            raise Unavailable("nobody answers")
-        self.asked.append(message)
-        if self.doubled:
-            await self.requests.answer(message)
-        return await self.requests.answer(message)
-
-    async def close(self) -> None:
-        pass
-
-    def sent(self, kind: type) -> list[Any]:
-        return [each.operation for each in self.asked if isinstance(each, Ask) and isinstance(each.operation, kind)]
-
-    def end_all(self) -> None:
-        for client in list(self.state.service.clients.live):
-            self.apply(EndClient(client, True, "silent"))
+from tests.support.api_lock_fakes import TTL, FakeMasters, wait_for
 
 
 @pytest.fixture
@@ -108,13 +44,6 @@ def masters() -> FakeMasters:
 def client(masters: FakeMasters) -> Iterator[Client]:
     with Client.over(masters) as made:
         yield made
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def test_a_lock_is_held_in_the_body_and_free_after_it(masters: FakeMasters, client: Client) -> None:

@@ -8,41 +8,15 @@ import msgspec
 import pytest
 from cli_fakes import JOB, FakeMasters, failed_attempt, status_of
 from typer.main import get_command
-from typer.testing import CliRunner
 
-from jobrunner import Client
-from jobrunner.cli import clusters, jobs, logs, run
 from jobrunner.cli.app import make_app
-from jobrunner.cli.connect import ClusterAddress
 from jobrunner.errors import Denied, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.plan import decode_plan
 from jobrunner.protocol.client import GuardLockStatus, JobState, KillJob, ListJobs, SubmitJob
+from tests.unit.cli_fakes import invoke, masters
 
-WORDCOUNT = (
-    "from jobrunner import Job, Sum\ndef words(line):\n    return [(line, 1)]\njob = Job(map=words, reduce=Sum())\n"
-)
-
-
-@pytest.fixture
-def masters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeMasters:
-    fake = FakeMasters()
-    for module in (clusters, jobs, logs, run):
-        monkeypatch.setattr(module, "open_client", lambda *_, **__: Client.over(fake))
-    monkeypatch.setattr(logs, "locate", lambda *_: ClusterAddress(("a:1",), "", "token", tmp_path))
-    monkeypatch.setenv("JOBRUNNER_CLUSTER", "a:1")
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "wordcount.py").write_text(WORDCOUNT)
-    (tmp_path / "in.txt").write_text("a\n")
-    return fake
-
-
-def invoke(*words: str, status: int = 0) -> tuple[str, str]:
-    """(stdout, stderr) of a command that must end with `status`."""
-    result = CliRunner().invoke(make_app(), words)
-    assert result.exit_code == status, (result.exit_code, result.output)
-    assert 'Traceback (most recent call last):\n  File "/' not in result.stderr
-    return result.stdout, result.stderr
+__all__ = ["masters"]  # Fixtures.
 
 
 def test_submit_prints_the_job_id_alone(masters: FakeMasters) -> None:

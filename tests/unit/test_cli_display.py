@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from test_cli_commands import invoke
 
 from jobrunner.cli.connect import ClusterOptions
 from jobrunner.cli.display import UserOutput
+from tests.unit.cli_fakes import invoke
 
 
 def test_lines_that_functions_print_are_shown_once_and_whole(tmp_path: Path) -> None:

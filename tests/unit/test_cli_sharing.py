@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from cli_fakes import FakeMasters
-from test_cli_commands import invoke, masters  # noqa: F401 - a fixture
 
 from jobrunner import Client, Job
 from jobrunner.errors import Refused, SpecError
@@ -17,6 +16,7 @@ from jobrunner.protocol.values import Priority
 from jobrunner.spec.load import load_settings
 from jobrunner.spec.settings import QueueSection, Settings
 from jobrunner.spec.settings_file import dump_toml, parse_settings, read_settings
+from tests.unit.cli_fakes import invoke, masters  # noqa: F401 - a fixture
 
 SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--user", "ann")
 

@@ -3,8 +3,6 @@
 from collections.abc import Mapping
 
 import pytest
-from test_master_speculation import run_slowly
-from test_master_state import JOB, FakeCluster, cluster  # noqa: F401
 
 from jobrunner.errors import SpecError
 from jobrunner.guards.address import GuardAddress, check_guard, parse_guard
@@ -19,6 +17,7 @@ from jobrunner.master.snapshot import decode_state, encode_state
 from jobrunner.master.views import job_status
 from jobrunner.protocol.client import JobError
 from jobrunner.protocol.worker import CommitTaskDone
+from tests.support.fake_cluster import JOB, FakeCluster, cluster, run_slowly  # noqa: F401
 
 GUARD = "etcd://host:2379/jobs"
 OTHER = job_id_from_number(8)

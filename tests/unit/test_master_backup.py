@@ -23,7 +23,7 @@ from jobrunner.master.state import MasterState
 from jobrunner.master.state_machine import apply_entry
 from jobrunner.protocol.locks import Acquire, Granted, Put, Transact
 from tests.simulation.snapshot_entries import entries_of_jobs, entries_of_locks, replay
-from tests.unit.test_master_state import HOST, JOB, FakeCluster, finish_maps, start_job
+from tests.support.fake_cluster import HOST, JOB, FakeCluster, finish_maps, start_job
 
 NOW_MS = 1_800_000_000_000
 ABOUT = BackupInfo(

@@ -1,7 +1,6 @@
 """Chains: all tasks of a tiny job are assigned at once, to one worker."""
 
 import pytest
-from test_master_state import JOB, MAP, REDUCE, FakeCluster, cluster  # noqa: F401 - a fixture
 
 from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.commands import (
@@ -21,6 +20,7 @@ from jobrunner.master.views import job_status, worker_infos
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import EndCause, OutputFile
 from jobrunner.protocol.worker import CommitTaskDone, Failed, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster  # noqa: F401 - a fixture
 
 
 def begin(cluster: FakeCluster, slots: int = 1, reduces: int = 2) -> tuple[SessionId, list[Start]]:  # noqa: F811

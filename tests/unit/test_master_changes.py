@@ -4,7 +4,7 @@ import pytest
 
 from jobrunner.master.changes import ChangeLog
 from jobrunner.master.commands import RaiseLevel
-from tests.unit.test_master_state import JOB, FakeCluster, finish_maps, start_job
+from tests.support.fake_cluster import JOB, FakeCluster, finish_maps, start_job
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from test_master_state import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 
 from jobrunner.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.master.backup import TOKEN_MAX
@@ -26,6 +25,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.spec.settings import LimitsSection, SessionSection
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 
 
 def report(cluster: FakeCluster, session: SessionId, item: Any, run_us: int = 0) -> None:  # noqa: F811

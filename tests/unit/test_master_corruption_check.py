@@ -6,14 +6,11 @@ import msgspec
 import pytest
 
 from jobrunner.errors import CorruptData
-from jobrunner.ids import Epoch, Hash, JobId, MemberId, StageName
-from jobrunner.locks.worker_sessions import WorkerSession
-from jobrunner.master import transitions
+from jobrunner.ids import Epoch, JobId, MemberId, StageName
 from jobrunner.master.commands import (
     CommandEntry,
     EndDelay,
     HashState,
-    Placement,
     StopMaster,
     decode_entry,
     encode_entry,
@@ -28,30 +25,12 @@ from jobrunner.master.corruption_check import (
     compare_hashes,
     encode_part,
 )
-from jobrunner.master.jobs import JobRecord
 from jobrunner.master.snapshot import decode_state, encode_state
 from jobrunner.master.state import MasterState
 from jobrunner.master.state_machine import apply_entry
-from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import TaskKind
-from tests.unit.test_master_state import HOST
+from tests.support.fake_cluster import state_with_tasks
 
 A, B, C = MemberId("a"), MemberId("b"), MemberId("c")
-
-
-def state_with_tasks(tasks: int) -> MasterState:
-    """One job with that many maps, each assigned once."""
-    state, session = MasterState(), WorkerSession(1, "d", "p", 0, "h:1", 1, HOST, 1)  # type: ignore[arg-type]
-    state.sessions.register(session)
-    state.assigned.begin_session(session.id, session.slots, session.capacity)
-    stage = StageName("map")
-    submit = SubmitJob(
-        JobId("j-1"), "n", "/out", Hash("p"), Hash("c"), [StageSpec(stage, TaskKind.MAP, tasks, final=True)], 4, 1
-    )
-    job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit)
-    for partition in range(tasks):
-        transitions.assign(state, job, job.stages[stage], Placement(submit.job, stage, partition, session.id))
-    return state
 
 
 def walk(state: MasterState, rows: int) -> list[bytes]:

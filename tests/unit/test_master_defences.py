@@ -5,8 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_master_locks import Front, LockCluster, run
-from test_master_state import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 
 from jobrunner.errors import NotLeader, SessionEnded, UnknownJob
 from jobrunner.files import File, RealFiles
@@ -45,6 +43,8 @@ from jobrunner.raft.snapshot import Snapshot
 from jobrunner.raft.store import Store, init_store
 from jobrunner.rpc.channel import Channel
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
+from tests.support.lock_cluster import Front, LockCluster, run
 
 
 def test_a_report_about_a_forgotten_job_does_not_stop_the_leader() -> None:

@@ -7,7 +7,7 @@ from jobrunner.master.snapshot import decode_state, encode_state
 from jobrunner.master.views import draining, waiting_for, worker_infos
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.cluster import Draining
-from tests.unit.test_master_state import JOB, MAP, FakeCluster, finish_maps, start_job
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
 
 
 def drain(cluster: FakeCluster, session: SessionId, *, on: bool = True) -> None:

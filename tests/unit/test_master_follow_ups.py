@@ -1,13 +1,12 @@
 """What a leader proposes right behind a command, so that both share a round of the log."""
 
-from test_master_state import JOB, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
-
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.master.commands import AnyCommand, Assign, CommitJob, EndAttempts, EndSession, Submit
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Failed, MapDone, OutputDone
+from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
 
 
 def foreseen(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # noqa: F811

@@ -3,7 +3,7 @@
 from jobrunner.ids import JobId
 from jobrunner.master.controller import Controller, LeaderLimits
 from jobrunner.master.snapshot import SnapshotEncoder, encode_state
-from tests.unit.test_master_state import JOB, FakeCluster
+from tests.support.fake_cluster import JOB, FakeCluster
 
 
 def finish_jobs(cluster: FakeCluster, count: int) -> list[JobId]:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from test_master_state import JOB, MAP, REDUCE, FakeCluster
 
 from jobrunner.ids import AttemptId, JobId, SessionId, job_id_from_number
 from jobrunner.master.commands import (
@@ -29,6 +28,7 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, Needs, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
 from jobrunner.spec.plan_values import DataHost
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 
 PATHS = ("/out", "/a", "/b")  # The first half of the maps reads /a, the second /b.
 OPTIONS = pytest.mark.parametrize(

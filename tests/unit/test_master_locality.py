@@ -1,11 +1,10 @@
 """Tasks go to the worker that has their input, if it has a free slot."""
 
-from test_master_state import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
-from test_master_steps import Chain
-
 from jobrunner.ids import StageName
 from jobrunner.master.commands import Assign, Placement
 from jobrunner.protocol.worker import MapDone
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
+from tests.support.step_cluster import Chain
 
 
 def finish_maps(cluster: FakeCluster, sizes: tuple[int, int]) -> None:  # noqa: F811

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_master_state import JOB, MAP, FakeCluster
 
 from jobrunner.errors import Refused
 from jobrunner.ids import JobId, SessionId, job_id_from_number
@@ -21,6 +20,7 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Needs, TaskKind
 from jobrunner.protocol.worker import Failed
 from jobrunner.spec.plan_values import DataHost
+from tests.support.fake_cluster import JOB, MAP, FakeCluster
 
 HOSTS = [DataHost(f"D{number}.example.org") for number in range(6)]
 PRIVATE = DataHost("d0", is_private=True)

@@ -1,11 +1,10 @@
 """What a master sends along with an instruction: the answers it would give if it were asked, where they are small."""
 
-from test_master_state import JOB, MAP, FakeCluster, cluster, finish_maps  # noqa: F401 - a fixture
-
 from jobrunner.ids import Epoch, SessionId, Token
 from jobrunner.master.piggyback import attach_small_data
 from jobrunner.master.views import map_outputs, winners
 from jobrunner.protocol.worker import Instruct
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps  # noqa: F401 - a fixture
 
 ROOM = 65_536
 

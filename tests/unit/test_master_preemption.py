@@ -4,39 +4,12 @@ from typing import Any
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from test_master_fair_share import SharedCluster
-from test_master_state import MAP
 
-from jobrunner.ids import JobId
 from jobrunner.master.commands import DrainWorkers, EndAttempts
-from jobrunner.master.fair_share import QueueRule, SharingRules
-from jobrunner.protocol.values import Capacity, EndCause, Needs, Priority
+from jobrunner.protocol.values import EndCause, Needs, Priority
 from jobrunner.protocol.worker import Failed
-
-QUEUES = {"default": QueueRule(0.3), "etl": QueueRule(0.3), "web": QueueRule(0.3, share_max=0.25)}
-
-
-class PreemptingCluster(SharedCluster):
-    """Preempts after 10 s. Each slot has one processor, and each worker one GPU."""
-
-    def __init__(self, *workers: int, preempt_s: float = 10.0) -> None:
-        super().__init__(SharingRules(QUEUES, preempt_s=preempt_s))
-        self.sessions = [
-            self.register(name, slots, capacity=Capacity(1_000 * slots, gpus=1)) for name, slots in enumerate(workers)
-        ]
-
-    def begin(self, user: str, maps: int = 100, **more: object) -> JobId:
-        job = self.add(len(self.state.jobs) + 1, maps, user=user, **more)
-        self.settle()
-        return job
-
-    def wait(self, seconds: int) -> None:
-        for _ in range(seconds // 2):
-            self.now += 2.0
-            self.settle()
-
-    def preempted(self, *jobs: JobId) -> list[int]:
-        return [self.state.jobs[job].stages[MAP].ends.get(EndCause.PREEMPTED, 0) for job in jobs]
+from tests.support.fake_cluster import MAP
+from tests.support.shared_cluster import QUEUES, PreemptingCluster
 
 
 def test_all_who_wait_get_their_shares_at_the_same_time() -> None:

@@ -1,8 +1,6 @@
 """What a job waits for: a reason for every state in which it can stand."""
 
 import pytest
-from test_master_fair_share import SharedCluster
-from test_master_state import JOB, FakeCluster, cluster, start_job  # noqa: F401
 
 from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.commands import DrainWorkers, EndAttempts, EndSession, Kill
@@ -14,6 +12,8 @@ from jobrunner.master.views import job_status
 from jobrunner.protocol.client import JobAhead
 from jobrunner.protocol.values import Capacity, EndCause, Needs
 from jobrunner.protocol.worker import CommitTaskDone, Failed
+from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
+from tests.support.shared_cluster import SharedCluster
 
 OTHER = job_id_from_number(8)
 

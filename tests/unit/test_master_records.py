@@ -3,7 +3,6 @@
 from itertools import pairwise
 
 import msgspec
-from test_master_state import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
 
 from jobrunner.clock import DurationCounts
 from jobrunner.ids import SessionId, job_id_from_number
@@ -19,6 +18,7 @@ from jobrunner.protocol.client import GetAttempts, GetChronicle, GetColumns, Out
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
 from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
 
 
 def numbers(column: bytes, size: int = 4) -> list[int]:

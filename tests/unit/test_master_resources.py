@@ -2,7 +2,6 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from test_master_state import JOB, FakeCluster, cluster  # noqa: F401
 
 from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.reasons import wait_reason
@@ -12,6 +11,7 @@ from jobrunner.master.views import misfit
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, Needs
 from jobrunner.protocol.worker import Start
+from tests.support.fake_cluster import JOB, FakeCluster, cluster  # noqa: F401
 
 GIB = 1 << 30
 OTHER = job_id_from_number(8)

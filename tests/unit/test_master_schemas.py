@@ -4,7 +4,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from test_master_state import JOB, REDUCE, FakeCluster
 
 from jobrunner.ids import SessionId
 from jobrunner.master.snapshot import decode_state, encode_state
@@ -13,6 +12,7 @@ from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import OutputDone, Start, Verdict
 from jobrunner.spec.column_types import merge_schemas, merge_types
+from tests.support.fake_cluster import JOB, REDUCE, FakeCluster
 
 INT, FLOAT, NONE = '["str","int"]', '["str","float"]', '["null","null"]'
 

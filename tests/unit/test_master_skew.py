@@ -24,7 +24,7 @@ from jobrunner.protocol.values import (
 )
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone, OutputDone, Start, Verdict
 from jobrunner.spec.column_types import merge_schemas
-from tests.unit.test_master_state import JOB, MAP, REDUCE, FakeCluster
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 
 PARTS = StageName("reduce-parts")
 RULE = SplitRule(factor=3, bytes_min=100, parts_max=2)

@@ -5,13 +5,13 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_master_preemption import PreemptingCluster
-from test_master_speculation import run_slowly
 
 from jobrunner.ids import JobId
 from jobrunner.master.commands import Kill
 from jobrunner.master.reasons import waiting_for
 from jobrunner.protocol.values import Capacity, Needs, Priority
+from tests.support.fake_cluster import run_slowly
+from tests.support.shared_cluster import PreemptingCluster
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3), (5, 5)])

@@ -2,7 +2,7 @@
 
 from jobrunner.ids import JobId, StageName
 from jobrunner.master.snapshot import SnapshotEncoder, decode_state, encode_state
-from tests.unit.test_master_corruption_check import state_with_tasks
+from tests.support.fake_cluster import state_with_tasks
 
 
 def test_tables_change_and_grow_after_a_snapshot_and_the_snapshot_stays_as_it_was() -> None:

@@ -1,15 +1,15 @@
 """Second attempts of slow tasks: who gets one, whose result counts, and what the loss of one of the two means."""
 
 import pytest
-from test_master_state import JOB, MAP, REDUCE, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
 
-from jobrunner.ids import Epoch, SessionId
+from jobrunner.ids import SessionId
 from jobrunner.master.commands import DrainWorkers, EndSession, Placement, Speculate
 from jobrunner.master.snapshot import decode_state, encode_state
 from jobrunner.master.speculation import DONE_MIN
 from jobrunner.master.views import job_status, worker_infos
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
-from jobrunner.protocol.worker import Failed, HeldAttempt, MapDone, OutputDone, Start, Verdict, WorkerHeartbeat
+from jobrunner.protocol.worker import Failed, MapDone, OutputDone, Start, Verdict
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, beat, cluster, run_slowly, start_job  # noqa: F401 - a fixture
 
 
 def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) -> Verdict:  # noqa: F811
@@ -19,21 +19,6 @@ def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) 
     verdict = cluster.report(session, item)
     cluster.leader.reported(session, [item], run_ms * 1000, cluster.now)
     return verdict
-
-
-def beat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:  # noqa: F811
-    """Let all attempts of a worker have run for so long."""
-    held = [HeldAttempt(start.token, True, run_ms=run_ms) for start in cluster.held[session].values()]
-    cluster.leader.beat(WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), cluster.now)
-
-
-def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int) -> None:  # noqa: F811
-    """Let the slow worker run on for so long, while the others have nothing to do."""
-    for _ in range(3):
-        for session in cluster.held:
-            if session in cluster.state.sessions.live:
-                beat(cluster, session, run_ms if session == slow else 0)
-        cluster.tick(beats=False)
 
 
 def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000) -> None:  # noqa: F811

@@ -6,204 +6,32 @@ import msgspec
 import pytest
 
 from jobrunner.errors import NotLeader, OutputBusy, Refused, SessionEnded, UnknownJob
-from jobrunner.ids import Epoch, Hash, JobId, RecordPosition, SessionId, StageName, job_id_from_number
+from jobrunner.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
 from jobrunner.master.commands import (
-    Command,
-    CommandEntry,
-    EndAttempts,
     EndSession,
     Kill,
     LoseOutput,
     Offer,
-    PutPiece,
-    RegisterSession,
     Submit,
-    decode_entry,
-    encode_entry,
 )
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.invariants import check_state
-from jobrunner.master.state import MasterState
-from jobrunner.master.state_machine import apply_entry
 from jobrunner.master.task_views import attempt_list
 from jobrunner.master.views import job_list, jobs_found, map_outputs, winners
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import GetAttempts, JobState, ListJobs, StageSpec, SubmitJob
-from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Needs, OutputFile, TaskKind
+from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
     CommitTaskDone,
-    Failed,
     Forget,
-    HeldAttempt,
     Instruct,
     LossKind,
-    MapDone,
     OutputDone,
-    Start,
-    Stop,
     Verdict,
     WorkerHeartbeat,
 )
 from jobrunner.worker.attempts import Attempts
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job
 
-HOST = HostInfo("h", "b", "n")
-JOB = job_id_from_number(7)
-MAP, REDUCE = StageName("map"), StageName("reduce")
-
-
-class FakeCluster:
-    """One state, one leader, fake workers that hold what they are told to."""
-
-    def __init__(self) -> None:
-        self.state = MasterState()
-        self.now = 0.0
-        self.wall_ms = 1000
-        self.epoch = 1
-        self.held: dict[SessionId, dict[int, Start]] = {}
-        self.sequence: dict[SessionId, int] = {}
-        self.ready: set[int] = set()
-        self.forgotten: list[JobId] = []
-        self.new_leader()
-
-    def new_leader(self) -> None:
-        self.epoch += 1
-        self.leader = Controller(Epoch(self.epoch), self.now, LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3))
-        self.sequence = dict.fromkeys(self.sequence, 0)
-
-    def propose(self, command: Command, epoch: int | None = None) -> object:
-        entry = CommandEntry(1, self.wall_ms, Epoch(epoch or self.epoch), command)
-        result = apply_entry(self.state, decode_entry(encode_entry(entry)))
-        check_state(self.state)
-        if isinstance(result, Exception):
-            raise result
-        return result
-
-    def register(self, name: int, slots: int = 2, process: str = "p", capacity: Capacity = Capacity()) -> SessionId:
-        id = self.propose(RegisterSession(f"dir{name}", process, name, f"w{name}", 1, HOST, slots, capacity))
-        assert isinstance(id, int)
-        self.held.setdefault(SessionId(id), {})
-        self.sequence[SessionId(id)] = 0
-        return SessionId(id)
-
-    def submit(
-        self, maps: int = 2, reduces: int = 2, job: JobId = JOB, output: str = "/out", needs: Needs = Needs(),
-        guard: str = "", **more: int,
-    ) -> object:  # fmt: skip
-        for data in (b"plan" + job.encode(), b"code"):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
-        stages = [StageSpec(MAP, TaskKind.MAP, maps, final=not reduces)]
-        if reduces:
-            stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, reads=MAP))
-        plan, code = blob_hash(b"plan" + job.encode()), blob_hash(b"code")
-        submit = SubmitJob(job, "wc", output, plan, code, stages, more.get("faults_max", 4), 1, needs=needs,
-                           guard=guard)  # fmt: skip
-        return self.propose(Submit(submit))
-
-    def beat(self, session: SessionId) -> None:
-        held = [HeldAttempt(t, True, t in self.ready) for t in self.held[session]]  # type: ignore[arg-type]
-        self.leader.beat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
-
-    def tick(self, *, beats: bool = True) -> None:
-        """One round: beats, the leader's tick, its proposals applied, its instructions delivered."""
-        if beats:
-            for session in list(self.held):
-                if session in self.state.sessions.live:
-                    self.beat(session)
-        proposals, instructs = self.leader.tick(self.state, self.now)
-        for proposal in proposals:
-            self.propose(proposal.command)
-            self.leader.settled(proposal.key)
-        for instruct in instructs:
-            self.sequence[instruct.session] = instruct.sequence
-            for item in instruct.items:
-                if isinstance(item, Start):
-                    self.held[instruct.session][item.token] = item
-                elif isinstance(item, Stop):
-                    self.held[instruct.session].pop(item.token, None)
-                elif isinstance(item, Forget):
-                    self.forgotten.append(item.job)
-
-    def listen(self, seconds: float) -> None:
-        """Time passes in steps of a real leader's ticks, and no worker says anything."""
-        for _ in range(round(seconds * 10)):
-            self.now += 0.1
-            self.tick(beats=False)
-
-    def running(self, stage: str) -> list[tuple[SessionId, Start]]:
-        live = self.state.sessions.live
-        return [(s, h) for s, held in self.held.items() if s in live for h in held.values() if h.attempt.stage == stage]
-
-    def finish(self, session: SessionId, start: Start, digest: int | None = None) -> Verdict:
-        attempt, token = start.attempt, start.token
-        item: MapDone | OutputDone | CommitTaskDone
-        if start.kind == TaskKind.MAP and not self.state.jobs[attempt.job].stages[MAP].spec.final:
-            item = MapDone(attempt, token, attempt.partition + 10 if digest is None else digest, 1, 1, {"m": 1})
-        elif start.kind in (TaskKind.REDUCE, TaskKind.MAP):
-            table = self.state.jobs[attempt.job].stages[MAP]
-            input_digest = table.digest_sum if start.kind == TaskKind.REDUCE else 0
-            files = [OutputFile("main", f"part-{attempt.partition}", 1, 1, "crc32:0")]
-            item = OutputDone(attempt, token, files, input_digest, {"r": 1})
-        else:
-            item = CommitTaskDone(attempt, token, "withdrawn" if start.kind == TaskKind.RETRACT else "done")
-        self.held.get(session, {}).pop(token, None)
-        return self.report(session, item)
-
-    def report(self, session: SessionId, item: MapDone | OutputDone | CommitTaskDone | Failed) -> Verdict:
-        verdicts = self.propose(EndAttempts(session, [item]))
-        assert isinstance(verdicts, list)
-        return Verdict(verdicts[0])
-
-    def fail(self, session: SessionId, start: Start, cause: EndCause, place: RecordPosition | None = None) -> Verdict:
-        self.held[session].pop(start.token, None)
-        return self.report(session, Failed(start.attempt, start.token, cause, "boom", "tb", place=place))
-
-    def finish_all(self, stage: str) -> list[Verdict]:
-        return [self.finish(s, h) for s, h in self.running(stage)]
-
-    def run_stage(self, stage: str) -> None:
-        for _ in range(20):
-            self.tick()
-            self.finish_all(stage)
-
-    def run(self) -> None:
-        for _ in range(100):
-            self.tick()
-            for stage in ("setup", "map", "reduce"):
-                self.finish_all(stage)
-        self.end()
-
-    def end(self) -> None:
-        for _ in range(20):
-            self.tick()
-            for stage in ("publish", "retract", "cleanup"):
-                self.finish_all(stage)
-
-    @property
-    def job(self) -> JobState:
-        return self.state.jobs[JOB].state
-
-
-@pytest.fixture
-def cluster() -> FakeCluster:
-    return FakeCluster()
-
-
-def start_job(cluster: FakeCluster, workers: int = 2, **more: int) -> list[SessionId]:
-    sessions = [cluster.register(n) for n in range(workers)]
-    cluster.submit(**more)
-    cluster.tick()
-    cluster.tick()
-    cluster.finish_all("setup")
-    cluster.tick()
-    cluster.tick()
-    return sessions
-
-
-def finish_maps(cluster: FakeCluster) -> None:
-    cluster.finish_all("map")
-    cluster.tick()
-    cluster.tick()
+__all__ = ["cluster"]  # Fixtures.
 
 
 def test_an_undisturbed_job_runs_every_task_once_and_ends_tidy(cluster: FakeCluster) -> None:

@@ -5,68 +5,14 @@ from msgspec.structs import replace
 
 from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, SessionId, StageName
-from jobrunner.master.commands import EndSession, LoseOutput, PutPiece, Submit
+from jobrunner.master.commands import LoseOutput
 from jobrunner.master.snapshot import decode_state, encode_state
-from jobrunner.master.tasks import DIGEST_MASK, Stage
 from jobrunner.master.views import map_outputs
-from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import OutputFile, Share, TaskKind
-from jobrunner.protocol.worker import LossKind, MapDone, OutputDone, Start, Verdict
-from tests.unit.test_master_state import JOB, FakeCluster
-
-STAGES = [
-    StageSpec(StageName("1-map"), TaskKind.MAP, 4, False),
-    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, StageName("1-map")),
-    StageSpec(StageName("2-map"), TaskKind.MAP, 2, False, StageName("1-reduce")),
-    StageSpec(StageName("2-reduce"), TaskKind.REDUCE, 2, True, StageName("2-map")),
-]
-
-
-class Chain(FakeCluster):
-    """Two workers with a slot for every task; the digest of what a task makes follows from what it has read."""
-
-    def __init__(self, stages: list[StageSpec] = STAGES) -> None:
-        super().__init__()
-        self.sessions = [self.register(number, slots=4) for number in range(2)]
-        for data in (b"plan", b"code"):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
-        submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1)
-        self.propose(Submit(submit))
-        self.run_stage("setup")
-
-    def table(self, stage: str) -> Stage:
-        return self.state.jobs[JOB].stages[StageName(stage)]
-
-    def result(self, start: Start, other: int = 0) -> MapDone | OutputDone:
-        input_digest = 0
-        if start.reads:
-            read = self.table(start.reads)
-            share = start.share or Share(0, 0, read.spec.tasks)
-            input_digest = sum(read.digest[share.first : share.last]) & DIGEST_MASK
-        if self.table(start.attempt.stage).spec.final:
-            return OutputDone(
-                start.attempt, start.token, [OutputFile("main", "part", 1, 1, "crc32:0")], input_digest, {}
-            )
-        digest = (7 * input_digest + start.attempt.partition + 1 + other) & DIGEST_MASK
-        return MapDone(start.attempt, start.token, digest, 1, 10, {}, input_digest)
-
-    def end(self, stage: str) -> list[Verdict]:
-        """All tasks of a stage that are to run now end well."""
-        self.tick()
-        self.tick()
-        ended = self.running(stage)
-        for session, start in ended:
-            self.held[session].pop(start.token)
-        return [self.report(session, self.result(start)) for session, start in ended]
-
-    def lose(self, worker: int) -> None:
-        """A worker is gone, with all that it has made, and starts again with an empty disk."""
-        self.propose(EndSession(self.sessions[worker], "gone"))
-        self.sessions[worker] = self.register(worker, slots=4, process=f"again {self.now}")
-
-    def started(self) -> dict[str, int]:
-        return {spec.name: self.table(spec.name).started for spec in STAGES}
+from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.values import Share, TaskKind
+from jobrunner.protocol.worker import LossKind, Verdict
+from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.step_cluster import STAGES, Chain
 
 
 @pytest.fixture

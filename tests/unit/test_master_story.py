@@ -13,7 +13,7 @@ from jobrunner.protocol.locks import Forced, LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.views import story_view
 from jobrunner.protocol.worker import Failed
-from tests.unit.test_master_state import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
 
 @pytest.fixture

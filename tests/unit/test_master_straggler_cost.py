@@ -1,12 +1,12 @@
 """What a slow worker costs a job, in simulated time: with no process and no clock, so the result is always the same."""
 
 import pytest
-from test_master_state import JOB, FakeCluster
 
 from jobrunner.ids import Epoch, SessionId
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
+from tests.support.fake_cluster import JOB, FakeCluster
 
 STEP_S = 0.05
 SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}  # The others take one step.

@@ -7,7 +7,7 @@ from jobrunner.master.corruption_check import PART_ROWS, START, encode_part
 from jobrunner.master.snapshot import SnapshotEncoder, decode_state, encode_state
 from jobrunner.notices.outbox import TRIES_MAX
 from jobrunner.spec.settings import NoticeEvent
-from tests.unit.test_master_state import JOB, FakeCluster
+from tests.support.fake_cluster import JOB, FakeCluster
 
 ENDS: tuple[NoticeEvent, ...] = ("committed", "failed", "killed")
 

@@ -20,18 +20,14 @@ from jobrunner.notices import sender
 from jobrunner.notices.outbox import TRIES_MAX, Notice, NoticeOutbox
 from jobrunner.notices.sender import PAUSES_S, NoticeSender
 from jobrunner.notices.webhook import BYTES_MAX, webhook_body
-from jobrunner.protocol.client import JobError, JobState, JobStatus, StageStatus
+from jobrunner.protocol.client import JobError, StageStatus
 from jobrunner.protocol.values import TaskKind
 from jobrunner.spec.settings import SinkSection
 from jobrunner.spec.sinks import events_of
-from tests.unit.test_master_state import JOB
+from tests.support.fake_cluster import JOB
+from tests.support.job_status import STATUS
 
 SECRET = "whsec_" + base64.b64encode(b"k" * 32).decode()
-ERROR = JobError("exception", "ValueError: <b>bad</b> row 501", f"{JOB}/map/3", f"{JOB}/map/3/0", "Traceback ...")
-STATUS = JobStatus(
-    JOB, "words", JobState.FAILED, None, "/data/out", 1_000, 2_800,
-    [StageStatus(StageName("map"), TaskKind.MAP, 3, 0, 0, {})], {"mine": 1}, ERROR, True, 7, sources=("s3://in/a.txt",),
-)  # fmt: skip
 
 
 class World:

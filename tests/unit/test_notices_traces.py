@@ -7,8 +7,8 @@ from typing import Any
 from jobrunner.ids import StageName, job_number, stage_span, traceparent
 from jobrunner.notices.traces import SLOWEST, TraceBuilder
 from jobrunner.protocol.client import TaskColumns
-from tests.unit.test_master_state import JOB
-from tests.unit.test_notices_sender import STATUS
+from tests.support.fake_cluster import JOB
+from tests.support.job_status import STATUS
 
 MAP = StageName("map")
 

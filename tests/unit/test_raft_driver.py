@@ -2,11 +2,7 @@
 
 import asyncio
 import random
-import struct
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
 
 import pytest
 
@@ -15,142 +11,11 @@ from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unk
 from jobrunner.ids import MemberId
 from jobrunner.raft.driver import Driver
 from jobrunner.raft.interfaces import RaftSettings, RoleName
-from jobrunner.raft.messages import Append, Entry, EntryKind, Heartbeat, Member, decode_message, encode_message
-from jobrunner.raft.store import Store, init_store
+from jobrunner.raft.messages import Append, Entry, EntryKind, Heartbeat, decode_message, encode_message
+from jobrunner.raft.store import Store
+from tests.support.raft_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
-SETTINGS = RaftSettings(heartbeat_ms=20, election_ms=150)
-DEADLINE_SECONDS = 60.0
 PATIENT = RaftSettings(heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS))  # No time-out ends within a test.
-T = TypeVar("T")
-
-
-@dataclass
-class Counter:
-    """A machine that adds, refuses what is negative, and breaks on what is not a number."""
-
-    total: int = 0
-    applied: list[int] = field(default_factory=list)
-    heard: list[tuple[str, int]] = field(default_factory=list)
-
-    def apply(self, index: int, epoch: int, data: bytes) -> object:
-        (number,) = struct.unpack("<q", data)
-        if number < 0:
-            return ValueError("negative")
-        self.total += number
-        self.applied.append(number)
-        return self.total
-
-    def snapshot(self) -> bytes:
-        return struct.pack("<q", self.total)
-
-    def restore(self, data: bytes) -> None:
-        (self.total,) = struct.unpack("<q", data)
-
-    def leading(self, epoch: int) -> None:
-        self.heard.append(("leading", epoch))
-
-    def following(self, epoch: int, leader: MemberId | None) -> None:
-        self.heard.append(("following", epoch))
-
-
-class Group:
-    """Members by id, and the links between them."""
-
-    def __init__(self, directory: Path, count: int, settings: RaftSettings = SETTINGS) -> None:
-        self.settings = settings
-        self.members = tuple(Member(MemberId(f"m{slot}"), slot, f"h{slot}:1") for slot in range(1, count + 1))
-        self.directory = directory
-        self.drivers: dict[MemberId, Driver] = {}
-        self.machines: dict[MemberId, Counter] = {}
-        self.fatal: list[BaseException] = []
-        self.cut: set[MemberId] = set()
-        for member in self.members:
-            init_store(
-                str(directory / member.id), cluster_id="c", member=member.id, slot=member.slot, members=self.members
-            )
-
-    async def start(self, member: MemberId, *, campaign: bool = False, store: Store | None = None) -> Driver:
-        store = store or Store.open(str(self.directory / member), self.settings)
-        machine = self.machines[member] = Counter()
-        driver = self.drivers[member] = Driver(
-            store=store, machine=machine, transport=Link(self, member), settings=self.settings, clock=SystemClock(),
-            rng=random.Random(member), on_fatal=self.fatal.append,
-        )  # fmt: skip
-        await driver.start(campaign=campaign)
-        for other in self.drivers:
-            if other != member:
-                driver.peer_connected(other)
-                self.drivers[other].peer_connected(member)
-        return driver
-
-    async def kill(self, member: MemberId) -> None:
-        """The process ends and its connections close."""
-        await self.drivers.pop(member).stop()
-        for driver in self.drivers.values():
-            driver.peer_disconnected(member)
-
-    async def leader(self) -> Driver:
-        """The driver whose machine was told that it leads."""
-
-        def found() -> Driver | None:
-            for member, driver in self.drivers.items():
-                heard = self.machines[member].heard
-                if (
-                    driver.status().role is RoleName.LEADER
-                    and heard
-                    and heard[-1] == ("leading", driver.status().epoch)
-                ):
-                    return driver
-            return None
-
-        return await until(found)
-
-
-class Link:
-    def __init__(self, group: Group, sender: MemberId) -> None:
-        self.group, self.sender = group, sender
-
-    def send(self, to: MemberId, message: bytes, bulk: bool) -> None:
-        group = self.group
-        if to not in group.drivers or {to, self.sender} & group.cut:
-            if self.sender in group.drivers:
-                group.drivers[self.sender].report_unreachable(to)
-            return
-        receiver = group.drivers[to]
-        asyncio.get_running_loop().call_soon(receiver.receive, self.sender, message)
-
-
-async def until(found: Callable[[], T | None]) -> T:
-    """Wait for a condition, with a deadline."""
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while not (value := found()):
-            await asyncio.sleep(0.002)
-        return value
-
-
-def add(number: int) -> bytes:
-    return struct.pack("<q", number)
-
-
-def play(
-    directory: Path,
-    count: int,
-    body: Callable[[Group], Coroutine[Any, Any, None]],
-    settings: RaftSettings = SETTINGS,
-) -> None:
-    """Run `body` on a started group; stop what still runs."""
-
-    async def run() -> None:
-        group = Group(directory, count, settings)
-        try:
-            for place, member in enumerate(group.members):
-                await group.start(member.id, campaign=place == 0)
-            await body(group)
-        finally:
-            for driver in group.drivers.values():
-                await driver.stop()
-
-    asyncio.run(run())
 
 
 def test_a_fresh_group_elects_its_first_master_at_once(tmp_path: Path) -> None:

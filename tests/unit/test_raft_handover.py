@@ -12,7 +12,7 @@ from jobrunner.raft.messages import Heartbeat, HeartbeatReply, TimeoutNow, VoteR
 from jobrunner.raft.read_index import ReadIndexQueue, ReadReady
 from jobrunner.raft.roles import Candidate, Follower, Leader
 from tests.scenarios.raft_group import RaftGroup
-from tests.unit.test_raft_driver import SETTINGS, Group, add, play, until
+from tests.support.raft_drivers import SETTINGS, Group, add, play, until
 
 M1, M2, M3 = MemberId("m1"), MemberId("m2"), MemberId("m3")
 

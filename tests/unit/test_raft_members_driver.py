@@ -13,7 +13,7 @@ from jobrunner.raft.interfaces import Members, RaftSettings, RoleName
 from jobrunner.raft.membership import Remove
 from jobrunner.raft.messages import Member
 from jobrunner.raft.store import init_store
-from tests.unit.test_raft_driver import SETTINGS, Group, add, play, until
+from tests.support.raft_drivers import SETTINGS, Group, add, play, until
 
 M1, M2, M3, NEW = MemberId("m1"), MemberId("m2"), MemberId("m3"), MemberId("m4")
 NEWCOMER = Member(NEW, 4, "h4:1")

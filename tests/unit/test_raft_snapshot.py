@@ -18,7 +18,7 @@ from jobrunner.raft.snapshot_store import KEPT_BYTES_MIN, newest_snapshot, write
 from jobrunner.raft.store import Store, init_store
 from tests.scenarios.raft_group import load_log
 from tests.simulation.faulty_files import FaultyDisk, FaultyFiles, PowerCut
-from tests.unit.test_raft_driver import Group, add, until
+from tests.support.raft_drivers import Group, add, until
 
 ME = MemberId("m1")
 MEMBERS = (Member(ME, 1, "h1:1"),)

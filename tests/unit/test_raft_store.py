@@ -13,87 +13,19 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.errors import CorruptData, LogTooNew, SpecError, StorageFailed
-from jobrunner.files import Files, RealFiles
-from jobrunner.ids import MemberId
-from jobrunner.raft.interfaces import RaftSettings
-from jobrunner.raft.messages import Entry, EntryKind, Member
+from jobrunner.raft.messages import Entry, EntryKind
 from jobrunner.raft.ready import HardState, Save
 from jobrunner.raft.segment import HEADER_BYTES
 from jobrunner.raft.store import Store, init_store, read_identity
 from tests.simulation.faulty_files import FaultyDisk, FaultyFiles
+from tests.support.raft_disk import MEMBER, MEMBERS, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 
-SETTINGS = RaftSettings(segment_bytes_max=1 << 20)
-SMALL = replace(SETTINGS, segment_bytes_max=200)
-MEMBER = MemberId("a" * 32)
-MEMBERS = (Member(MEMBER, 1, "h1:1"), Member(MemberId("b" * 32), 2, "h2:1"))
-
-
-def data(index: int, term: int = 1, text: bytes = b"") -> Entry:
-    return Entry(index, term, EntryKind.DATA, text or b"entry %d" % index)
-
-
-def save(*entries: Entry, term: int = 1, vote: MemberId | None = None, commit: int = 1) -> Save:
-    return Save(HardState(max([term, *(entry.term for entry in entries)]), vote, commit), entries)
+__all__ = ["disk"]  # Fixtures.
 
 
 def write_and_sync(store: Store, one: Save) -> None:
     store.write(one)
     store.sync()
-
-
-def contents(store: Store) -> list[Entry]:
-    log = store.log
-    return log.slice(1, log.last_index, 1 << 30)
-
-
-class Disk:
-    """One directory, on either kind of file system."""
-
-    def __init__(self, directory: str, files: Files) -> None:
-        self.directory, self.files = directory, files
-
-    def init(self) -> None:
-        init_store(self.directory, cluster_id="c", member=MEMBER, slot=1, members=MEMBERS, files=self.files)
-
-    def open(self, settings: RaftSettings = SETTINGS) -> Store:
-        return Store.open(self.directory, settings, self.files)
-
-    def path(self, number: int) -> str:
-        return os.path.join(self.directory, f"{number:08d}.log")
-
-    def bytes_of(self, path: str) -> bytes:
-        file = self.files.open(path)
-        content = file.read(0, file.size())
-        file.close()
-        return content
-
-    def put(self, path: str, content: bytes) -> None:
-        file = self.files.create(path)
-        file.append(content)
-        file.sync()
-        file.close()
-
-    def write(self, *saves: Save, settings: RaftSettings = SETTINGS) -> None:
-        store = self.open(settings)
-        for one in saves:
-            store.write(one)
-            store.sync()
-        store.close()
-
-    def reopen(self, settings: RaftSettings = SETTINGS) -> tuple[list[Entry], HardState]:
-        store = self.open(settings)
-        try:
-            return contents(store), store.state
-        finally:
-            store.close()
-
-
-@pytest.fixture(params=["real", "simulated"])
-def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
-    files: Files = RealFiles() if request.param == "real" else FaultyFiles(FaultyDisk(Random(1)))
-    made = Disk(str(tmp_path / "master-1"), files)
-    made.init()
-    return made
 
 
 # --- what is kept ---
@@ -326,11 +258,6 @@ def test_a_newer_log_is_left_alone(disk: Disk) -> None:
 
 
 # --- crashes of the simulated disk ---
-
-
-def crash_disk(seed: int, **fields: bool) -> tuple[FaultyDisk, Disk]:
-    simulated = FaultyDisk(Random(seed), **fields)
-    return simulated, Disk("/d", FaultyFiles(simulated))
 
 
 @pytest.mark.parametrize("lose_all", [True, False])

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from test_raft_store import MEMBER, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 
 from jobrunner.errors import CorruptData, StorageFailed
 from jobrunner.files import RealFiles
 from jobrunner.raft.ready import Save
 from jobrunner.raft.segment import FRAME_BYTES, PREALLOCATED_BYTES, SECTOR
+from tests.support.raft_disk import MEMBER, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 
 __all__ = ["disk"]  # The fixture.
 NARROW = replace(SETTINGS, segment_bytes_max=4_096)

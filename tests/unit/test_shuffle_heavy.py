@@ -17,7 +17,7 @@ from jobrunner.shuffle.merge import merge_all
 from jobrunner.shuffle.reduce import reduce_partition
 from jobrunner.shuffle.runs import BytesRun
 from jobrunner.shuffle.writer import write_block
-from tests.unit.test_shuffle_pipeline import PLAN, write
+from tests.support.shuffle_pipeline import PLAN, write
 
 
 def zipf(rows: int, seed: int) -> list[str]:

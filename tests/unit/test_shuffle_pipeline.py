@@ -10,7 +10,6 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -18,59 +17,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.errors import TaskError
-from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
-from jobrunner.shuffle.blocks import block_path, read_index, read_partition_bytes
+from jobrunner.shuffle.blocks import read_index
 from jobrunner.shuffle.buffer import BadPair
 from jobrunner.shuffle.keys import UnsupportedKey, encode_key, encode_keys
 from jobrunner.shuffle.partition import hash_column, partition_of
-from jobrunner.shuffle.reduce import reduce_partition
 from jobrunner.shuffle.reducers import BadValue, BuiltinReducer, Count, First, Max, Mean, Min, Sum
-from jobrunner.shuffle.runs import BytesRun
-from jobrunner.shuffle.writer import BlockSummary, MapOutputWriter
-from jobrunner.spec.plan_values import ShufflePlan
-
-PLAN = ShufflePlan(
-    reducers=1, hash_version=1, buffer_bytes_max=65_536, merge_runs_max=2, batch_rows_max=16,
-    fetch_bytes_max=65_536, fetch_retries_max=2, fetch_timeout_ms=1_000, compression="lz4",
-)  # fmt: skip
-MAP_PLAN = PLAN
-
-Pairs = list[tuple[Any, Any]]
-
-
-def write(directory: Path, pairs: Any, *, number: int = 0, reducers: int = 1, combine: Any = None, **how: Any) -> Any:
-    """One map attempt; its path and summary."""
-    attempt = AttemptId(JobId("j-x"), StageName("map"), number, 0)
-    path = block_path(directory / "blocks", attempt, Token(7 + number))
-    scratch = directory / f"scratch-{number}"
-    scratch.mkdir(exist_ok=True)
-    writer = MapOutputWriter(
-        scratch, path, attempt, Token(7 + number), reducers, MAP_PLAN, combine, how.get("partition"),
-        sort_values=how.get("sort_values", False),
-    )  # fmt: skip
-    add = writer.add_table if how.get("table") else writer.add_counted if how.get("bare") else writer.add
-    for some in pairs if how.get("tables") else [pairs]:
-        (writer.add_table if how.get("tables") else add)(some)
-    return path, writer.finish()
-
-
-def run(maps: list[Any], reducers: int, reduce: Any, combine: Any = None, **how: Any) -> tuple[list[Pairs], int]:
-    """Output pairs of each reducer, and how many spills there were."""
-    with TemporaryDirectory() as name:
-        directory = Path(name)
-        written = [
-            write(directory, pairs, number=number, reducers=reducers, combine=combine, **how)
-            for number, pairs in enumerate(maps)
-        ]
-        outputs = []
-        for reducer in range(reducers):
-            runs = [BytesRun(read_partition_bytes(path, reducer), str(path)) for path, _ in written]
-            sort_values = how.get("sort_values", False)
-            outputs.append(list(reduce_partition(runs, reduce, PLAN, directory, sort_values=sort_values)))
-        left = [path.name for path in directory.rglob("*.run")] + [path.name for path in directory.rglob("*.tmp")]
-        assert left == []
-        return outputs, sum(summary.spills for _, summary in written)
+from jobrunner.shuffle.writer import BlockSummary
+from tests.support.shuffle_pipeline import Pairs, check_order, collect, keys, model, run, small, write
 
 
 class Unpicklable:
@@ -78,47 +32,10 @@ class Unpicklable:
         raise TypeError("no way")
 
 
-def collect(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
-    yield key, list(values)
-
-
-def model(maps: list[Pairs]) -> dict[bytes, list[Any]]:
-    groups: dict[bytes, list[Any]] = {}
-    for key, value in itertools.chain.from_iterable(maps):
-        groups.setdefault(encode_key(key), []).append(value)
-    return groups
-
-
-def check_order(outputs: list[Pairs]) -> None:
-    for pairs in outputs:
-        encoded = [encode_key(key) for key, _ in pairs]
-        assert encoded == sorted(set(encoded))
-
-
-keys = (
-    st.sampled_from(["a", "b", "", "\x06", "é", "\udc80", 1, True, 1.0, None, 1 << 80, ("a", 1), b"a"])
-    | st.text(max_size=3) | st.integers(-20, 20) | st.floats(allow_nan=False, width=16)
-)  # fmt: skip
 ints = st.integers(-5, 5) | st.integers() | st.booleans() | st.sampled_from([(1 << 63) - 1, -(1 << 63), 1 << 62])
 ones = st.tuples(st.lists(keys, max_size=40), ints).map(lambda both: [(key, both[1]) for key in both[0]])
 some_ints = st.lists(st.lists(st.tuples(keys, ints), max_size=40) | ones, max_size=4)
 anything = ints | st.text(max_size=3) | st.none() | st.lists(st.integers(), max_size=2) | st.floats(allow_nan=False)
-
-
-def small(test: Callable[..., None]) -> Callable[..., None]:
-    """Flush after every few rows and spill after every few flushes, so that short inputs take every path."""
-
-    def wrapped(*args: Any, **kwargs: Any) -> None:
-        with (
-            patch("jobrunner.shuffle.buffer.ROWS_MAX", 6),
-            patch("jobrunner.shuffle.combiner.ROWS_MAX", 6),
-            patch("jobrunner.shuffle.buffer.CHUNK", 3),
-            patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
-        ):
-            test(*args, **kwargs)
-
-    wrapped.__name__, wrapped.__doc__ = test.__name__, test.__doc__
-    return wrapped
 
 
 @settings(max_examples=30, deadline=None)

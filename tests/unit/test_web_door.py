@@ -10,7 +10,6 @@ import aiohttp
 import pytest
 from aiohttp import web
 from rpc_fakes import run
-from test_web_guard import NOW, SECRET, bearer, make_guard, token
 
 from jobrunner.errors import SpecError
 from jobrunner.host import pages_address
@@ -21,6 +20,7 @@ from jobrunner.web.page_server import PageServer
 from jobrunner.web.rest import TABLE
 from jobrunner.web.static_files import read_static_files
 from jobrunner.web.tokens import COOKIE_S, GrantKind, WebRole
+from tests.unit.web_fakes import NOW, SECRET, bearer, make_guard, token
 
 CHECKS = [HealthCheck("disk", ok=True, vital=True), HealthCheck("leader", ok=True)]
 

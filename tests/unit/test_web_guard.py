@@ -2,39 +2,17 @@
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any
 
 import pytest
 
 from jobrunner.errors import Denied, SpecError
 from jobrunner.web.guard import NOBODY, Caller, Guard
-from jobrunner.web.tokens import Grant, GrantKind, Signer, WebRole, check_user
-
-SECRET = "c" * 64
-NOW = 1_800_000_000.0
-
-
-def make_guard(generations: Mapping[str, int] = {}, wall: float = NOW) -> Guard:
-    async def generation(user: str) -> int:
-        return generations.get(user, 0)
-
-    return Guard(
-        cluster_id="251c504d", cluster_token=SECRET, generation=generation,
-        host_names=["", " Jobs.Example.com:443", "node7:7100"], wall=lambda: wall,
-    )  # fmt: skip
-
-
-def token(kind: GrantKind = GrantKind.TOKEN, secret: str = SECRET, **changes: Any) -> str:
-    given = {"role": WebRole.VIEW, "user": "grafana", "generation": 0, "expires_s": int(NOW) + 1}
-    return Signer(secret).sign(Grant(kind, **(given | changes)))
+from jobrunner.web.tokens import GrantKind, WebRole, check_user
+from tests.unit.web_fakes import NOW, SECRET, bearer, make_guard, token
 
 
 def caller_of(headers: Mapping[str, str], cookies: Mapping[str, str] = {}, guard: Guard | None = None) -> Caller:
     return asyncio.run((guard or make_guard()).caller(headers, cookies))
-
-
-def bearer(text: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {text}"}
 
 
 @pytest.mark.parametrize(

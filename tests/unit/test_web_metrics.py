@@ -22,7 +22,7 @@ from jobrunner.web.master_metrics import master_metrics
 from jobrunner.web.metrics import _Collected
 from jobrunner.web.routes import NoParameters
 from jobrunner.web.targets import get_targets
-from tests.unit.test_master_state import JOB, FakeCluster
+from tests.support.fake_cluster import JOB, FakeCluster
 
 UNITS = ("_seconds", "_bytes", "_info", "_index", "_total", "_count", "_sum", "_bucket")
 

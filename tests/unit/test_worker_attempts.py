@@ -1,66 +1,21 @@
 """The agent's core: instructions and ends in, actions out; no process, no clock."""
 
-import itertools
-
 import msgspec
 import pytest
 
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
-from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
+from jobrunner.ids import Epoch, Hash, SessionId, Token
+from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     CommitTaskDone,
     Failed,
     Forget,
     Instruct,
-    Instruction,
-    MapDone,
-    OutputDone,
-    Start,
     Stop,
     Verdict,
 )
 from jobrunner.worker import actions as todo
-from jobrunner.worker.attempts import Attempts, Phase
-
-JOB, OTHER = JobId("j-" + "0" * 26), JobId("j-" + "1" * 26)
-
-
-def start(token: int, kind: TaskKind = TaskKind.MAP, job: JobId = JOB) -> Start:
-    return Start(AttemptId(job, StageName(kind.value), token, 0), Token(token), kind, Hash("a" * 64))
-
-
-def map_done(item: Start) -> MapDone:
-    return MapDone(item.attempt, item.token, 1, 2, 3, {})
-
-
-def sealable(item: Start) -> OutputDone:
-    return OutputDone(item.attempt, item.token, [OutputFile("main", "part-00000.txt", 1, 2, "crc32:0")], 0, {})
-
-
-def failed(item: Start, cause: EndCause = EndCause.EXCEPTION) -> Failed:
-    return Failed(item.attempt, item.token, cause, "no")
-
-
-class Worker:
-    """The core with a session, and instructions numbered for it."""
-
-    def __init__(self, slots: int = 2, **options: int) -> None:
-        self.core = Attempts(slots, **options)
-        self.core.registered(SessionId(7), Epoch(3))
-        self.core.tick(100.0)
-        self._sequence = itertools.count(1)
-
-    def tell(self, *items: Instruction, epoch: int = 3) -> list[todo.Action]:
-        return self.core.instruct(Instruct(Epoch(epoch), SessionId(7), next(self._sequence), list(items)))
-
-    def run(self, *items: Start, timeout_s: float = 10.0) -> list[todo.Action]:
-        """Start and prepare; what follows from it."""
-        self.tell(*items)
-        return [action for item in items for action in self.core.prepared(item.token, timeout_s)]
-
-
-def kinds(actions: list[todo.Action]) -> list[str]:
-    return [type(action).__name__ for action in actions]
+from jobrunner.worker.attempts import Phase
+from tests.support.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start
 
 
 def test_an_attempt_is_prepared_then_run_then_reported() -> None:

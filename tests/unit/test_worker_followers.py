@@ -1,13 +1,13 @@
 """Attempts that begin when another one has a result at the same worker."""
 
 import msgspec
-from test_worker_attempts import OTHER, Worker, failed, map_done, sealable, start
 
 from jobrunner.ids import Hash, Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOwner, CommitTaskDone, Start, Stop
 from jobrunner.worker import actions as todo
 from jobrunner.worker.followers import FOLLOWED_S, GATHER_S, outputs_here
+from tests.support.worker_core import OTHER, Worker, failed, map_done, sealable, start
 
 
 def chain() -> tuple[Start, Start, Start, Start]:

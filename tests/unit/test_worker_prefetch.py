@@ -1,7 +1,6 @@
 """Prefetched attempts in the core of the agent: nothing that was not begun is charged, lost or run twice."""
 
 import msgspec
-from test_worker_attempts import JOB, OTHER, Worker, failed, kinds, map_done, start
 
 from jobrunner.ids import StageName
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -9,6 +8,7 @@ from jobrunner.protocol.worker import Failed, Forget, Start, Stop
 from jobrunner.worker import actions as todo
 from jobrunner.worker.attempts import Phase
 from jobrunner.worker.prefetch import QUEUE_US, SHORT_US, SMALL_JOB_QUEUE_MAX, SMALL_JOB_US, PrefetchPolicy
+from tests.support.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, start
 
 QUICK_US = 100
 

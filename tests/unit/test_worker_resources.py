@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from test_worker_attempts import JOB, OTHER, Worker, kinds, map_done, start
 
 from jobrunner.api.job import Job
 from jobrunner.api.task_needs import read_needs
@@ -15,6 +14,7 @@ from jobrunner.spec.settings import Settings, WorkerSection
 from jobrunner.worker import actions as todo
 from jobrunner.worker.capacity import worker_capacity
 from jobrunner.worker.gpus import find_gpus, gpus_of_worker
+from tests.support.worker_core import JOB, OTHER, Worker, kinds, map_done, start
 
 
 def sized(token: int, *, slots: int = 1, gpus: int = 0, job: JobId = JOB) -> Start:

@@ -1,12 +1,15 @@
 """A source of pages and REST in memory, above the fake masters of the command line's tests."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from cli_fakes import FakeMasters
 
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.spec.settings import Settings
+from jobrunner.web.guard import Guard
 from jobrunner.web.source import LogPiece
+from jobrunner.web.tokens import Grant, GrantKind, Signer, WebRole
 
 
 class FakeSource:
@@ -28,3 +31,26 @@ class FakeSource:
 
     def index(self) -> int:
         return self.applied
+
+
+SECRET = "c" * 64
+NOW = 1_800_000_000.0
+
+
+def make_guard(generations: Mapping[str, int] = {}, wall: float = NOW) -> Guard:
+    async def generation(user: str) -> int:
+        return generations.get(user, 0)
+
+    return Guard(
+        cluster_id="251c504d", cluster_token=SECRET, generation=generation,
+        host_names=["", " Jobs.Example.com:443", "node7:7100"], wall=lambda: wall,
+    )  # fmt: skip
+
+
+def token(kind: GrantKind = GrantKind.TOKEN, secret: str = SECRET, **changes: Any) -> str:
+    given = {"role": WebRole.VIEW, "user": "grafana", "generation": 0, "expires_s": int(NOW) + 1}
+    return Signer(secret).sign(Grant(kind, **(given | changes)))
+
+
+def bearer(text: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {text}"}

@@ -1,0 +1,81 @@
+"""In-memory masters for tests of the lock API."""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from jobrunner import Unavailable
+from jobrunner.ids import Epoch
+from jobrunner.master.commands import CommandEntry, EndClient
+from jobrunner.master.controller import Controller, LeaderLimits
+from jobrunner.master.invariants import check_state
+from jobrunner.master.requests import Requests
+from jobrunner.master.state import MasterState
+from jobrunner.master.state_machine import apply_entry
+from jobrunner.protocol.locks import Ask
+from jobrunner.spec.settings import Settings
+
+TTL = 1.0  # For so long a busy machine may leave a test without the processor.
+
+
+class FakeMasters:
+    """One master that always leads; `silent` answers nothing, `deaf` no request or operation of this class,
+    `doubled` carries every request out twice."""
+
+    settings = Settings()
+
+    def __init__(self) -> None:
+        self.state = MasterState()
+        self.leader = Controller(Epoch(1), 0.0, LeaderLimits(5, 4, 3))
+        self.requests = Requests(self)  # type: ignore[arg-type]
+        self.silent = self.doubled = False
+        self.deaf: type | None = None
+        self.asked: list[Any] = []
+
+    def now(self) -> float:
+        return 0.0
+
+    def wall_ms(self) -> int:
+        return 90_000
+
+    def leading(self) -> Controller:
+        return self.leader
+
+    async def barrier(self) -> None:
+        pass
+
+    async def propose(self, command: Any) -> Any:
+        return self.apply(command)
+
+    def apply(self, command: Any) -> Any:
+        result = apply_entry(self.state, CommandEntry(1, 1000, Epoch(1), command))
+        check_state(self.state)
+        self.requests.applied()
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
+        if self.silent or (self.deaf and isinstance(getattr(message, "operation", message), self.deaf)):
+            raise Unavailable("nobody answers")
+        self.asked.append(message)
+        if self.doubled:
+            await self.requests.answer(message)
+        return await self.requests.answer(message)
+
+    async def close(self) -> None:
+        pass
+
+    def sent(self, kind: type) -> list[Any]:
+        return [each.operation for each in self.asked if isinstance(each, Ask) and isinstance(each.operation, kind)]
+
+    def end_all(self) -> None:
+        for client in list(self.state.service.clients.live):
+            self.apply(EndClient(client, True, "silent"))
+
+
+def wait_for(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)

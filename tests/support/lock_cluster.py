@@ -1,0 +1,88 @@
+"""A fake cluster with lock clients and their request handlers."""
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any
+
+from jobrunner.errors import NotLeader
+from jobrunner.ids import ClientId
+from jobrunner.master.commands import BeginClient, RunOperation
+from jobrunner.master.controller import Controller
+from jobrunner.master.requests import Requests
+from jobrunner.protocol.locks import (
+    Acquire,
+)
+from jobrunner.spec.settings import Settings
+from tests.support.fake_cluster import FakeCluster
+
+
+class LockCluster(FakeCluster):
+    """Adds clients, and time that passes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.leads = True
+        self.barriers = 0
+
+    def open(self, key: str = "a", ttl_ms: int = 1000) -> ClientId:
+        return ClientId(self.propose(BeginClient(key, key, ttl_ms)))  # type: ignore[call-overload]
+
+    def acquire(self, client: ClientId, sequence: int = 1, name: str = "x", *, delay: int = 0) -> Any:
+        return self.propose(RunOperation(client, sequence, 1, Acquire(name, False, True, delay)))
+
+    def ticks(self, seconds: float, *, beat: ClientId | None = None) -> None:
+        """Time passes in ticks; what the leader proposes is applied."""
+        end = self.now + seconds
+        while self.now < end:
+            self.now = round(self.now + 0.1, 3)
+            if beat is not None:
+                self.leader.lock_timers.renew(self.state.service, beat, self.now)
+            for proposal in self.leader.tick(self.state, self.now)[0]:
+                self.propose(proposal.command)
+                self.leader.settled(proposal.key)
+
+    def lives(self, client: ClientId) -> bool:
+        return client in self.state.service.clients.live
+
+
+class Front:
+    """The master of Requests, over a LockCluster."""
+
+    def __init__(self, cluster: LockCluster) -> None:
+        self.cluster, self.state, self.settings = cluster, cluster.state, Settings()
+        self.requests = Requests(self)  # type: ignore[arg-type]
+
+    def now(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    def wall_ms(self) -> int:
+        return 5
+
+    def leading(self) -> Controller:
+        if not self.cluster.leads:
+            raise NotLeader("not here", leader="")
+        return self.cluster.leader
+
+    async def propose(self, command: Any) -> Any:
+        self.leading()
+        try:
+            return self.cluster.propose(command)
+        finally:
+            self.requests.applied()
+
+    async def barrier(self) -> None:
+        self.leading()
+        self.cluster.barriers += 1
+
+    def wake(self) -> None:
+        pass
+
+    async def ask(self, message: Any) -> Any:
+        return await self.requests.answer(message)
+
+
+def run(work: Awaitable[Any]) -> Any:
+    async def bounded() -> Any:
+        return await asyncio.wait_for(work, 60)
+
+    return asyncio.run(bounded())
