@@ -59,6 +59,10 @@ class TaskError(JobrunnerError):
     exit_status = 1
 
 
+class BadInput(TaskError):
+    """Input that cannot be read, such as a line that is too long. Fields `url`, `offset`."""
+
+
 class Fatal(TaskError):
     """Raise it in a map or reduce function to fail the job at once, without retries."""
 

@@ -11,6 +11,7 @@ import fcntl
 import io
 import logging
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -253,3 +254,41 @@ def write_atomically(
             raise
         if sync_name:
             files.sync_dir(os.path.dirname(path))
+
+
+def empty_directory(path: str) -> None:
+    """Delete everything in a directory, if it exists, but not the directory itself.
+
+    To create and delete a directory takes longer than a short attempt.
+    """
+    try:
+        scan = os.scandir(path)
+    except FileNotFoundError:
+        return
+    with scan as entries:
+        for entry in entries:
+            if entry.is_dir(follow_symlinks=False):
+                remove_tree(entry.path)
+            else:
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(entry.path)
+
+
+def remove_tree(path: str) -> bool:
+    """Delete a directory or a file, also directories that user code made read-only. Return False if some is left."""
+    with contextlib.suppress(OSError):
+        os.unlink(path)
+    shutil.rmtree(path, ignore_errors=True)
+    if os.path.isdir(path):
+        _make_writable(path)
+        for parent, directories, _ in os.walk(path):
+            for name in directories:
+                _make_writable(os.path.join(parent, name))
+        shutil.rmtree(path, ignore_errors=True)
+    return not os.path.lexists(path)
+
+
+def _make_writable(directory: str) -> None:
+    if not os.path.islink(directory):
+        with contextlib.suppress(OSError):
+            os.chmod(directory, 0o700)

@@ -14,9 +14,6 @@ from jobrunner.master.jobs import JobRecord
 from jobrunner.master.state import MasterState
 from jobrunner.master.tasks import Stage
 
-if TYPE_CHECKING:
-    from jobrunner.master.nearby_maps import HostDirectory
-
 _OUTPUTS_MAX = 10_000  # A stage with more outputs has them on many workers, and counting them takes long.
 
 

@@ -26,7 +26,8 @@ from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import Csv
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.text_batches import BatchReader
-from jobrunner.storage.text_reader import BLOCK_BYTES, BadInput, BadRecord, LineReader
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import BLOCK_BYTES, BadRecord, LineReader
 from jobrunner.storage.texts import open_text
 
 pa.enable_signal_handlers(False)  # Otherwise Arrow catches Ctrl-C while it reads CSV, which a slot does not need.

@@ -13,7 +13,8 @@ from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import Records
 from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.storage.filesystem import read_exactly
-from jobrunner.storage.text_reader import BadInput, changed, check_unchanged, open_planned
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import changed, check_unchanged, open_planned
 
 BLOCK_BYTES = 1 << 22
 

@@ -15,7 +15,8 @@ from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import Parquet
 from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.storage.path_columns import file_columns
-from jobrunner.storage.text_reader import BadInput, check_unchanged, open_planned
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import check_unchanged, open_planned
 
 BATCH_ROWS = 1 << 17
 _HELP = "Parquet(nanoseconds='drop') cuts such times, Parquet(columns=...) leaves columns out"

@@ -7,6 +7,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from jobrunner.errors import BadInput
 from jobrunner.spec.plan_values import InputFile
 
 _NULL = "__HIVE_DEFAULT_PARTITION__"
@@ -64,8 +65,6 @@ class WithPathColumns:
 
     def _typed(self, name: str, text: str | None) -> Any:
         import pyarrow as pa
-
-        from jobrunner.storage.text_reader import BadInput
 
         try:
             return pa.scalar(text or None, "string").cast(self._types[name]).as_py()

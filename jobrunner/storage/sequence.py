@@ -16,7 +16,8 @@ import msgspec
 
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile, Piece
-from jobrunner.storage.text_reader import BadInput, check_unchanged, open_planned
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import check_unchanged, open_planned
 from jobrunner.storage.urls import shown_url
 
 MAGIC = b"SEQ\x06"

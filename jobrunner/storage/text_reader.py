@@ -14,7 +14,7 @@ from copy import copy
 from itertools import chain
 from typing import Any, BinaryIO
 
-from jobrunner.errors import TaskError
+from jobrunner.errors import BadInput, TaskError
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import UNSIZED, InputFile, Piece
@@ -30,10 +30,6 @@ _MUST_NOT = "inputs must not change while the job runs"
 
 class InputChanged(TaskError):
     """An input file has changed since the job was planned, so the job fails. Field `url`."""
-
-
-class BadInput(TaskError):
-    """Input that cannot be read, such as a line that is too long. Fields `url`, `offset`."""
 
 
 class BadRecord(BadInput):

@@ -25,7 +25,7 @@ import msgspec
 from jobrunner import big_integers
 from jobrunner.commit.paths import staging_paths
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.files import make_directories, write_atomically
+from jobrunner.files import remove_tree, make_directories, write_atomically
 from jobrunner.ids import DirectoryId, Hash, JobId
 from jobrunner.own_directory import check_own_directory
 from jobrunner.planner.plan import JobPlan, blob_hash
@@ -167,44 +167,6 @@ def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.S
     path = os.path.join(folder, name)
     write_atomically(path, data, sync_file=False, sync_name=False)
     return Outputs(path)
-
-
-def empty_directory(path: str) -> None:
-    """Delete everything in a directory, if it exists, but not the directory itself.
-
-    To create and delete a directory takes longer than a short attempt.
-    """
-    try:
-        scan = os.scandir(path)
-    except FileNotFoundError:
-        return
-    with scan as entries:
-        for entry in entries:
-            if entry.is_dir(follow_symlinks=False):
-                remove_tree(entry.path)
-            else:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(entry.path)
-
-
-def remove_tree(path: str) -> bool:
-    """Delete a directory or a file, also directories that user code made read-only. Return False if some is left."""
-    with contextlib.suppress(OSError):
-        os.unlink(path)
-    shutil.rmtree(path, ignore_errors=True)
-    if os.path.isdir(path):
-        _make_writable(path)
-        for parent, directories, _ in os.walk(path):
-            for name in directories:
-                _make_writable(os.path.join(parent, name))
-        shutil.rmtree(path, ignore_errors=True)
-    return not os.path.lexists(path)
-
-
-def _make_writable(directory: str) -> None:
-    if not os.path.islink(directory):
-        with contextlib.suppress(OSError):
-            os.chmod(directory, 0o700)
 
 
 def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> None:

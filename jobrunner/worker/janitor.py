@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from jobrunner.ids import JobId
-from jobrunner.worker.directory import remove_tree
+from jobrunner.files import remove_tree
 from jobrunner.worker.logs import prune_logs
 
 logger = logging.getLogger(__name__)

@@ -32,11 +32,11 @@ from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.object_reuse import copy_if_mutable, copy_pair_if_mutable
 from jobrunner.storage.output_formats import describe
 from jobrunner.storage.text_batches import BatchReader, count_lines
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 from jobrunner.storage.text_writer import BadOutput
 from jobrunner.worker import ipc
 from jobrunner.worker.context import Task, running
-from jobrunner.worker.directory import empty_directory
+from jobrunner.files import empty_directory
 from jobrunner.worker.inputs import MapInput, StepOutput, fetch_input
 from jobrunner.worker.reduce_task import bad_records_run, write_bad_records
 from jobrunner.worker.task_storage import FILES, TaskStorage

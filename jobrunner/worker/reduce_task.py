@@ -36,7 +36,7 @@ from jobrunner.storage.record_writers import PairWriter, RecordsWriter
 from jobrunner.storage.text_writer import BadOutput, TextWriter
 from jobrunner.worker import ipc
 from jobrunner.worker.context import Task, running
-from jobrunner.worker.directory import empty_directory
+from jobrunner.files import empty_directory
 from jobrunner.worker.inputs import fetch_input
 from jobrunner.worker.task_storage import FILES, TaskStorage
 from jobrunner.worker.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user

@@ -18,7 +18,8 @@ import jobrunner
 from jobrunner.errors import CorruptData, Fatal, Refused, StorageFailed, TaskError
 from jobrunner.ids import RecordPosition
 from jobrunner.protocol.values import EndCause
-from jobrunner.storage.text_reader import BadInput, BadRecord, InputChanged
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import BadRecord, InputChanged
 from jobrunner.storage.texts import escape_surrogates
 
 if TYPE_CHECKING:

@@ -23,7 +23,8 @@ from jobrunner.shuffle.keys import encode_key, encode_keys
 from jobrunner.shuffle.reducers import BuiltinReducer
 from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.storage.text_batches import BatchReader
-from jobrunner.storage.text_reader import BadInput, LineReader
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import LineReader
 from jobrunner.testing import run_inline
 from tests.support.shuffle_pipeline import collect, run, small, write
 

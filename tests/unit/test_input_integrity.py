@@ -24,7 +24,7 @@ from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import open_filesystem, read_range
 from jobrunner.storage.input_formats import open_batches, open_records
 from jobrunner.storage.readahead import RangedFile
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 
 LINES = [f"line {number}" for number in range(100)]
 TEXT = "".join(f"{line}\n" for line in LINES).encode()

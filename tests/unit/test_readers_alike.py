@@ -25,7 +25,7 @@ from jobrunner.arrow import python_values
 from jobrunner.spec.formats import InputFormat
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.input_formats import open_batches, open_records
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 from jobrunner.testing import run_inline
 
 NAMES = ("a", "b", "ç")

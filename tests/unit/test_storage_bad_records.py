@@ -16,7 +16,7 @@ from jobrunner.spec.formats import InputFormat
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.input_formats import open_batches, open_records
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 
 CSV = b'id,name\n1,a\n2\n3,"b\nc"\n4,d,e\n\n5,f\n'
 

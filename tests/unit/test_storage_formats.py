@@ -23,7 +23,7 @@ from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
 from jobrunner.storage import table_writers
 from jobrunner.storage.input_formats import open_batches, open_records
 from jobrunner.storage.output_formats import open_writer
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 from jobrunner.storage.text_writer import BadOutput
 
 

@@ -13,7 +13,7 @@ from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.input_formats import open_batches, open_records
 from jobrunner.storage.sequence import read_header
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 
 FILES = Path(__file__).parent / "hadoop_files"
 LINES = ["one two", "café"]

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.storage.filesystem import stat_info
-from jobrunner.storage.text_reader import BadInput, InputChanged, LineReader
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import InputChanged, LineReader
 
 
 def planned(path: Path) -> InputFile:

@@ -22,7 +22,7 @@ from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.content import check_encoding, is_cut_safely
 from jobrunner.storage.input_formats import open_batches, open_records
 from jobrunner.storage.listing import list_inputs
-from jobrunner.storage.text_reader import BadInput
+from jobrunner.errors import BadInput
 from jobrunner.storage.text_writer import encode_text
 
 MARKS = {

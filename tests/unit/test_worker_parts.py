@@ -21,7 +21,8 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.shuffle.buffer import take_some
 from jobrunner.shuffle.reducers import BadValue
 from jobrunner.shuffle.user_function import ready_function
-from jobrunner.storage.text_reader import BadInput, BadRecord, InputChanged
+from jobrunner.errors import BadInput
+from jobrunner.storage.text_reader import BadRecord, InputChanged
 from jobrunner.worker import directory as files
 from jobrunner.worker import ipc as wire
 from jobrunner.worker import slot, user_code
