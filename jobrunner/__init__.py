@@ -44,12 +44,12 @@ if TYPE_CHECKING:
         Unknown,
         UnknownJob,
     )
-    from jobrunner.shuffle.decorators import batch, whole_split
-    from jobrunner.shuffle.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
-    from jobrunner.shuffle.total_order import TotalOrder
+    from jobrunner.functions.context import counter, param, task
+    from jobrunner.functions.decorators import batch, whole_split
+    from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
+    from jobrunner.functions.total_order import TotalOrder
     from jobrunner.spec.formats import Csv, JsonLines, Parquet, Records, SequenceFile, Text
-    from jobrunner.worker.context import counter, param, task
-    from jobrunner.worker.word_count import count_words, split_words
+    from jobrunner.words import count_words, split_words
 
 __version__ = "0.1.0"  # pyproject.toml takes it from here.
 
@@ -73,14 +73,14 @@ _HOMES = {
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
-    "jobrunner.shuffle.decorators": ("batch", "whole_split"),
-    "jobrunner.shuffle.reducers": (
+    "jobrunner.functions.decorators": ("batch", "whole_split"),
+    "jobrunner.functions.reducers": (
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Sum", "TopK",
     ),
-    "jobrunner.shuffle.total_order": ("TotalOrder",),
+    "jobrunner.functions.total_order": ("TotalOrder",),
     "jobrunner.spec.formats": ("Csv", "JsonLines", "Parquet", "Records", "SequenceFile", "Text"),
-    "jobrunner.worker.context": ("counter", "param", "task"),
-    "jobrunner.worker.word_count": ("count_words", "split_words"),
+    "jobrunner.functions.context": ("counter", "param", "task"),
+    "jobrunner.words": ("count_words", "split_words"),
 }  # fmt: skip
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-_SHARING = ("browser", "ray", "web")  # The tests of such a directory share a cluster.
+_SHARING = [("integration", name) for name in ("browser", "ray", "web")]  # Their tests share one cluster.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Of one failure, where all are listed.
 
 
@@ -25,7 +25,7 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With `-n`: the tests of a file stay in one process, for what they share, and so do those of some directories."""
     for item in items:
-        group = item.path.parent if item.path.parent.name in _SHARING else item.path
+        group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
         item.add_marker(pytest.mark.xdist_group(str(group)))
 
 

@@ -1,8 +1,9 @@
 """The Python API: describe a job, run it on this machine or on a cluster, and use the cluster's locks and keys.
 
     job.py        Job, Step and Input: plain values
-    prepare.py    checks a job and makes its plan     pickling.py, side_files.py   code and files that travel with it
-                                                      snapshot.py                  the values of its globals
+    prepare.py    checks a job and makes its plan     shipping/pickling.py, shipping/side_files.py   code and files that
+    travel with it
+                                                      shipping/snapshot.py                  the values of its globals
     run.py        Job.run                             client.py, handle.py         submit and follow jobs
     locks.py, kv.py ──► sessions.py                   async_client.py              the same for asyncio
 

@@ -4,15 +4,27 @@ Files that are no text are refused by name. Files that can only be read from the
 not split. All files that would be split are checked, and a sample of the others. Tasks check the rest in the same way.
 """
 
+import fnmatch
 import logging
-from collections.abc import Sequence
+import os
+import re
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from jobrunner.errors import SpecError, TaskError
-from jobrunner.spec.plan_values import UNSIZED
-from jobrunner.storage.content import HEAD_BYTES, Content, recognise  # The functions that tasks use, too.
-from jobrunner.storage.filesystem import has_ranges, is_file_server, read_head
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.checksum import crc32
+from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.manifest import Part, decode_manifest
+from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.errors import CorruptData, SpecError, TaskError
+from jobrunner.formats.sniff import HEAD_BYTES, Content, recognise  # The functions that tasks use, too.
+from jobrunner.spec.plan_values import UNSIZED, InputFile
+from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_head, stat_input
+from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
 from jobrunner.storage.urls import compression_of, is_local, shown_url
 
 if TYPE_CHECKING:
@@ -59,7 +71,7 @@ def check_binary_files(files: "Sequence[InputFile]") -> None:
 
 def check_sequence_files(files: "Sequence[InputFile]") -> None:
     """Refuse SequenceFiles with classes or codecs that jobrunner cannot read. Raises SpecError."""
-    from jobrunner.storage.sequence import refusal
+    from jobrunner.formats.sequence import refusal
 
     check_binary_files(files)
     reasons = [(file, refusal(read_head(file.url, _HEADER_BYTES))) for file in _sample(files) if file.bytes]
@@ -68,8 +80,8 @@ def check_sequence_files(files: "Sequence[InputFile]") -> None:
 
 def check_csv_types(files: "Sequence[InputFile]", shape: "Csv", *, encoding: str, line_bytes_max: int) -> None:
     """Refuse types of columns that no file has. Usually this reads one header. Raises SpecError."""
-    from jobrunner.storage.csv_rows import read_column_names
-    from jobrunner.storage.path_columns import file_columns
+    from jobrunner.formats.csv import read_column_names
+    from jobrunner.storage.partition_columns import file_columns
 
     files = [file for file in files if file.bytes]
     sample = _sample(files[::-1])  # Newer files tend to sort last, and to have more columns.
@@ -127,3 +139,223 @@ def _refuse(problems: list[str], allowed: str) -> None:
     if problems:
         more = [f"and {len(problems) - _SHOWN} more"] if len(problems) > _SHOWN else []
         raise SpecError(f"input: {'; '.join(problems[:_SHOWN] + more)} (allowed: {allowed})", problems=problems)
+
+
+# --- input directories -----------------------------------------------------------------------------------------------
+# Checks that the files in the directories of an input are a complete data set, before a job starts.
+#
+#     a table with a log      also holds deleted, replaced and uncommitted rows
+#     an unfinished output    holds only some of its files
+#     an output of jobrunner  must agree with its manifest
+#
+# The names in a directory tell which kind it is. The listing has them for the directories that it walked, so ordinary
+# input costs few further requests. A partition is also judged by the directories above it, up to its table.
+
+
+_REQUESTS_MAX = 16  # At once.
+_WARNINGS_MAX = 5
+_CHECKSUM_BYTES_MAX = 64 << 20  # Of one output. `jobrunner verify` reads all of it.
+_OVERRIDE = "to read the files as they are, use --set input.directory_checks=warn"
+
+# Each group is a kind of directory, and matches a name that such a directory contains.
+_MARKER = re.compile(
+    r"(?P<delta>_delta_log)|(?P<hudi>\.hoodie(_partition_metadata.*)?)|(?P<stream>_spark_metadata)"
+    r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
+    r"|(?P<temporary>_temporary|__magic.*)|(?P<staging>\.(spark|hive)-staging.*)|(?P<started>_started_\d+)"
+    rf"|(?P<success>{SUCCESS})|(?P<ours>{ROOT})"
+)
+_TABLES = {
+    "delta": "a Delta table",
+    "hudi": "a Hudi table",
+    "iceberg": "an Iceberg table",
+    "paimon": "a Paimon table",
+    "acid": "a transactional Hive table",
+    "stream": "the output of a Spark stream",
+}
+# These markers are common names, so the files in them decide.
+_LOG_FILES = {
+    "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
+    "paimon": re.compile(r"snapshot-\d+"),
+}
+_PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}")  # Also Paimon's buckets and Iceberg's hashes.
+_OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
+
+
+class _Finding(msgspec.Struct, frozen=True):
+    text: str
+    is_certain: bool = True  # False if the input may well be right, so that a warning is enough.
+
+
+def check_directories(listing: Listing, *, refuses: bool) -> Listing:
+    """Return the listing with the parts that only a manifest names. Raises SpecError, or only warns if not `refuses`.
+
+    Files that were named one by one get a warning. But if they are all the files in their directories, a shell has
+    probably expanded a glob, and they count as one.
+    """
+    checker = _Checker(listing)
+    directories = _with_tables(checker.expanded(listing.directories))
+    if all(is_local(one.url) for one in directories) or any(is_file_server(one.url) for one in directories):
+        results = list(map(checker.check, directories))
+    else:
+        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+            results = list(pool.map(checker.check, directories))
+    findings = [finding for some, _ in results for finding in some]
+    if refuses and (problems := list(dict.fromkeys(one.text for one in findings if one.is_certain))):
+        refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
+    warnings = list(dict.fromkeys(finding.text for finding in findings))
+    for text in warnings[:_WARNINGS_MAX]:
+        logger.warning("input %s", text)
+    if len(warnings) > _WARNINGS_MAX:
+        logger.warning("input: %d more warnings about directories", len(warnings) - _WARNINGS_MAX)
+    if not (kept := [file for _, some in results for file in some]):
+        return listing
+    files = {(file.source, file.url, file.link): file for file in (*listing.files, *kept)}
+    return Listing(tuple(sorted(files.values(), key=lambda file: file.source)))
+
+
+def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
+    """Add the directories above partitions."""
+    result = list(directories)
+    seen = {(one.url, bool(one.named)) for one in directories if one.has_input}
+    for directory in result:  # Also visits what this loop appends.
+        parent, _, name = directory.url.rpartition("/")
+        key = (parent, bool(directory.named))
+        if directory.has_input and key not in seen and _PARTITION.fullmatch(name) and not parent.endswith("/"):
+            seen.add(key)
+            result.append(InputDirectory(parent, named=directory.named))
+    return result
+
+
+class _Checker:
+    """Checks the directories of one listing. Threads may share it."""
+
+    def __init__(self, listing: Listing) -> None:
+        known = {one.url: one.names for one in listing.directories if one.names is not None}
+        self._names = cache(lambda url: known[url] if url in known else list_names(url))
+        self._files = cache(lambda: {file.url: file for file in listing.files})
+
+    def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
+        """Treat files that were named one by one as their directories, if they are several and leave none out."""
+        named = [one for one in directories if one.named]
+        if sum(len(one.named) for one in named) < 2 or any(map(self._leaves_files_out, named)):
+            return list(directories)
+        return [replace(one, named=frozenset(), pattern="*") if one.named else one for one in directories]
+
+    def _leaves_files_out(self, directory: InputDirectory) -> bool:
+        suffixes = {os.path.splitext(name)[1] for name in directory.named}
+        others = (name for name in self._names(directory.url) if name not in directory.named and not is_hidden(name))
+        return any(os.path.splitext(name)[1] in suffixes for name in others)
+
+    def check(self, directory: InputDirectory) -> tuple[list[_Finding], list[InputFile]]:
+        """Return what is wrong with a directory, and the parts that only its manifest names."""
+        kept: list[InputFile] = []
+        try:
+            names = self._names(directory.url)
+            markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
+            findings = list(self._tables(directory, markers)) if directory.has_input else []
+            findings += _unfinished(directory, names, markers)
+            if "success" in markers and (directory.pattern or directory.named):
+                findings += self._output(directory, names, kept)
+        except OSError as error:
+            findings = [_Finding(shown_url(f"{directory.url} could not be checked: {error}"), is_certain=False)]
+        return [replace(one, is_certain=False) for one in findings] if directory.named else findings, kept
+
+    def _tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
+        logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLES]
+        parent, _, name = directory.url.rpartition("/")
+        if name == "data" and not parent.endswith("/"):
+            logs.append(("iceberg", parent, "metadata"))
+        for kind, table, log in logs:
+            if kind not in _LOG_FILES or any(map(_LOG_FILES[kind].fullmatch, self._names(f"{table}/{log}"))):
+                yield _Finding(
+                    f"{shown_url(table)} is {_TABLES[kind]} (it has {log}), whose files may also hold deleted, "
+                    "replaced or uncommitted rows: export the table to plain files with a tool that reads its log"
+                )
+
+    def _output(self, directory: InputDirectory, names: Sequence[str], kept: list[InputFile]) -> Iterator[_Finding]:
+        """Compare an output with its manifest, if jobrunner wrote it. Adds the parts in hidden paths to `kept`."""
+        url, shown = directory.url, shown_url(directory.url)
+        with open_input(f"{url}/{SUCCESS}") as file:
+            data = file.read()
+        try:
+            manifest = decode_manifest(data, where=shown)
+        except CorruptData:
+            if _OUR_MANIFEST.match(data):
+                yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
+            return
+        visible = {name for name in names if not is_hidden(name)}
+        listed = {part.name for part in manifest.parts}
+        wanted = directory.named or set(fnmatch.filter(visible | listed, directory.pattern))
+        parts = [part for part in manifest.parts if part.name in wanted]
+        files = self._part_files(url, parts)
+        kept += (replace(files[one.name], source=directory.source) for one in parts if one.path and one.name in files)
+        wrong = [*_compare_parts(url, parts, files)]
+        wrong += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
+        if wrong:
+            more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
+            yield _Finding(
+                f"{shown} disagrees with its manifest {SUCCESS} ({wrong[0]}{more}): restore the output, or run its "
+                f"job again; delete {SUCCESS} if the change is intended"
+            )
+
+    def _is_read(self, url: str) -> bool:
+        """Return True if the input has this file, or files below this directory."""
+        url = os.path.realpath(url) if is_local(url) else url
+        return url in self._files() or any(other.startswith(f"{url}/") for other in self._files())
+
+    def _part_files(self, url: str, parts: Sequence[Part]) -> dict[str, InputFile]:
+        """Return the files of the parts that exist, by the name of the part."""
+        urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
+        files = {name: self._files().get(path) for name, path in urls.items()}
+        if unlisted := [name for name, file in files.items() if file is None]:  # Hidden, missing, or links.
+            with ThreadPoolExecutor(1 if is_file_server(url) else _REQUESTS_MAX) as pool:
+                found = pool.map(_stat_if_present, [urls[name] for name in unlisted])
+                files.update(zip(unlisted, found, strict=True))
+        return {name: file for name, file in files.items() if file is not None}
+
+
+def _stat_if_present(url: str) -> InputFile | None:
+    try:
+        return stat_input(url)
+    except FileNotFoundError:
+        return None
+
+
+def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[str, str]) -> Iterator[_Finding]:
+    """Yield the signs that a writer is at work in a directory, or has died there."""
+
+    def finding(sign: str, *, is_certain: bool, fix: str = "run it again") -> _Finding:
+        is_certain = is_certain and directory.has_input
+        state = "is unfinished" if is_certain else "may be unfinished"
+        text = f"{shown_url(directory.url)} {state} (it has {sign}): wait for the job that writes it, or {fix}"
+        return _Finding(text, is_certain)
+
+    if name := markers.get("temporary"):  # Beside _SUCCESS, this is an append, or the leftover of a slow task.
+        is_done = "success" in markers
+        yield finding(name if is_done else f"{name} and no {SUCCESS}", is_certain=not is_done)
+    if name := markers.get("staging"):  # These are often left behind, and the files beside them are complete.
+        yield finding(name, is_certain=False)
+    if "started" in markers:  # The commit protocol of Databricks.
+        ended = {name.replace("_committed_", "_started_") for name in names if name.startswith("_committed_")}
+        if started := [name for name in names if name.startswith("_started_") and name not in ended]:
+            yield finding(f"{min(started)} and no _committed file for it", is_certain=True)
+    if "ours" in markers and "success" not in markers and not all(map(is_hidden, names)):
+        yield finding(f"{ROOT} and no {SUCCESS}", is_certain=True, fix="finish it with `jobrunner recover`")
+    if directory.pattern and (copies := [name for name in names if name.endswith("._COPYING_")]):
+        yield finding(min(copies), is_certain=bool(fnmatch.filter(copies, directory.pattern)))
+
+
+def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile]) -> Iterator[str]:
+    """Yield the differences between parts and their files. Reads only files that are newer than the manifest."""
+    committed_ns, budget = stat_input(f"{url}/{SUCCESS}").mtime_ns, _CHECKSUM_BYTES_MAX
+    for part in parts:
+        file = files.get(part.name)
+        if file is None:
+            yield f"{part.name} is missing"
+        elif file.bytes not in (part.bytes, UNSIZED):
+            yield f"{part.name} has {file.bytes} bytes instead of {part.bytes}"
+        elif file.mtime_ns > committed_ns and part.bytes <= budget and part.checksum.startswith("crc32:"):
+            budget -= part.bytes
+            with open_input(file.url) as opened:
+                if f"crc32:{crc32(opened.read(), 0):08x}" != part.checksum:
+                    yield f"{part.name} has another checksum"

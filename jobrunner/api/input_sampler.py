@@ -12,21 +12,21 @@ from typing import Any, cast
 
 from jobrunner.api.job import Step
 from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.input_formats import BatchSource, RecordSource, open_batches, open_records
+from jobrunner.functions.context import Task, running
+from jobrunner.functions.keys import encode_key
+from jobrunner.functions.total_order import cut_points
+from jobrunner.functions.user_function import function_name, ready_map
 from jobrunner.ids import AttemptId, JobId, StageName
-from jobrunner.shuffle.batch_rows import encode_column, table_pieces
-from jobrunner.shuffle.buffer import chunks, counted_keys, unzip
-from jobrunner.shuffle.keys import encode_key
-from jobrunner.shuffle.total_order import cut_points
-from jobrunner.shuffle.user_function import function_name, ready_map
+from jobrunner.runtime.inputs import MapInput, split_info
+from jobrunner.runtime.map_task import MapRunner
+from jobrunner.runtime.user_code import original_error, summary
+from jobrunner.shuffle.map_side.batch_rows import encode_column, table_pieces
+from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.spec.formats import Parquet
 from jobrunner.spec.plan_values import InputPlan, Piece
-from jobrunner.storage.bad_records import BadRecords
-from jobrunner.storage.input_formats import BatchSource, RecordSource, open_batches, open_records
 from jobrunner.storage.listing import Listing
-from jobrunner.worker.context import Task, running
-from jobrunner.worker.inputs import MapInput, split_info
-from jobrunner.worker.map_task import MapRunner
-from jobrunner.worker.user_code import original_error, summary
 
 SAMPLES = 128
 SAMPLE_BYTES = 16_384

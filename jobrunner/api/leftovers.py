@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Callable, Container
 
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
-from jobrunner.commit.checks import canonical_output
+from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.recovery import Leftover, OutputLocation, open_location
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import JobId

@@ -20,22 +20,21 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from jobrunner.api.job import Job, Urls
-from jobrunner.api.pickling import pack_job
+from jobrunner.api.job import Job, Urls, read_needs
 from jobrunner.api.secret_masking import mask_params, program_command
-from jobrunner.api.task_needs import read_needs
+from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import SpecError
+from jobrunner.functions.decorators import is_batch
+from jobrunner.functions.reducers import BuiltinReducer
+from jobrunner.functions.total_order import TotalOrder
 from jobrunner.ids import JobId, new_job_id, parse_job_id
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.protocol.values import DEFAULT_QUEUE, Needs, Priority, parse_priority
-from jobrunner.shuffle.decorators import is_batch
-from jobrunner.shuffle.reducers import BuiltinReducer
-from jobrunner.shuffle.total_order import TotalOrder
+from jobrunner.runtime.loading.importing import refuse_during_import
+from jobrunner.runtime.random_numbers import draw_seeds
 from jobrunner.spec.formats import Csv, JsonLines, SequenceFile, Text, input_format, output_format
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.system import machine_bytes
-from jobrunner.worker.import_guard import refuse_during_import
-from jobrunner.worker.random_numbers import draw_seeds
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -165,7 +164,7 @@ def prepare(
     Raises SpecError, for example for missing input (all of it at once), an existing output, or a function that cannot
     be pickled.
     """
-    from jobrunner.api.input_directories import check_directories
+    from jobrunner.api.input_check import check_directories
     from jobrunner.planner.build import build_job
     from jobrunner.storage.filesystem import use_config_dir
     from jobrunner.storage.listing import list_sources
@@ -220,7 +219,7 @@ def prepare(
 
 def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     """Return the job with the hosts on whose disks its splits lie."""
-    from jobrunner.planner.locations import with_locations
+    from jobrunner.planner.build import with_locations
     from jobrunner.storage.locations import locate_files
 
     extents = locate_files(built.plan.inputs)
@@ -261,7 +260,7 @@ def _sample_cuts(
     from jobrunner.api.input_sampler import sample_cuts
     from jobrunner.planner.build import input_plans
     from jobrunner.planner.code_bundle import open_code
-    from jobrunner.worker.side_files import files_here
+    from jobrunner.runtime.loading.side_files import files_here
 
     with files_here(open_code(code).files):
         return sample_cuts(
@@ -299,15 +298,15 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
     from jobrunner.storage.urls import is_local, shown_url
 
     if settings.output.guard:
-        from jobrunner.guards.address import parse_guard
+        from jobrunner.external_locks.address import parse_guard
 
         parse_guard(settings.output.guard)
     inputs = tuple(chain.from_iterable(source.urls for source in spec.sources))
     if is_local(spec.output):
-        from jobrunner.commit.checks import check_output
+        from jobrunner.commit.directory.checks import check_output
 
         return check_output(spec.output, spec.if_exists, inputs), None
-    from jobrunner.commit.store_checks import check_store_output
+    from jobrunner.commit.object_store.checks import check_store_output
     from jobrunner.storage.filesystem import is_file_server
 
     if is_file_server(spec.output):
@@ -369,7 +368,7 @@ def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settin
         check_text_files,
         without_ranges,
     )
-    from jobrunner.storage.content import check_encoding
+    from jobrunner.formats.sniff import check_encoding
 
     whole = without_ranges(files, split_bytes=settings.input.split_bytes)
     for index, source in enumerate(spec.sources):

@@ -126,8 +126,8 @@ def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: in
     needs = built.submit.needs
     if needs == Needs():
         return
-    from jobrunner.master.resources import describe_workers, fits_any
-    from jobrunner.worker.capacity import worker_capacity
+    from jobrunner.master.state.resources import describe_workers, fits_any
+    from jobrunner.worker.resources import worker_capacity
 
     sizes = [worker_capacity(settings, slots=slots, number=number, workers=workers)[0] for number in range(workers)]
     shapes = [(slots, size) for size in sizes]

@@ -1,4 +1,4 @@
-"""The client's part in proving access: it makes the sentinel of a job's output (see commit/paths.py).
+"""The client's part in proving access: it makes the sentinel of a job's output (see commit/directory/paths.py).
 
 The job's clean-up deletes the sentinel. The client does so only if no worker will: the cluster has not accepted the
 job, or no worker sees the output.

@@ -212,9 +212,9 @@ class UserOutput:
 def print_result(url: str) -> None:
     """Print an output to stdout, tables as text. Stop without an error if the reader does, as `head` does."""
     from jobrunner.commit.reader import open_output
+    from jobrunner.formats.pair_readers import is_table
+    from jobrunner.formats.text import TextWriter
     from jobrunner.storage.compression import decompressed_blocks
-    from jobrunner.storage.pair_readers import is_table
-    from jobrunner.storage.text_writer import TextWriter
 
     output, stdout = open_output(url), sys.stdout.buffer
     try:

@@ -209,15 +209,15 @@ def story(
 
 
 def _cluster_story(client: "Client") -> tuple[object, str]:
-    from jobrunner.cli.present_story import cluster_story_text
-    from jobrunner.protocol.cluster_views import chronicle_view
+    from jobrunner.cli.present import cluster_story_text
+    from jobrunner.protocol.cluster import chronicle_view
 
     found = client.chronicle()
     return chronicle_view(found), cluster_story_text(found)
 
 
 def _lock_story(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.present_story import lock_story_object, lock_story_text
+    from jobrunner.cli.present import lock_story_object, lock_story_text
 
     name = what.removeprefix(LOCK_PREFIX)
     locks = client.locks(name)
@@ -225,7 +225,7 @@ def _lock_story(client: "Client", what: str) -> tuple[object, str]:
 
 
 def _job_story(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.present_story import of_attempt, story_text
+    from jobrunner.cli.present import of_attempt, story_text
     from jobrunner.protocol.views import story_view
 
     wanted = find_path(client, what)

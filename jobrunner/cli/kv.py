@@ -38,8 +38,7 @@ def get(where: ClusterOptions, key: KeyArg, as_json: JsonOpt = False) -> None:
     Example:
       jobrunner kv get config/rate
     """
-    from jobrunner.cli.present import to_json
-    from jobrunner.cli.present_locks import key_object
+    from jobrunner.cli.present import key_object, to_json
 
     with open_client(where) as client:
         item = client.kv.get(key)
@@ -103,8 +102,7 @@ def list_keys(
     Example:
       jobrunner kv list config/ --json
     """
-    from jobrunner.cli.present import to_json
-    from jobrunner.cli.present_locks import key_object
+    from jobrunner.cli.present import key_object, to_json
 
     with open_client(where) as client:
         items = client.kv.list(prefix)
@@ -134,7 +132,7 @@ def watch(
     """
     import json
 
-    from jobrunner.cli.present_locks import change_object
+    from jobrunner.cli.present import change_object
 
     with open_client(where) as client:
         for change in client.kv.watch(prefix, revision=revision):

@@ -155,9 +155,8 @@ def show(
     """Show who holds which lock, since when, and how many wait for it."""
     if ctx.invoked_subcommand is not None:
         return
-    from jobrunner.cli.present import to_json
-    from jobrunner.cli.present_locks import locks_text
-    from jobrunner.protocol.cluster_views import locks_view
+    from jobrunner.cli.present import locks_text, to_json
+    from jobrunner.protocol.cluster import locks_view
 
     with open_client(where) as client:
         listed = client.locks()

@@ -15,7 +15,7 @@ from jobrunner.errors import SpecError
 
 if TYPE_CHECKING:
     from jobrunner.cluster.recovery import Recovery, SurvivingMaster
-    from jobrunner.master.backup import Backup
+    from jobrunner.master.group.backup import Backup
     from jobrunner.spec.settings import Settings
 
 
@@ -43,7 +43,7 @@ def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
       jobrunner masters list
     """
     from jobrunner.cli.present import masters_text, to_json
-    from jobrunner.protocol.cluster_views import cluster_view
+    from jobrunner.protocol.cluster import cluster_view
 
     with open_client(where) as client:
         info = client.cluster(stale=stale)
@@ -97,7 +97,7 @@ def backup(
     """
     from jobrunner.cli.present import to_json
     from jobrunner.cluster.directory import write_private
-    from jobrunner.master.backup import decode_backup, encode_backup, state_of
+    from jobrunner.master.group.backup import decode_backup, encode_backup, state_of
 
     if offline:
         data = encode_backup(_open_recovery(where.directory).backup())
@@ -153,7 +153,7 @@ def restore(
     from jobrunner.api.client import parse_addresses
     from jobrunner.cli.present import to_json
     from jobrunner.cluster.recovery import restore_cluster, wall_ms
-    from jobrunner.master.backup import decode_backup, state_of
+    from jobrunner.master.group.backup import decode_backup, state_of
 
     saved = decode_backup(_read(file), str(file))
     parsed = parse_addresses(addresses) if addresses else []
@@ -411,7 +411,7 @@ def _reach_s(directory: DirOpt, reach_timeout: ReachOpt) -> float:
 
 def _show(directory: DirOpt, reach_timeout: ReachOpt, *, as_json: bool) -> None:
     from jobrunner.cli.present import masters_text, to_json
-    from jobrunner.protocol.cluster_views import cluster_view
+    from jobrunner.protocol.cluster import cluster_view
 
     with open_client(ClusterOptions(None, directory or HOME, None, reach_timeout)) as client:
         info = client.cluster()

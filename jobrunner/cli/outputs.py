@@ -171,7 +171,7 @@ def verify(
       jobrunner verify counts
     """
     from jobrunner.cli.present import to_json
-    from jobrunner.commit.verify import verify_output
+    from jobrunner.commit.reader import verify_output
     from jobrunner.storage.urls import is_local, local_path, refuse_password
 
     refuse_password(output, "OUTPUT")

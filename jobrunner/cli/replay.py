@@ -112,9 +112,9 @@ def _find_plan_and_code(where: ClusterOptions, attempt: AttemptId, scratch: Path
 
 def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, debug: bool) -> "MapDone | OutputDone":
     from jobrunner.cli.present import position_note
-    from jobrunner.storage.text_reader import InputChanged
-    from jobrunner.worker.replay import Replay, plan_of
-    from jobrunner.worker.user_code import describe_failure, original_error
+    from jobrunner.formats.lines import InputChanged
+    from jobrunner.runtime.replay import Replay, plan_of
+    from jobrunner.runtime.user_code import describe_failure, original_error
 
     decoded, stage = plan_of(plan, attempt)
     if final and not stage.final:
@@ -143,7 +143,7 @@ def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, d
 def _debug(error: BaseException) -> None:
     import pdb
 
-    from jobrunner.worker.user_code import first_foreign
+    from jobrunner.runtime.user_code import first_foreign
 
     pdb.post_mortem(first_foreign(error) or error.__traceback__)
 
@@ -155,7 +155,7 @@ def _summary(done: "MapDone | OutputDone") -> str:
 
 
 def _keep_output(done: "MapDone | OutputDone", home: Path, output: Path) -> None:
-    from jobrunner.commit.paths import hidden_name
+    from jobrunner.commit.directory.paths import hidden_name
     from jobrunner.protocol.worker import OutputDone
 
     assert isinstance(done, OutputDone), done

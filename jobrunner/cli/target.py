@@ -13,7 +13,7 @@ from types import ModuleType
 import msgspec
 
 from jobrunner.api.job import Job
-from jobrunner.api.local_modules import add_job_file
+from jobrunner.api.shipping.local_modules import add_job_file
 from jobrunner.errors import SpecError
 
 DEFAULT_NAME = "job"

@@ -21,7 +21,7 @@ from jobrunner.event_loop import new_event_loop
 from jobrunner.host import is_loopback
 from jobrunner.ids import AttemptId, JobId, TaskId
 from jobrunner.rpc.tls import certificates_of
-from jobrunner.web.tokens import Grant, GrantKind, Signer, WebRole, check_user, generation_key
+from jobrunner.web.authorization import Grant, GrantKind, Signer, WebRole, check_user, generation_key
 
 if TYPE_CHECKING:
     from jobrunner.protocol.client import ClusterInfo
@@ -135,7 +135,7 @@ async def _serve(
     located: ClusterAddress, settings: "Settings", asked: _Asked, port: int, show: Callable[[str, str], None]
 ) -> None:
     """Serve the pages here until the task is cancelled."""
-    from jobrunner.web.guard import Caller
+    from jobrunner.web.authorization import Caller
     from jobrunner.web.on_client import ClientSource, serve_pages
 
     source = ClientSource(located.addresses, located.token, located.cluster_id, settings)

@@ -31,7 +31,7 @@ def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
       jobrunner workers list
     """
     from jobrunner.cli.present import to_json, workers_text
-    from jobrunner.protocol.cluster_views import cluster_view
+    from jobrunner.protocol.cluster import cluster_view
 
     with open_client(where) as client:
         info = client.cluster(stale=stale)

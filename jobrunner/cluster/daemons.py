@@ -28,7 +28,7 @@ from jobrunner.gc_pause import gc_paused
 from jobrunner.host import pages_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
-from jobrunner.raft.store import MEMBER_FILE
+from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.rpc.aiohttp_import import import_aiohttp
 from jobrunner.spec.load import override_section
 from jobrunner.spec.settings import Settings
@@ -36,7 +36,7 @@ from jobrunner.spec.settings_file import read_settings
 
 if TYPE_CHECKING:
     from jobrunner.master.config import MasterConfig
-    from jobrunner.worker.forkserver import ForkServerHandle
+    from jobrunner.worker.process.forkserver import ForkServerHandle
 
 T = TypeVar("T")
 
@@ -70,7 +70,7 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
     """
     with gc_paused():
         import_aiohttp()
-        from jobrunner.master.daemon import serve_master
+        from jobrunner.master.service.server import serve_master
         from jobrunner.rpc.listener import raise_descriptor_limit
 
     raise_descriptor_limit()
@@ -124,9 +124,9 @@ def serve_worker_of(
     with gc_paused():
         import_aiohttp()
         from jobrunner.rpc.listener import raise_descriptor_limit
-        from jobrunner.worker.capacity import worker_capacity
+        from jobrunner.worker.daemon.agent import run_worker_process
         from jobrunner.worker.directory import IDENTITY_FILE, AgentConfig
-        from jobrunner.worker.main import run_worker_process
+        from jobrunner.worker.resources import worker_capacity
 
     raise_descriptor_limit()  # Only for this process. User code runs in forks of the fork server, with the old limit.
     worker_directory = directory.path / f"worker-{number}"
@@ -220,8 +220,8 @@ def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bo
             return True
     with gc_paused():
         import_aiohttp()
-        from jobrunner.master.testimony import wait_admission
-        from jobrunner.raft.admission import Admission
+        from jobrunner.master.group.bootstrap import wait_admission
+        from jobrunner.raft.core.admission import Admission
 
     address = master_address(directory.master(slot), settings)
     admission = run_loop(wait_admission(_master_config(directory, slot), None, address.host, address.port))
@@ -243,7 +243,7 @@ def _is_unused(directory: ClusterDir, slot: int) -> bool:
     """
     with gc_paused():
         from jobrunner.master.config import raft_settings
-        from jobrunner.raft.offline_log import is_unused
+        from jobrunner.raft.storage.store import is_unused
 
     return is_unused(str(directory.path / f"master-{slot}"), raft_settings(directory.settings()))
 
@@ -259,7 +259,7 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
     if os.environ.get("PYTHONHASHSEED") != str(directory.file.hash_seed):
         _restart_worker(directory, config, number, options)
     start_logging()
-    from jobrunner.worker.forkserver import start_fork_server
+    from jobrunner.worker.process.forkserver import start_fork_server
 
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)

@@ -49,7 +49,7 @@ from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir
-    from jobrunner.worker.forkserver import ForkServerHandle
+    from jobrunner.worker.process.forkserver import ForkServerHandle
 
 logger = logging.getLogger(__name__)
 
@@ -167,13 +167,13 @@ def prefork_embedded() -> EmbeddedLauncher:
     In between, import all that the cluster's processes and the client need, so that the forks share the modules.
     """
     from jobrunner.gc_pause import gc_paused
-    from jobrunner.worker.import_guard import refuse_during_import
+    from jobrunner.runtime.loading.importing import refuse_during_import
 
     refuse_during_import()
     with gc_paused():
         _import_for_all()
-        from jobrunner.worker.forkserver import start_fork_server
-        from jobrunner.worker.processes import run_child
+        from jobrunner.worker.process.forkserver import start_fork_server
+        from jobrunner.worker.process.processes import run_child
 
     fork_server = start_fork_server(one_job=True)
     with gc_paused():
@@ -187,7 +187,7 @@ def prefork_embedded() -> EmbeddedLauncher:
 
 
 def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle") -> int:
-    if "jobrunner.master.daemon" not in sys.modules:  # This is a fresh interpreter, not a fork.
+    if "jobrunner.master.service.server" not in sys.modules:  # This is a fresh interpreter, not a fork.
         _import_for_children()
     return _Supervisor(command, fork_server).run()
 
@@ -280,7 +280,7 @@ class _Supervisor:
             self._fork(child)
 
     def _fork(self, child: _Child) -> None:
-        from jobrunner.worker.processes import run_child
+        from jobrunner.worker.process.processes import run_child
 
         die_with_parent = system.parent_death_hook()
         pid = os.fork()
@@ -309,7 +309,7 @@ class _Supervisor:
     def _worker(self, directory: "ClusterDir", number: int) -> int:
         from jobrunner.cluster.addresses import BindAddress
         from jobrunner.cluster.daemons import run_logged, serve_worker_of
-        from jobrunner.worker.forkserver import start_fork_server
+        from jobrunner.worker.process.forkserver import start_fork_server
 
         fork_server = self._fork_server
         if number != 0 or fork_server is None:
@@ -391,9 +391,9 @@ class _Supervisor:
 def _import_for_all() -> None:
     """Import what both the fork server and the other processes need. None of it imports numpy or Arrow."""
     import jobrunner.commit.committer
+    import jobrunner.functions.reducers
     import jobrunner.planner.code_bundle
-    import jobrunner.shuffle.reducers
-    import jobrunner.worker.attempts
+    import jobrunner.worker.core.attempts
     import jobrunner.worker.directory  # noqa: F401
 
 
@@ -406,8 +406,8 @@ def _import_for_children() -> None:
 
     import_aiohttp()
     import jobrunner.cluster.daemons
-    import jobrunner.master.daemon
-    import jobrunner.worker.main  # noqa: F401
+    import jobrunner.master.service.server
+    import jobrunner.worker.daemon.agent  # noqa: F401
     from jobrunner.protocol.messages import message_decoder
     from jobrunner.spec.settings_file import parse_settings
 
@@ -433,7 +433,7 @@ def _become_daemon(path: Path, name: str, close: list[socket.socket]) -> None:
     os.dup2(log, 1)
     os.dup2(log, 2)
     from jobrunner.cluster.daemons import start_logging
-    from jobrunner.worker.forkserver import open_stdio
+    from jobrunner.worker.process.forkserver import open_stdio
 
     open_stdio()  # In a notebook, sys.stderr does not write to file descriptor 2.
     start_logging()

@@ -31,9 +31,9 @@ from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, 
 from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.client import MasterClient
+from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.spec.settings import Settings
 from jobrunner.system import process_started
-from jobrunner.worker.import_guard import refuse_during_import
 
 _POLL_S = 0.05
 _DOWN_S = 10.0  # From SIGTERM to SIGKILL.

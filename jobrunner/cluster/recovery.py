@@ -19,16 +19,16 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError
 from jobrunner.ids import MemberId
-from jobrunner.master.backup import Backup, BackupInfo, reset_for_new_group, state_of
-from jobrunner.master.commands import StopMaster, decode_entry
+from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import raft_settings
-from jobrunner.master.snapshot import decode_state, encode_state
-from jobrunner.master.state import MasterState
-from jobrunner.master.state_machine import apply_entry
-from jobrunner.raft.membership import Membership
-from jobrunner.raft.messages import Configuration
-from jobrunner.raft.offline_log import LogSummary, inspect_log, replay
-from jobrunner.raft.snapshot import Snapshot
+from jobrunner.master.group.backup import Backup, BackupInfo, reset_for_new_group, state_of
+from jobrunner.master.state.commands import StopMaster, decode_entry
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.raft.core.membership import Membership
+from jobrunner.raft.core.messages import Configuration
+from jobrunner.raft.core.snapshot import Snapshot
+from jobrunner.raft.storage.store import LogSummary, inspect_log, replay
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.worker.directory import adopt_directory
@@ -246,7 +246,7 @@ def _check_stopped(cluster: ClusterDir) -> None:
 
 def _check_silent(cluster: ClusterDir) -> None:
     """Raise SpecError if a master answers. Two groups with the same state would run the same jobs."""
-    from jobrunner.master.testimony import ask
+    from jobrunner.master.group.bootstrap import ask
     from jobrunner.rpc.dialing import new_session
     from jobrunner.rpc.tls import certificates_of
 

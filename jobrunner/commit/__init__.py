@@ -7,7 +7,7 @@
 The masters decide in their log which attempts win, and which step is due. A worker does the step here, through the
 committer that `committer_for(plan)` returns. Anybody may repeat a step, because a process may be paused at any point
 and wake up after other jobs have written the same output. Then its next operation finds no source, or an occupied
-target; `publish.py` and `store_publish.py` say why.
+target; `directory/publish.py` and `object_store/publish.py` say why.
 
 On file systems an output appears by one rename, so readers see the whole output or nothing. While one output replaces
 another, there is none for an instant. On object stores files appear one by one, and `_SUCCESS` comes last: read such an

@@ -20,16 +20,16 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Literal, Protocol
 
-from jobrunner.commit import staging
-from jobrunner.commit.attempt import AttemptOutput, OutputWriter, open_attempt
-from jobrunner.commit.disk import Disk, PosixDisk, RetryPolicy
+from jobrunner.commit.directory import staging
+from jobrunner.commit.directory.attempt import AttemptOutput, OutputWriter, open_attempt
+from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
+from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
+from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.manifest import record_of
-from jobrunner.commit.paths import staging_paths, staging_paths_at
-from jobrunner.commit.publish import Publisher, inspect_output, retract
-from jobrunner.commit.store_attempt import StoreAttempt, discard_attempt, open_store_attempt
-from jobrunner.commit.store_paths import StorePaths
-from jobrunner.commit.store_publish import StorePublisher, clean_up_store, retract_store
-from jobrunner.commit.store_staging import inspect_store_output, set_up_store
+from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt
+from jobrunner.commit.object_store.paths import StorePaths
+from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
+from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
 from jobrunner.errors import CommitRefused, CorruptData, StageGone
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winners
@@ -77,7 +77,7 @@ def committer_for(plan: CommitPlan) -> OutputCommitter:
     if plan.output.commit == "directory":
         return DirectoryCommitter(plan)
     if plan.output.commit == "rename":
-        from jobrunner.commit.hdfs_disk import RenameDisk
+        from jobrunner.commit.directory.hdfs_disk import RenameDisk
         from jobrunner.storage.hdfs import open_tree
 
         tree, path = open_tree(plan.output.url)

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.commit.paths import BAD_RECORDS, SUCCESS, is_part_name
-from jobrunner.commit.store_paths import kept_path
+from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, is_part_name
+from jobrunner.commit.object_store.paths import kept_path
 from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.values import OutputFile

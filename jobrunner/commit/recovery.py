@@ -11,15 +11,15 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner.commit.disk import Disk, PosixDisk, RetryPolicy, is_directory
-from jobrunner.commit.hdfs_disk import RenameDisk
+from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, is_directory
+from jobrunner.commit.directory.hdfs_disk import RenameDisk
+from jobrunner.commit.directory.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
+from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
+from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, move_to_trash
 from jobrunner.commit.manifest import CommitRecord, decode_record
-from jobrunner.commit.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
-from jobrunner.commit.publish import Publisher, inspect_output, retract
-from jobrunner.commit.staging import clean_up, delete_sentinel, find_instance, move_to_trash
-from jobrunner.commit.store_paths import ROOT, StorePaths, check_store_url, job_of_staging_path
-from jobrunner.commit.store_publish import StorePublisher, clean_up_store
-from jobrunner.commit.store_staging import inspect_store_output, withdraw_all
+from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url, job_of_staging_path
+from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store
+from jobrunner.commit.object_store.staging import inspect_store_output, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
 from jobrunner.storage.capabilities import open_store

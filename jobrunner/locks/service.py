@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 from jobrunner.errors import Refused
 from jobrunner.ids import ClientId, Token
-from jobrunner.locks.client_sessions import ClientSession, ClientTable
 from jobrunner.locks.kv import KvStore
 from jobrunner.locks.limits import LockLimits
 from jobrunner.locks.named_locks import NamedLocks
+from jobrunner.locks.sessions import ClientSession, ClientTable
 from jobrunner.protocol.locks import Acquire, AnyOperation, AnyOutcome, OperationRefused, Release, Released
 
 

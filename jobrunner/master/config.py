@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.ids import MemberId
-from jobrunner.raft.interfaces import RaftSettings
+from jobrunner.raft.core.interfaces import RaftSettings
 from jobrunner.spec.settings import Settings
 
 _SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_piece_bytes")

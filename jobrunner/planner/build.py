@@ -1,31 +1,27 @@
 """Builds the plan of a job: JobSpec, Listing and Settings in, JobPlan and SubmitJob out."""
 
-from collections.abc import Container, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import Hash, JobId, StageName
-from jobrunner.planner.input_paths import group_inputs
-from jobrunner.planner.plan import AttemptPlan, JobPlan, blob_hash, encode_plan
+from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, blob_hash, encode_plan, group_inputs
 from jobrunner.protocol.client import HostRules, StageSpec, SubmitJob
+from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import SplitRule, TaskKind
 from jobrunner.spec.formats import EXTENSIONS, Csv, JsonLines, Lines, Text
 from jobrunner.spec.job import JobSpec, StepSpec
-from jobrunner.spec.plan_values import InputPlan, OutputPlan, ShufflePlan
+from jobrunner.spec.plan_values import DataHost, Extent, InputPlan, OutputPlan, Piece, ShufflePlan
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
     from jobrunner.storage.capabilities import StoreCapabilities
     from jobrunner.storage.listing import Listing
-
-
-from collections.abc import Iterable
-
-from jobrunner.planner.plan import Splits
-from jobrunner.spec.plan_values import Piece
 
 SLOP_TENTHS = 11  # The last piece of a file may have 1.1 times split_bytes.
 
@@ -378,3 +374,44 @@ def _check_bytes(*, plan_bytes: int, code_bytes: int, bytes_max: int) -> None:
             f"code {code_bytes}), allowed: at most {bytes_max}; {larger}; or raise the limit (--set "
             "limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
         )
+
+
+# --- locations -------------------------------------------------------------------------------------------------------
+# Chooses the hosts of each input split, from the hosts of its files' extents.
+
+Extents = Mapping[int, Sequence[Extent]]  # By the index of the file, in the order of their bytes.
+_TINY_BYTES = 1 << 20  # A job gains more by going whole to any worker than by reading so little from a local disk.
+_END = attrgetter("end")
+
+
+def hosts_of_split(pieces: Sequence[Piece], extents: Extents) -> list[DataHost]:
+    """Return the hosts with most bytes of a split, the best first. Each has more than half as many as the best.
+
+    A private host comes alone, however little it has: perhaps no other one can run the task.
+    """
+    held: dict[DataHost, int] = {}
+    for piece in pieces:
+        of_file, end = extents.get(piece.file, ()), piece.start + piece.length
+        for position in range(bisect_right(of_file, piece.start, key=_END), len(of_file)):
+            extent = of_file[position]
+            if extent.start >= end:
+                break
+            size = min(end, extent.end) - max(piece.start, extent.start)
+            for host in extent.hosts:
+                if host.is_private:
+                    return [host]
+                held[host] = held.get(host, 0) + size
+    best = sorted(held, key=held.__getitem__, reverse=True)
+    return [host for host in best if 2 * held[host] > held[best[0]]]
+
+
+def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:
+    """Return the job with the locations of its splits, if any are known and their blob has at most `bytes_max`."""
+    is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
+    if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
+        return built
+    blob = encode_locations(hosts_of_split(pieces, extents) for pieces in built.plan.splits) if extents else b""
+    if not 0 < len(blob) <= bytes_max:
+        return built
+    name = blob_hash(blob)
+    return msgspec.structs.replace(built, blobs={**built.blobs, name: blob}, submit=built.submit.located(name))

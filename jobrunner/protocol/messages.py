@@ -9,12 +9,12 @@ from functools import cache
 import msgspec
 
 from jobrunner.ids import Epoch
-from jobrunner.protocol.changes import ChangeMessage
 from jobrunner.protocol.client import ClientMessage
 from jobrunner.protocol.cluster import MasterMessage, WorkerMessage
 from jobrunner.protocol.doctor import DoctorMessage
 from jobrunner.protocol.locks import LockMessage
 from jobrunner.protocol.values import Message
+from jobrunner.protocol.views import ChangeMessage
 from jobrunner.protocol.worker import AgentMessage
 
 

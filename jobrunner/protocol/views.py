@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 from jobrunner.clock import rfc3339
-from jobrunner.ids import JobId, RecordPosition
+from jobrunner.ids import JobId, RecordPosition, StageName
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
@@ -31,7 +31,7 @@ from jobrunner.protocol.client import (
     phases_of,
     without_phases,
 )
-from jobrunner.protocol.values import JobSkew, Needs, Priority, ShownPartition, TaskKind
+from jobrunner.protocol.values import JobSkew, Message, Needs, Priority, ShownPartition, TaskKind, Value
 from jobrunner.protocol.worker import Winner
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
@@ -386,3 +386,41 @@ class ColumnsView(View, frozen=True):
 def columns_view(found: TaskColumns) -> ColumnsView:
     columns = msgspec.convert(found, ColumnsOfTasks, from_attributes=True)
     return ColumnsView(found.stage, found.offset, found.tasks, rfc3339(found.submitted_ms), columns)
+
+
+# --- changes ---------------------------------------------------------------------------------------------------------
+# Messages for those who follow jobs: what has changed after an entry of the log.
+
+
+class GetChanges(Message, frozen=True):
+    """Ask what has changed after the entry `after`. Any master answers at once, and counts entries in the same way."""
+
+    after: int
+    stale: bool = True
+
+
+class StageChange(Value, frozen=True, array_like=True):
+    name: StageName
+    tasks: int
+    done: int
+    running: int
+    failed: int
+
+
+class JobChange(Value, frozen=True):
+    id: JobId
+    version: int
+    state: JobState
+    stages: list[StageChange]
+
+
+class Changes(Message, frozen=True):
+    """The changes up to the entry `index`. `reset`: this master does not know them all, so load everything again."""
+
+    index: int
+    jobs: tuple[JobChange, ...] = ()
+    cluster: bool = False  # A worker came or went, or another master leads.
+    reset: bool = False
+
+
+ChangeMessage = GetChanges | Changes

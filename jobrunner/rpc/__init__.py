@@ -10,7 +10,7 @@
 - Use `PeerLinks` to send messages between masters.
 
 aiohttp serves the port and upgrades connections. After that, `websocket.py` reads and writes the frames. A frame is a
-msgpack array of envelopes (`envelope.py`). The body of an envelope is one msgpack value, which its owner decodes.
+msgpack array of envelopes (`channel.py`). The body of an envelope is one msgpack value, which its owner decodes.
 
 This package must not know what is said: no jobs, no workers, nothing of Raft. Only a connection's own writer task waits
 for a slow peer. The queue of a connection is limited in bytes, and a full queue refuses messages.

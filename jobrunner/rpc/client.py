@@ -26,6 +26,7 @@ import msgspec
 
 from jobrunner.clock import Clock, SystemClock
 from jobrunner.errors import Denied, NotLeader, Refused, Unavailable, Unknown
+from jobrunner.rpc.channel import Role
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import (
     Backoff,
@@ -38,7 +39,6 @@ from jobrunner.rpc.dialing import (
     fetch,
     new_session,
 )
-from jobrunner.rpc.envelope import Role
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 

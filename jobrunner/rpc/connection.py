@@ -23,8 +23,7 @@ import msgspec
 from jobrunner import system
 from jobrunner.clock import Clock, SystemClock
 from jobrunner.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
-from jobrunner.rpc.channel import BadFrame, Channel, remote_error
-from jobrunner.rpc.envelope import Envelope, Failure, Push, Reply, Request
+from jobrunner.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
 from jobrunner.rpc.websocket import WebSocketStream
 from jobrunner.spec.settings import Settings
 

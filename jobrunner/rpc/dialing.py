@@ -13,8 +13,8 @@ import msgspec
 
 from jobrunner.clock import Clock
 from jobrunner.errors import Denied, JobrunnerError, Refused, Unavailable
+from jobrunner.rpc.channel import PROTOCOL, Hello, Role, Turned, Welcome
 from jobrunner.rpc.connection import Connection, Peer
-from jobrunner.rpc.envelope import PROTOCOL, Hello, Role, Turned, Welcome
 from jobrunner.rpc.tls import Certificates, certificates_of, client_context
 from jobrunner.rpc.websocket import WebSocketStream, close_wire
 from jobrunner.spec.settings import Settings

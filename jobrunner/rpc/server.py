@@ -4,8 +4,8 @@ Requests for `/rpc` and for the owner's routes come from other processes of the 
 A request that a web page may have caused (an `Origin` header, or a `Host` that is not ours) is refused even with the
 token. `listener.py` closes connections that do not show the token in time.
 
-All other paths go to the handler `people`, which has rules of its own: see `web/guard.py`. Without it, they need the
-cluster's token too.
+All other paths go to the handler `people`, which has rules of its own: see `web/authorization.py`. Without it, they
+need the cluster's token too.
 
 Requests without the token are not logged, because a port scan must not fill the disk.
 """
@@ -13,9 +13,11 @@ Requests without the token are not logged, because a port scan must not fill the
 import asyncio
 import errno
 import hmac
+import importlib
 import logging
 import socket as sockets
 from collections.abc import Awaitable, Callable, Iterable
+from typing import Protocol
 
 import msgspec
 from aiohttp import ClientError, web
@@ -24,8 +26,8 @@ from aiohttp.http_exceptions import HttpProcessingError
 from jobrunner.clock import Clock
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.address import canonical_host, join_address, split_address
+from jobrunner.rpc.channel import PROTOCOL, ROLES, Hello, Role, Turned, Welcome
 from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
-from jobrunner.rpc.envelope import PROTOCOL, ROLES, Hello, Role, Turned, Welcome
 from jobrunner.rpc.listener import Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
 from jobrunner.rpc.websocket import WebSocketStream, close_wire
@@ -257,3 +259,43 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
 def _peer_address(request: web.Request) -> str:
     name = request.transport.get_extra_info("peername") if request.transport else None
     return join_address(name[0], name[1]) if name else "?"
+
+
+# --- people ----------------------------------------------------------------------------------------------------------
+# Imports what answers people at their first request. A process that nobody looks at does not pay for it.
+
+
+class PeopleHandler(Protocol):
+    """Answers requests of people and of their programs."""
+
+    async def answer(self, request: web.Request) -> web.StreamResponse: ...
+    async def close(self) -> None: ...
+
+
+class LazyHandler:
+    """Calls `make_handler(host)` of `module` for a PeopleHandler. `host` is the process that people ask."""
+
+    def __init__(self, module: str, host: object) -> None:
+        self._module = module
+        self._host = host
+        self._made: asyncio.Task[PeopleHandler] | None = None
+
+    def begin(self) -> "asyncio.Task[PeopleHandler]":
+        """Make the handler, if that has not begun."""
+        if self._made is None:
+            self._made = asyncio.create_task(self._make())
+        return self._made
+
+    async def __call__(self, request: web.Request) -> web.StreamResponse:
+        handler = await asyncio.shield(self.begin())  # A caller that gives up must not cancel it for the others.
+        return await handler.answer(request)
+
+    async def _make(self) -> PeopleHandler:
+        # The import takes longer than masters may be silent, so it runs in a thread.
+        module = await asyncio.to_thread(importlib.import_module, self._module)
+        handler: PeopleHandler = module.make_handler(self._host)
+        return handler
+
+    async def close(self) -> None:
+        if self._made is not None and self._made.done() and not self._made.exception():
+            await self._made.result().close()

@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.queues import merge_queues
+from jobrunner.spec.named_sections import merge_queues, merge_sinks
 from jobrunner.spec.setting_keys import NAMED_TABLES, Key, describe_wrong_key, keys, nearest, sections
 from jobrunner.spec.settings import Settings
-from jobrunner.spec.sinks import merge_sinks
 
 if TYPE_CHECKING:
     from pydantic import BaseModel

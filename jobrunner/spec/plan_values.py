@@ -90,7 +90,9 @@ class OutputPlan(PlanValue, frozen=True):
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
-    has_sentinel: bool = False  # The submitter has made the sentinel (see commit/paths.py). Older clients make none.
+    has_sentinel: bool = (
+        False  # The submitter has made the sentinel (see commit/directory/paths.py). Older clients make none.
+    )
     hides_parts: bool = False  # Attempts write files under hidden names. Older workers could not publish those.
     is_on_overlay: bool = False  # For the submitter, the output is on an overlay file system (see storage/mounts.py).
 

@@ -328,7 +328,7 @@ class SharingSection(Section, frozen=True):
 
 
 class QueueSection(Section, frozen=True):
-    """Guaranteed and highest share of all slots, from 0 to 1. `queues.py` checks them."""
+    """Guaranteed and highest share of all slots, from 0 to 1. `named_sections.py` checks them."""
 
     share: float = 0.0
     share_max: float = 1.0
@@ -338,7 +338,7 @@ NoticeEvent = Literal["running", "committed", "failed", "killed"]  # Changes of 
 
 
 class SinkSection(Section, frozen=True):
-    """Where notices go. `sinks.py` checks it."""
+    """Where notices go. `named_sections.py` checks it."""
 
     kind: Literal["webhook", "openlineage", "otlp"] = "webhook"
     url: str = ""

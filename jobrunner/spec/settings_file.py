@@ -15,10 +15,16 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.queues import CONF_EXAMPLE, check_queues, queues_toml
+from jobrunner.spec.named_sections import (
+    CONF_EXAMPLE,
+    SINKS_EXAMPLE,
+    check_queues,
+    check_sinks,
+    queues_toml,
+    sinks_toml,
+)
 from jobrunner.spec.setting_keys import Key, keys, sections
 from jobrunner.spec.settings import Settings
-from jobrunner.spec.sinks import SINKS_EXAMPLE, check_sinks, sinks_toml
 
 CONF_INTROS = {
     "local.toml": "Settings for a cluster on this machine: `jobrunner run --config FILE`, `cluster up --config FILE`.",

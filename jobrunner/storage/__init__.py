@@ -1,7 +1,7 @@
 """Storage: read input files, write output files.
 
     URLs ─► list_inputs ─► (planner: splits) ─► open_records ─► user code ─► writing ─► part file
-            listing.py                          input_formats.py             output_formats.py
+            listing.py                          formats/input_formats.py             formats/output_formats.py
 
 Input comes from local files, or through fsspec from object stores and HDFS (`filesystem.py`). Each format has a reader
 and a writer of its own. Readers give Python values, or record batches for batch functions.

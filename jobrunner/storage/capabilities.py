@@ -139,8 +139,8 @@ def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bo
 
     Some stores check a condition first and write later. They pass every test that sends one request after another.
 
-    The requests are those of two clusters that publish one _SUCCESS (`commit/store_publish.py`). If the store can
-    withdraw, the creation of the lock decides, and only its holder releases the file. Otherwise the creation of the
+    The requests are those of two clusters that publish one _SUCCESS (`commit/object_store/publish.py`). If the store
+    can withdraw, the creation of the lock decides, and only its holder releases the file. Otherwise the creation of the
     file itself decides. Two releases at once would show nothing: some stores accept both, and no publisher sends them.
     """
     lock = f"{path}.lock" if can_withdraw else path

@@ -27,7 +27,7 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.filesystem import FILE_SERVERS, file_info, is_file_server, open_filesystem, stat_info
-from jobrunner.storage.path_columns import file_columns, path_columns
+from jobrunner.storage.partition_columns import file_columns, path_columns
 from jobrunner.storage.urls import (
     canonical_url,
     is_http,

@@ -19,36 +19,35 @@ import numpy.random
 
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
-from jobrunner.api.pickling import pack_job, step_codes, tasks_in_this_process
 from jobrunner.api.prepare import HASH_VERSION, check, make_request
-from jobrunner.commit.attempt import OutputWriter
+from jobrunner.api.shipping.pickling import pack_job, step_codes, tasks_in_this_process
 from jobrunner.commit.committer import AttemptFiles
+from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.errors import Fatal, SpecError
+from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.text import as_pair
+from jobrunner.formats.values.batches import batches_of
+from jobrunner.formats.values.object_reuse import copy_if_mutable
+from jobrunner.functions.context import SplitInfo, Task, is_built_in
+from jobrunner.functions.decorators import takes_blocks
+from jobrunner.functions.keys import UnsupportedKey, encode_key
+from jobrunner.functions.total_order import TotalOrder
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.build import build_plan, input_plans
 from jobrunner.planner.code_bundle import open_code
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import OutputDone, Start
-from jobrunner.shuffle.decorators import takes_blocks
-from jobrunner.shuffle.keys import UnsupportedKey, encode_key
-from jobrunner.shuffle.total_order import TotalOrder
+from jobrunner.runtime.inputs import MapInput, TaskStorage
+from jobrunner.runtime.job_code import JobCode
+from jobrunner.runtime.loading.side_files import files_here
+from jobrunner.runtime.random_numbers import draw_seeds
+from jobrunner.runtime.replay import LocalAttempts
 from jobrunner.spec.file_counts import too_many_bad_records
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import InputSection, Settings
-from jobrunner.storage.bad_records import BadRecords
 from jobrunner.storage.listing import Listing
-from jobrunner.storage.object_reuse import copy_if_mutable
-from jobrunner.storage.text_writer import as_pair
-from jobrunner.storage.value_batches import batches_of
-from jobrunner.worker.context import SplitInfo, Task, is_built_in
-from jobrunner.worker.inputs import MapInput
-from jobrunner.worker.job_code import JobCode
-from jobrunner.worker.random_numbers import draw_seeds
-from jobrunner.worker.replay import LocalAttempts
-from jobrunner.worker.side_files import files_here
-from jobrunner.worker.task_storage import TaskStorage
 
 logger = logging.getLogger(__name__)
 
@@ -145,7 +144,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
 def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
     """Run each task, stage by stage, and return the sums of all counters.
 
-    As in a cluster, a table is written again if a later one has widened the schema (master/schemas.py).
+    As in a cluster, a table is written again if a later one has widened the schema (master/apply/transitions.py).
     """
     totals: Counter[str] = Counter()
     schema, tables = "", {}

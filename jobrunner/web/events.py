@@ -19,9 +19,8 @@ from aiohttp_sse import sse_response
 
 from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.ids import JobId
-from jobrunner.protocol.changes import Changes, GetChanges
 from jobrunner.protocol.client import GetStory, Story
-from jobrunner.protocol.views import story_view
+from jobrunner.protocol.views import Changes, GetChanges, story_view
 from jobrunner.web.source import Source
 
 logger = logging.getLogger(__name__)

@@ -18,8 +18,17 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.errors import Denied, SpecError
-from jobrunner.web.guard import NOBODY, Caller, Guard, is_secure
-from jobrunner.web.tokens import COOKIE_S, Grant, GrantKind, WebRole, check_user
+from jobrunner.web.authorization import (
+    COOKIE_S,
+    NOBODY,
+    Caller,
+    Grant,
+    GrantKind,
+    Guard,
+    WebRole,
+    check_user,
+    is_secure,
+)
 
 LOGIN, TICKETS = "/login", "/tickets"
 TICKET_S = 60

@@ -10,13 +10,12 @@ from prometheus_client.core import Metric
 
 from jobrunner.clock import DurationCounts
 from jobrunner.errors import NotLeader
-from jobrunner.master.controller import Controller
-from jobrunner.master.server import MasterParts
-from jobrunner.master.state import MasterState
-from jobrunner.master.tasks import COMMIT_KINDS
-from jobrunner.master.totals import EndedTotals, NameTotals
+from jobrunner.master.leader.controller import Controller
+from jobrunner.master.service.server import MasterParts
+from jobrunner.master.state.model import EndedTotals, MasterState, NameTotals
+from jobrunner.master.state.tasks import COMMIT_KINDS
 from jobrunner.protocol.client import JobState
-from jobrunner.raft.interfaces import RoleName
+from jobrunner.raft.core.interfaces import RoleName
 from jobrunner.web.events import STREAMS
 from jobrunner.web.metrics import build_info, counter, durations, gauge, histogram
 

@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 import jobrunner
 from jobrunner.clock import DurationCounts
-from jobrunner.master.commands import LEVEL
+from jobrunner.master.state.commands import LEVEL
 
 METRICS = "/metrics"
 _PREFIX = "jobrunner_"

@@ -8,11 +8,9 @@ from jobrunner.protocol.client import AttemptInfo, ClusterInfo, GetCluster
 from jobrunner.protocol.values import Message
 from jobrunner.spec.settings import Settings
 from jobrunner.web.app import App
-from jobrunner.web.attempt_logs import read_log
-from jobrunner.web.door import Door, HealthCheck
-from jobrunner.web.guard import Caller, Guard
-from jobrunner.web.page_server import PageServer
-from jobrunner.web.source import LogPiece
+from jobrunner.web.authorization import Caller, Guard
+from jobrunner.web.frontend import Door, HealthCheck, PageServer
+from jobrunner.web.source import LogPiece, read_log
 
 _ANSWER_S = 10.0
 

@@ -4,19 +4,16 @@ from aiohttp import web
 
 from jobrunner.api.cluster_connection import connect_masters
 from jobrunner.errors import NotLeader, Unavailable
-from jobrunner.master.server import MasterParts
+from jobrunner.master.service.server import MasterParts
 from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.values import Message
 from jobrunner.rpc.client import MasterClient
 from jobrunner.web.app import App
-from jobrunner.web.attempt_logs import read_log
-from jobrunner.web.door import Door, HealthCheck
-from jobrunner.web.guard import READS, Caller, Guard
+from jobrunner.web.authorization import READS, Caller, Guard, generation_key
+from jobrunner.web.frontend import Door, HealthCheck, TeamPages
 from jobrunner.web.master_metrics import master_metrics
 from jobrunner.web.metrics import METRICS, metrics_answer
-from jobrunner.web.page_server import TeamPages
-from jobrunner.web.source import LogPiece
-from jobrunner.web.tokens import generation_key
+from jobrunner.web.source import LogPiece, read_log
 
 _LEADER_S = 5.0  # Then the answer is that no master leads.
 _BEHIND_MAX = 10_000  # Entries that a ready master may still have to apply.
@@ -81,7 +78,7 @@ class MasterSource:
 
 
 class PeopleOfMaster:
-    """A PeopleHandler: see rpc/people.py."""
+    """A PeopleHandler: see rpc/server.py."""
 
     def __init__(self, parts: MasterParts) -> None:
         self._parts = parts

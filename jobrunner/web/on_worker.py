@@ -2,18 +2,54 @@
 
 import asyncio
 import time
+from collections.abc import Iterable
 
 from aiohttp import web
+from prometheus_client.core import Metric
 
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.protocol.locks import Keys, ReadKeys
-from jobrunner.web.door import Door, HealthCheck, refuse
-from jobrunner.web.guard import READS, Caller, Guard, WebRole
-from jobrunner.web.metrics import METRICS, metrics_answer
+from jobrunner.protocol.worker import LossKind
+from jobrunner.web.authorization import READS, Caller, Guard, WebRole, generation_key
+from jobrunner.web.frontend import Door, HealthCheck, refuse
+from jobrunner.web.metrics import METRICS, build_info, counter, gauge, metrics_answer
 from jobrunner.web.submission import PATH, answer_submit
-from jobrunner.web.tokens import generation_key
-from jobrunner.web.worker_metrics import worker_metrics
-from jobrunner.worker.http_server import WorkerParts
+from jobrunner.worker.daemon.http_server import WorkerParts
+from jobrunner.worker.daemon.master_session import measure_load
+
+# --- worker metrics --------------------------------------------------------------------------------------------------
+# Metrics of a worker: its host, its slots, and what its attempts did.
+
+
+async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
+    config, totals = parts.config, parts.totals
+    load = await asyncio.to_thread(measure_load, config.directory, config.capacity.memory_bytes)
+    busy = sum(1 for _ in parts.core.running())
+    seconds, moved = {}, {}
+    for name, count in totals.phases.items():
+        kind, phase, unit = name.split(".")
+        if unit == "us":
+            seconds[kind, phase] = count / 1e6
+        else:
+            moved[kind, phase] = count
+    return [
+        build_info(),
+        gauge("worker_session_start_time_seconds", "When the worker's session with the masters began.",
+              totals.session_began),
+        gauge("worker_slots", "Slots of this worker.", {("busy",): busy, ("free",): config.slots - busy}, ("state",)),
+        gauge("worker_memory_bytes", "Memory of this worker and its attempts.", load.memory_bytes),
+        gauge("worker_memory_limit_bytes", "Memory that all attempts may have. 0: no limit.", load.memory_max_bytes),
+        gauge("worker_disk_free_bytes", "What is left of the disk with the map output.", load.disk_free_bytes),
+        gauge("worker_disk_size_bytes", "Size of this disk.", load.disk_total_bytes),
+        counter("phase_seconds", "Time that successful attempts spent in each phase.", seconds, ("kind", "phase")),
+        counter("phase_bytes", "What successful attempts read or wrote in each phase.", moved, ("kind", "phase")),
+        counter("shuffle_served_bytes", "Map output that this worker has sent to others.", totals.served_bytes),
+        counter("shuffle_fetch_failures", "Attempts that could not read map output.",
+                {(kind,): totals.lost_inputs.get(kind, 0) for kind in LossKind}, ("kind",)),
+    ]  # fmt: skip
+
+
+# --- on worker -------------------------------------------------------------------------------------------------------
 
 _KNOWN_S = 10.0  # A revoked token may still be good for so long.
 _ANSWER_S = 2.0
@@ -21,7 +57,7 @@ _KNOWN_MAX = 1_000
 
 
 class PeopleOfWorker:
-    """A PeopleHandler: see rpc/people.py."""
+    """A PeopleHandler: see rpc/server.py."""
 
     def __init__(self, parts: WorkerParts) -> None:
         self._parts = parts

@@ -1,11 +1,10 @@
 """Makes the OpenAPI 3.1 document from the table of routes.
 
-`python -m jobrunner.web.openapi FILE` writes it. A test compares the file with the table, so that every change of the
+`python -m jobrunner.web.rest FILE` writes it. A test compares the file with the table, so that every change of the
 contract is seen.
 """
 
 import re
-import sys
 from typing import Any
 
 import msgspec
@@ -109,10 +108,3 @@ def _parameter(place: str, name: str, schema: dict[str, Any], *, required: bool)
 def _text(docstring: str | None) -> str:
     """Return a docstring without the indentation of its lines."""
     return re.sub(r"\n +", "\n", docstring or "").strip()
-
-
-if __name__ == "__main__":
-    from jobrunner.web.rest import TABLE
-
-    with open(sys.argv[1], "wb") as file:
-        file.write(msgspec.json.format(document(TABLE), indent=1) + b"\n")

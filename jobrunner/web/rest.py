@@ -1,6 +1,7 @@
 """The REST routes: each turns its parameters into messages to the masters, and the answers into JSON."""
 
 import asyncio
+import sys
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
@@ -29,11 +30,12 @@ from jobrunner.protocol.client import (
     TransferLeadership,
     Transferred,
 )
-from jobrunner.protocol.cluster import Draining, DrainWorker
-from jobrunner.protocol.cluster_views import (
+from jobrunner.protocol.cluster import (
     ChronicleView,
     ClusterView,
+    Draining,
     DrainingView,
+    DrainWorker,
     LeaderView,
     LocksView,
     chronicle_view,
@@ -58,14 +60,44 @@ from jobrunner.protocol.views import (
     story_view,
 )
 from jobrunner.protocol.worker import GetWinners, Winners
+from jobrunner.rpc.tls import certificates_of
+from jobrunner.web.authorization import Caller, WebRole
 from jobrunner.web.events import STREAMS
-from jobrunner.web.guard import Caller, WebRole
 from jobrunner.web.openapi import document
 from jobrunner.web.routes import NoParameters, Parameters, Route, StreamAnswer, Table, TextAnswer
 from jobrunner.web.source import Source
 from jobrunner.web.submission import JobText, SubmitBody, submit_at_worker
-from jobrunner.web.targets import get_targets
 from jobrunner.web.trace import trace_file
+
+# --- targets ---------------------------------------------------------------------------------------------------------
+# The list of processes that have metrics, as Prometheus asks for it (HTTP service discovery).
+
+
+class TargetGroup(msgspec.Struct, frozen=True):
+    """Processes with the same labels. Prometheus adds the labels to each of their metrics."""
+
+    targets: list[str]
+    labels: dict[str, str]
+
+
+async def get_targets(source: Source, asked: NoParameters, caller: Caller) -> TextAnswer:
+    """Return all masters and workers for Prometheus, which asks again every minute.
+
+    Masters that are down are listed, because they are missed. Lost workers are not: others may have taken their place.
+    """
+    info = await source.ask(GetCluster(stale=True))
+    assert isinstance(info, ClusterInfo)
+    common = {"cluster": info.cluster_id[:8]}
+    if certificates_of(source.settings.cluster):
+        common["__scheme__"] = "https"
+    groups = [TargetGroup([one.address], {**common, "master": str(one.id)}) for one in info.masters]
+    groups += [
+        TargetGroup([one.address], {**common, "worker": str(one.id)}) for one in info.workers if one.state != "lost"
+    ]
+    return TextAnswer(msgspec.json.encode(groups))
+
+
+# --- rest ------------------------------------------------------------------------------------------------------------
 
 _STEP = 25  # Rows that are made at once. In between, a master does its other work.
 Answer = TypeVar("Answer", bound=Message)
@@ -444,3 +476,8 @@ TABLE = Table(
         Route("GET", "/openapi.json", NoParameters, "application/json", get_openapi),
     )
 )
+
+
+if __name__ == "__main__":
+    with open(sys.argv[1], "wb") as file:
+        file.write(msgspec.json.format(document(TABLE), indent=1) + b"\n")

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from jobrunner.errors import SpecError
 from jobrunner.protocol.views import View
-from jobrunner.web.guard import Caller, WebRole
+from jobrunner.web.authorization import Caller, WebRole
 from jobrunner.web.source import Source
 
 API = "/api/v1"

@@ -10,31 +10,35 @@
 Only one agent can use a directory: it locks directory.json until it exits.
 """
 
+import asyncio
 import contextlib
 import fcntl
 import json
+import logging
 import os
 import re
 import shutil
 import socket
 import uuid
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
 
 from jobrunner import big_integers
-from jobrunner.commit.paths import staging_paths
+from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.files import remove_tree, make_directories, write_atomically
+from jobrunner.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.ids import DirectoryId, Hash, JobId
 from jobrunner.own_directory import check_own_directory
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
-from jobrunner.shuffle.blocks import block_path
+from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import is_local
-from jobrunner.worker.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
 _HASH = re.compile(r"[0-9a-f]{64}")
@@ -246,3 +250,52 @@ class AgentConfig(msgspec.Struct, frozen=True):
     advertised_port: int = 0  # 0: the port on which it listens.
     listening: socket.socket | None = None
     ignore_interrupt: bool = False  # Ctrl-C is for the process that has started this worker, and stops it.
+
+
+# --- janitor ---------------------------------------------------------------------------------------------------------
+# Frees a worker's disk in the background: deletes the files of ended jobs, and then old logs.
+#
+# Nothing here needs free space, and what cannot be deleted now is retried.
+
+logger = logging.getLogger(__name__)
+
+_PERIOD_S = 10.0  # Other programs can fill the disk too.
+_STUCK_MAX = 1_000  # Paths that are retried. A restart of the worker deletes the others.
+
+
+class Janitor:
+    """`running` returns the jobs whose logs must stay."""
+
+    def __init__(self, cluster_dir: str, *, jobs_max: int, running: Callable[[], set[JobId]]) -> None:
+        self._cluster_dir = cluster_dir
+        self._jobs_max = jobs_max
+        self._running = running
+        self._paths: list[str] = []
+        self._due = asyncio.Event()
+
+    def delete(self, paths: Iterable[str]) -> None:
+        """Delete these files or directories soon."""
+        self._paths += paths
+        self._due.set()
+
+    async def run(self) -> None:
+        stuck: list[str] = []
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_PERIOD_S):
+                    await self._due.wait()
+            self._due.clear()
+            paths, self._paths = self._paths, []
+            left = await asyncio.to_thread(_remove_all, [*paths, *stuck])
+            for path in set(left).difference(stuck):
+                logger.warning("cannot delete %s; retrying every %g s", path, _PERIOD_S)
+            stuck = left[:_STUCK_MAX]
+            with contextlib.suppress(OSError):
+                # While more is waiting to be deleted, the disk only seems to be full.
+                running = None if self._paths else self._running()
+                await asyncio.to_thread(prune_logs, self._cluster_dir, self._jobs_max, running)
+
+
+def _remove_all(paths: list[str]) -> list[str]:
+    """Return the paths of which something is left."""
+    return [path for path in paths if not remove_tree(path)]

@@ -20,8 +20,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from jobrunner.commit.paths import SUCCESS
-from jobrunner.commit.store_paths import ROOT
+from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import SpecError
 from jobrunner.protocol.doctor import CheckFailed, CompareUrl, DescribeHost, HostFacts, UrlComparison, UrlSample
 from jobrunner.protocol.messages import Ack

@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.functions.keys import encode_keys
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.planner.build import plan_shuffle
-from jobrunner.shuffle.blocks import PartitionFile, read_partition_bytes
-from jobrunner.shuffle.columns import make_rows, value_column
-from jobrunner.shuffle.keys import encode_keys
-from jobrunner.shuffle.runs import BytesRun, write_partition
-from jobrunner.shuffle.sorting import sort_rows
+from jobrunner.shuffle.files.blocks import PartitionFile, read_partition_bytes
+from jobrunner.shuffle.files.runs import BytesRun, write_partition
+from jobrunner.shuffle.kernels.columns import make_rows, value_column
+from jobrunner.shuffle.kernels.sorting import sort_rows
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.spec.settings import Settings, ShuffleSection
 

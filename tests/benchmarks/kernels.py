@@ -10,15 +10,15 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from jobrunner.functions.keys import decode_keys, encode_keys
+from jobrunner.functions.reducers import Sum
 from jobrunner.planner.build import plan_shuffle
-from jobrunner.shuffle.columns import make_rows
-from jobrunner.shuffle.fold import fold_rows
-from jobrunner.shuffle.keys import decode_keys, encode_keys
-from jobrunner.shuffle.merge import merge_batches
-from jobrunner.shuffle.partition import hash_column, partition_of, rows_digest
-from jobrunner.shuffle.reducers import Sum
-from jobrunner.shuffle.runs import RowsRun
-from jobrunner.shuffle.sorting import sort_order, sort_rows
+from jobrunner.shuffle.files.merge import merge_batches
+from jobrunner.shuffle.files.runs import RowsRun
+from jobrunner.shuffle.kernels.columns import make_rows
+from jobrunner.shuffle.kernels.fold import fold_rows
+from jobrunner.shuffle.kernels.partition import hash_column, partition_of, rows_digest
+from jobrunner.shuffle.kernels.sorting import sort_order, sort_rows
 from jobrunner.spec.settings import Settings
 
 pytest.importorskip("pytest_benchmark")

@@ -28,7 +28,7 @@ from pathlib import Path
 from jobrunner.api.client import Client
 from tests.benchmarks.ray_losses import measure_losses
 from tests.benchmarks.wordcount_python import count as word_counter
-from tests.ray.nodes import Nodes, RayCluster
+from tests.integration.ray.nodes import Nodes, RayCluster
 
 PARTS = ("start", "words", "losses")
 PEERS = {"Ray tasks, by hand": "w1core", "Ray Data, map_batches": "w1mb"}

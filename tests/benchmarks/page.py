@@ -20,8 +20,8 @@ from pathlib import Path
 from playwright.sync_api import Page, sync_playwright
 
 from jobrunner.api.client import Client
-from tests.browser.conftest import CHROMIUM, running_cluster
-from tests.browser.jobs import EMPTY
+from tests.integration.browser.conftest import CHROMIUM, running_cluster
+from tests.integration.browser.jobs import EMPTY
 
 WAIT_MS = 300_000
 SPARK_JOB = """

@@ -15,15 +15,15 @@ from typing import cast
 import msgspec
 
 from jobrunner.ids import Epoch, TaskId
-from jobrunner.master import views
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.requests import Master, Requests
-from jobrunner.master.snapshot import SnapshotEncoder, decode_state
-from jobrunner.master.state import MasterState
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.service.handlers import Master, Requests
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
+from jobrunner.master.views import jobs
 from jobrunner.protocol.client import GetAttempts, GetChronicle, GetColumns, GetJob, GetStory, ListJobs
 from jobrunner.protocol.worker import GetMapOutputs
 from jobrunner.spec.settings import Settings
-from tests.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
+from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
 
 
 class LeaderOfState:
@@ -82,7 +82,7 @@ def main() -> None:
     print("| question | processor time | size |\n|---|---|---|")
     asyncio.run(ask(requests, questions(options.tasks), options.rounds))
     for name, call in {
-        "all workers": lambda: views.worker_infos(state, set()),
+        "all workers": lambda: jobs.worker_infos(state, set()),
         "snapshot": lambda: SnapshotEncoder().encode(state),
     }.items():
         began = time.process_time()

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from jobrunner.api.client import Client
 from jobrunner.testing.local import wait_until
-from tests.ray.nodes import Nodes, RayCluster
+from tests.integration.ray.nodes import Nodes, RayCluster
 
 
 class Times(Protocol):

@@ -21,10 +21,10 @@ from jobrunner import Count, Job, param, task
 from jobrunner.api.handle import JobHandle
 from jobrunner.cluster.directory import Daemon
 from jobrunner.ids import Epoch, JobId
-from jobrunner.master.commands import Assign, decode_entry
-from jobrunner.raft.messages import EntryKind
+from jobrunner.master.state.commands import Assign, decode_entry
+from jobrunner.raft.core.messages import EntryKind
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.crash.cluster import committed_entries
+from tests.support.crash_cluster import committed_entries
 
 _SHORT_S, _LONG_S = 0.05, 2.0
 _CALM_S = 0.5  # Between a start and the next kill.

@@ -26,7 +26,10 @@ from statistics import median
 import msgspec
 
 from jobrunner.ids import Epoch, Hash, SessionId, StageName, job_id_from_number
-from jobrunner.master.commands import (
+from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.leader.leases import beat_ms_of
+from jobrunner.master.state.commands import (
     LEVEL,
     AnyCommand,
     CommandEntry,
@@ -37,12 +40,9 @@ from jobrunner.master.commands import (
     decode_entry,
     encode_entry,
 )
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.leases import beat_ms_of
-from jobrunner.master.snapshot import SnapshotEncoder, decode_state
-from jobrunner.master.state import MasterState
-from jobrunner.master.state_machine import apply_entry
-from jobrunner.master.views import job_status
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
+from jobrunner.master.views.jobs import job_status
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind

@@ -30,9 +30,9 @@ import uvloop
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.planner.build import plan_shuffle
 from jobrunner.protocol.worker import BlockOwner, MapOutputs
-from jobrunner.shuffle.blocks import block_path, read_index
-from jobrunner.shuffle.fetch import fetch_runs
-from jobrunner.shuffle.writer import MapOutputWriter
+from jobrunner.shuffle.files.blocks import block_path, read_index
+from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.shuffle.reduce_side.fetch import fetch_runs
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.spec.settings import Settings, ShuffleSection
 
@@ -86,7 +86,7 @@ def send(kind: str, connection: socket.socket, path: Path) -> None:
 async def serve_blocks(root: Path) -> None:
     from aiohttp import web
 
-    from jobrunner.shuffle.block_server import blocks_handler
+    from jobrunner.shuffle.map_side.block_server import blocks_handler
 
     app = web.Application()
     app.router.add_post("/blocks", blocks_handler(root))

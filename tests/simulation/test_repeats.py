@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.simulation.test_control_seeds import FIRST
+from tests.simulation.cluster.test_seeds import FIRST
 
 ROOT = Path(__file__).parents[2]
 RUNS = [f"raft:{seed}" for seed in range(FIRST, FIRST + 12)] + [f"control:{seed}" for seed in range(FIRST, FIRST + 4)]

@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Callable
 from hashlib import sha256
 
-from jobrunner.master.commands import LEVEL
-from tests.simulation.control_history import state_bytes
-from tests.simulation.control_world import HOSTS_BOUND_US, ControlWorld
-from tests.simulation.raft_world import MS, RaftWorld
+from jobrunner.master.state.commands import LEVEL
+from tests.simulation.cluster.history import state_bytes
+from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
+from tests.simulation.raft.world import MS, RaftWorld
 
 
 def play_raft(seed: int) -> RaftWorld:

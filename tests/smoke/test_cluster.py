@@ -4,8 +4,8 @@ import hashlib
 from pathlib import Path
 
 from jobrunner.testing.local import wait_until
-from tests.crash.cluster import check_output, cluster_for, make_text
-from tests.crash.jobs import slow_reduce
+from tests.support.crash_cluster import check_output, cluster_for, make_text
+from tests.support.crash_jobs import slow_reduce
 
 WORKERS, SLOTS = 3, 2
 

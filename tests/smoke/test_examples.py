@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.documentation import Shell, clone
+from tests.support.documentation import Shell, clone
 
 ROOT = Path(__file__).parents[2]
 

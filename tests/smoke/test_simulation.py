@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.raft_world import RaftWorld
-from tests.simulation.team_day import TeamDay
+from tests.simulation.cluster.team_day import TeamDay
+from tests.simulation.raft.world import RaftWorld
 from tests.simulation.traces import play_control, play_raft, play_seeds
 
 FIRST = 2001  # tests/simulation plays the seeds from 1 on.

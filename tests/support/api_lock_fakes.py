@@ -6,14 +6,14 @@ from typing import Any
 
 from jobrunner import Unavailable
 from jobrunner.ids import Epoch
-from jobrunner.master.commands import CommandEntry, EndClient
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.invariants import check_state
-from jobrunner.master.requests import Requests
-from jobrunner.master.state import MasterState
-from jobrunner.master.state_machine import apply_entry
+from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.service.handlers import Requests
+from jobrunner.master.state.commands import CommandEntry, EndClient
+from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import Ask
 from jobrunner.spec.settings import Settings
+from tests.support.master_invariants import check_state
 
 TTL = 1.0  # For so long a busy machine may leave a test without the processor.
 

@@ -3,9 +3,11 @@
 import pytest
 
 from jobrunner.ids import Epoch, Hash, JobId, RecordPosition, SessionId, StageName, job_id_from_number
-from jobrunner.locks.worker_sessions import WorkerSession
-from jobrunner.master import transitions
-from jobrunner.master.commands import (
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.apply import transitions
+from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.state.commands import (
     Command,
     CommandEntry,
     EndAttempts,
@@ -16,11 +18,8 @@ from jobrunner.master.commands import (
     decode_entry,
     encode_entry,
 )
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.invariants import check_state
-from jobrunner.master.jobs import JobRecord
-from jobrunner.master.state import MasterState
-from jobrunner.master.state_machine import apply_entry
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import (
@@ -43,6 +42,7 @@ from jobrunner.protocol.worker import (
     Verdict,
     WorkerHeartbeat,
 )
+from tests.support.master_invariants import check_state
 
 HOST = HostInfo("h", "b", "n")
 JOB = job_id_from_number(7)

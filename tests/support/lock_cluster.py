@@ -6,9 +6,9 @@ from typing import Any
 
 from jobrunner.errors import NotLeader
 from jobrunner.ids import ClientId
-from jobrunner.master.commands import BeginClient, RunOperation
-from jobrunner.master.controller import Controller
-from jobrunner.master.requests import Requests
+from jobrunner.master.leader.controller import Controller
+from jobrunner.master.service.handlers import Requests
+from jobrunner.master.state.commands import BeginClient, RunOperation
 from jobrunner.protocol.locks import (
     Acquire,
 )

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from jobrunner.files import Files, RealFiles
 from jobrunner.ids import MemberId
-from jobrunner.raft.interfaces import RaftSettings
-from jobrunner.raft.messages import Entry, EntryKind, Member
-from jobrunner.raft.ready import HardState, Save
-from jobrunner.raft.store import Store, init_store
-from tests.simulation.faulty_files import FaultyDisk, FaultyFiles
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.raft.core.messages import Entry, EntryKind, Member
+from jobrunner.raft.core.ready import HardState, Save
+from jobrunner.raft.storage.store import Store, init_store
+from tests.support.faulty_files import FaultyDisk, FaultyFiles
 
 SETTINGS = RaftSettings(segment_bytes_max=1 << 20)
 SMALL = replace(SETTINGS, segment_bytes_max=200)

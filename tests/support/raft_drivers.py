@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 
 from jobrunner.clock import SystemClock
 from jobrunner.ids import MemberId
+from jobrunner.raft.core.interfaces import RaftSettings, RoleName
+from jobrunner.raft.core.messages import Member
 from jobrunner.raft.driver import Driver
-from jobrunner.raft.interfaces import RaftSettings, RoleName
-from jobrunner.raft.messages import Member
-from jobrunner.raft.store import Store, init_store
+from jobrunner.raft.storage.store import Store, init_store
 
 SETTINGS = RaftSettings(heartbeat_ms=20, election_ms=150)
 DEADLINE_SECONDS = 60.0

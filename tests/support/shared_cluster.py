@@ -3,9 +3,9 @@
 from collections import Counter
 
 from jobrunner.ids import Epoch, JobId, SessionId, job_id_from_number
-from jobrunner.master.commands import Assign, Command, PutPiece, Submit
-from jobrunner.master.controller import Controller, LeaderLimits
-from jobrunner.master.fair_share import PRIORITY_WEIGHTS, QueueRule, SharingRules
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, QueueRule, SharingRules
+from jobrunner.master.state.commands import Assign, Command, PutPiece, Submit
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import Capacity, EndCause, TaskKind

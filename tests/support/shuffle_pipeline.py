@@ -10,12 +10,12 @@ from unittest.mock import patch
 import msgspec
 from hypothesis import strategies as st
 
+from jobrunner.functions.keys import encode_key
 from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.shuffle.blocks import block_path, read_partition_bytes
-from jobrunner.shuffle.keys import encode_key
-from jobrunner.shuffle.reduce import reduce_partition
-from jobrunner.shuffle.runs import BytesRun
-from jobrunner.shuffle.writer import MapOutputWriter
+from jobrunner.shuffle.files.blocks import block_path, read_partition_bytes
+from jobrunner.shuffle.files.runs import BytesRun
+from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.spec.plan_values import ShufflePlan
 
 PLAN = ShufflePlan(
@@ -88,9 +88,9 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
 
     def wrapped(*args: Any, **kwargs: Any) -> None:
         with (
-            patch("jobrunner.shuffle.buffer.ROWS_MAX", 6),
-            patch("jobrunner.shuffle.combiner.ROWS_MAX", 6),
-            patch("jobrunner.shuffle.buffer.CHUNK", 3),
+            patch("jobrunner.shuffle.map_side.buffer.ROWS_MAX", 6),
+            patch("jobrunner.shuffle.map_side.combiner.ROWS_MAX", 6),
+            patch("jobrunner.shuffle.map_side.buffer.CHUNK", 3),
             patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
         ):
             test(*args, **kwargs)

@@ -1,8 +1,8 @@
 """A fake cluster that runs a job with several steps."""
 
 from jobrunner.ids import StageName
-from jobrunner.master.commands import EndSession, PutPiece, Submit
-from jobrunner.master.tasks import DIGEST_MASK, Stage
+from jobrunner.master.state.commands import EndSession, PutPiece, Submit
+from jobrunner.master.state.tasks import DIGEST_MASK, Stage
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import OutputFile, Share, TaskKind

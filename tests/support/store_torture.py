@@ -17,9 +17,9 @@ from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import LocalCluster
-from tests.crash.cluster import Text, cluster_for, make_text
-from tests.crash.faults import Faults, make_ready
-from tests.crash.jobs import wordcount
+from tests.support.crash_cluster import Text, cluster_for, make_text
+from tests.support.crash_faults import Faults, make_ready
+from tests.support.crash_jobs import wordcount
 
 # Every step of the commit, and the leader at its decisions; several in one job, no more than three of one task, which
 # may fail so often.

@@ -12,8 +12,8 @@ from jobrunner.protocol.worker import (
     OutputDone,
     Start,
 )
-from jobrunner.worker import actions as todo
-from jobrunner.worker.attempts import Attempts
+from jobrunner.worker.core import actions as todo
+from jobrunner.worker.core.attempts import Attempts
 
 JOB, OTHER = JobId("j-" + "0" * 26), JobId("j-" + "1" * 26)
 

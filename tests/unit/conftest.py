@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.worker.forkserver import ForkServerHandle, start_fork_server
+from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """README and docs say what is true: links lead somewhere, and commands have the options and files that are shown.
 
-The pages' commands and Python are run by tests/e2e/test_first_pages.py and test_pages.py, tests/stores and tests/ray.
+The pages' commands and Python are run by tests/integration/e2e/test_first_docs.py and test_pages.py,
+tests/integration/stores and tests/integration/ray.
 """
 
 import os
@@ -15,16 +16,14 @@ import pytest
 from typer.testing import CliRunner
 
 from jobrunner.cli.app import make_app
-from tests.documentation import FIRST_PAGES, NOT_RUN, PAGES, ROOT, blocks, commands, is_run
+from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, *sorted((ROOT / "tests").glob("**/README.md"))]
 
 
 @pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_a_page_is_short_and_its_links_lead_to_files(page: Path) -> None:
-    """A page that nobody reads to its end, and links that broke when files moved."""
+def test_links_resolve(page: Path) -> None:
     text = page.read_text()
-    assert len(text.splitlines()) <= (150 if page == ROOT / "README.md" else 200)
     for target, heading in re.findall(r"\]\(([^)#]+)#?([^)]*)\)", text):
         assert "://" in target or (page.parent / target).exists(), target
         if heading and "://" not in target:

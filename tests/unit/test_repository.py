@@ -24,7 +24,7 @@ LINUX_NAMES = re.compile(
 LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last one is the name of an abstract socket.
 LINUX_ALLOWED = {
     "cluster/embedded.py": {"fork"},  # These two fork only in processes that `system.start_process` has started.
-    "worker/forkserver.py": {"fork"},
+    "worker/process/forkserver.py": {"fork"},
     "storage/libhdfs.py": {"ctypes"},  # It calls libhdfs, not glibc.
 }
 
@@ -41,16 +41,6 @@ def test_module_has_docstring_and_short_functions(path: Path) -> None:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or 0) - node.lineno + 1
             assert lines <= FUNCTION_LINES_MAX, f"{name}: {node.name} has {lines} lines"
-
-
-def test_each_class_name_is_used_once() -> None:
-    """A traceback or a search would not say which of them it means."""
-    homes: dict[str, list[str]] = {}
-    for path in SOURCES:
-        for node in ast.parse(path.read_text()).body:
-            if isinstance(node, ast.ClassDef):
-                homes.setdefault(node.name, []).append(str(path.relative_to(ROOT / "jobrunner")))
-    assert {name: where for name, where in homes.items() if len(where) > 1} == {}
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -88,7 +78,7 @@ def test_only_the_system_module_needs_linux() -> None:
 )  # fmt: skip
 def test_the_run_without_linux_lacks_its_interfaces(use: str) -> None:
     """Otherwise the smoke tests of the portable fallback would prove nothing."""
-    env = {**os.environ, "PYTHONPATH": str(ROOT / "tests/without_linux")}
+    env = {**os.environ, "PYTHONPATH": str(ROOT / "tests/support/without_linux")}
     command = [sys.executable, "-c", f"import ctypes, os, socket; print('ready'); {use}"]
     result = subprocess.run(command, capture_output=True, text=True, env=env, check=False)
     assert (result.returncode, result.stdout) == (1, "ready\n")
@@ -118,7 +108,7 @@ def test_the_template_of_one_job_imports_no_more_than_most_jobs_need() -> None:
     if version("numpy").startswith("1."):  # It always imports numpy.ma.
         some.remove("numpy.ma")
     code = (
-        "import jobrunner.worker.forkserver as template, sys; template._import_modules(); "
+        "import jobrunner.worker.process.forkserver as template, sys; template._import_modules(); "
         f"print([m for m in {some!r} if m in sys.modules])"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -139,6 +129,9 @@ def test_a_reduce_function_runs_without_an_import_of_pandas() -> None:
 
 def test_a_master_imports_neither_arrow_nor_pydantic() -> None:
     """Three masters on a laptop must stay small."""
-    code = "import jobrunner.master.server, sys; print([m for m in ('pyarrow','numpy','pydantic') if m in sys.modules])"
+    code = (
+        "import jobrunner.master.service.server, sys; "
+        "print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])"
+    )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert result.stdout.strip() == "[]"

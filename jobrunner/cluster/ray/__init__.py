@@ -5,7 +5,7 @@
                               └──► Autoscaler                                  adds and removes workers
 
     launch.py      up, down and status              head.py          finds, starts and ends Ray itself
-    daemon.py      keeps one daemon running         node_files.py    the cluster's files on a node
+    daemon.py      keeps one daemon running         daemon.py    the cluster's files on a node
     autoscaler.py  follows autoscaling_policy.py    job_cluster.py   a cluster for one job
 
 Ray places the daemons and starts them again. The masters and workers talk to each other without Ray, so jobs go on if

@@ -24,9 +24,16 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.members import Group, group_of
 from jobrunner.cluster.ray.autoscaling_policy import Limits, Plan, Worker, better_leader, plan_moves, plan_workers
-from jobrunner.cluster.ray.daemon import DaemonSpec, DaemonStatus, files_of_others, home_of
+from jobrunner.cluster.ray.daemon import (
+    DaemonSpec,
+    DaemonStatus,
+    files_of_others,
+    home_of,
+    is_founded,
+    read_files,
+    write_files,
+)
 from jobrunner.cluster.ray.head import import_ray
-from jobrunner.cluster.ray.node_files import is_founded, read_files, write_files
 from jobrunner.cluster.ray.placement import (
     actors_of,
     common_options,

@@ -14,7 +14,7 @@ from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, home_of
 from jobrunner.cluster.ray.head import first_line, import_ray
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.raft.store import MEMBER_FILE
+from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.spec.settings import RaySection
 
 _ANSWER_S = 60.0  # For an answer of an actor that has a node.

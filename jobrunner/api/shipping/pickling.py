@@ -1,0 +1,177 @@
+"""Pickles a job's functions, with all that they need and workers lack, into one code bundle.
+
+Modules that are not installed ship as source text, and workers import them. So workers run what was submitted, even if
+the files change later. `snapshot.py` adds the values that the functions can reach. Workers import installed packages
+from their own Python.
+"""
+
+import contextlib
+import inspect
+import linecache
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from types import CodeType
+from typing import Any
+
+import msgspec
+
+from jobrunner.api.job import Job, Step
+from jobrunner.api.shipping.local_modules import find_modules, is_installed
+from jobrunner.api.shipping.snapshot import JobSnapshot
+from jobrunner.errors import SpecError
+from jobrunner.functions import local_classes
+from jobrunner.functions.total_order import TotalOrder
+from jobrunner.planner.code_bundle import (
+    Bundle,
+    ModuleSource,
+    Requirements,
+    SideFile,
+    StepCode,
+    pack_code,
+    pickle_code,
+)
+from jobrunner.runtime.random_numbers import advance_generators, generators_borrowed
+
+_KEYS = ("map", "reduce", "combine", "partition")
+_VALUES_BYTES_MIN = 1 << 16  # Values get this much in any case: if it is too much, the files are to blame.
+
+
+def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advances: bool = True) -> bytes:
+    """Return the job's functions, and all that travels with them, as one blob. The plan shares `bytes_max` with it.
+
+    `advances`: draw from the job's global random generators afterwards, so that its next run gets other numbers.
+    Raises SpecError with the name of a function or global that cannot be pickled, or of files that are too large.
+    """
+    snapshot = JobSnapshot(step_codes(job), job._module)
+    imported = [name for name, module in snapshot.modules.items() if module.is_importable]
+    modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    files = _side_files(job, bytes_max)
+    requirements = _requirements(job)
+    texts = _texts(snapshot.codes, modules)
+    bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.reuse_processes)
+    sizes = {module.name: len(module.source) for module in modules}
+    sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
+    taken = sum(sizes.values()) + sum(map(len, texts.values()))
+    if taken > bytes_max // 16:  # Only then is the exact size worth a second compression.
+        taken = len(pack_code(bundle))
+    try:
+        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken - plan_bytes) * 63 // 64))
+    except SpecError:
+        raise
+    except Exception as error:  # Any: pickling runs __reduce__ and __getstate__ of the user's classes.
+        raise _unpicklable(job, error) from error
+    packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
+    if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
+        from jobrunner.api.shipping.side_files import too_large
+
+        largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
+        named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
+        raise SpecError(f"the job brings {len(packed)} bytes along, most of it in {named}; {too_large(bytes_max)}")
+    if advances:
+        advance_generators(snapshot.values())
+    return packed
+
+
+@contextlib.contextmanager
+def tasks_in_this_process(job: Job) -> Iterator[None]:
+    """Prepare this process for the job's tasks, as loading its bundle prepares that of a worker."""
+    snapshot = JobSnapshot(step_codes(job), job._module)
+    local_classes.register(snapshot.classes)
+    with generators_borrowed(snapshot.generators.values()):
+        yield
+    advance_generators(snapshot.values())
+
+
+def _side_files(job: Job, bytes_max: int) -> list[SideFile]:
+    if not (job.files or job.archives):
+        return []
+    from jobrunner.api.shipping.side_files import read_side_files
+
+    return read_side_files(job, bytes_max=bytes_max)
+
+
+def _requirements(job: Job) -> Requirements | None:
+    if not job.requirements:
+        return None
+    from jobrunner.api.shipping.side_files import read_requirements
+
+    return read_requirements(job)
+
+
+def _texts(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:
+    """Return the source of functions that are in no module of the job, such as a notebook's cells, for tracebacks."""
+    known = {module.file for module in modules}
+    files = {code.co_filename for code in codes}
+    texts = {file: "".join(linecache.getlines(file)) for file in sorted(files - known) if not is_installed(file)}
+    return {file: text for file, text in texts.items() if text}
+
+
+def step_codes(job: Job) -> list[StepCode]:
+    """Return the functions of each step."""
+    first, *later = map(_code_of, job.chain)
+    maps = tuple(source.map for source in job.sources)
+    if len(set(map(id, maps))) > 1:
+        first = msgspec.structs.replace(first, maps=maps)
+    return [first, *later]
+
+
+def _code_of(step: Step) -> StepCode:
+    partition = None if isinstance(step.partition, TotalOrder) else step.partition
+    return StepCode(map=step.map, reduce=step.reduce, combine=step.combine, partition=partition)
+
+
+def _functions(job: Job) -> Iterator[tuple[str, Any]]:
+    """Yield the user's functions, each with its key in Job or Step."""
+    yield from ((key, getattr(step, key)) for step in job.chain for key in _KEYS)
+    yield from (("map", source.map) for source in job.sources if source.map is not job.first.map)
+
+
+def _sys_path(job: Job) -> list[str]:
+    """Return directories that workers put before their own sys.path: this program's, and those of the functions."""
+    paths = [os.path.abspath(sys.path[0] or ".")] if sys.path else []
+    for _, function in _functions(job):
+        module = sys.modules.get(getattr(function, "__module__", None) or "")
+        file = getattr(module, "__file__", None)
+        if module is None or file is None or module.__name__ == "__main__":
+            continue
+        root = os.path.dirname(os.path.abspath(file))
+        for _ in range(module.__name__.count(".") + (os.path.basename(file) == "__init__.py")):
+            root = os.path.dirname(root)
+        paths.append(root)
+    installed = {os.path.abspath(path) for path in sys.path if path.endswith(("site-packages", "dist-packages"))}
+    return [path for path in dict.fromkeys(paths) if path not in installed and os.path.isdir(path)]
+
+
+def _unpicklable(job: Job, error: Exception) -> SpecError:
+    """Return an error that names the function that cannot be pickled, and the variable in it that is the reason."""
+    from jobrunner.functions.user_function import function_name
+
+    for key, function in _functions(job):
+        reason = _pickling_error(function)
+        if reason is None:
+            continue
+        culprit = next((name for name, value in _variables(function) if _pickling_error(value) is not None), None)
+        detail = f" (it refers to {culprit!r})" if culprit else ""
+        name = function_name(function)
+        return SpecError(f"{key}: function {name} cannot be sent to workers{detail}: {reason}", function=name)
+    return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")
+
+
+def _pickling_error(value: Any) -> str | None:
+    """Return why `value` cannot be pickled, or None if it can."""
+    try:
+        pickle_code(value)
+    except Exception as error:
+        return " ".join(f"{type(error).__name__}: {error}".split())
+    return None
+
+
+def _variables(function: Any) -> Iterator[tuple[str, Any]]:
+    """Yield names and values: the globals and closure variables of a function, or the attributes of an object."""
+    with contextlib.suppress(TypeError, ValueError):
+        variables = inspect.getclosurevars(function)
+        yield from {**variables.globals, **variables.nonlocals}.items()
+        return
+    yield from getattr(function, "__dict__", {}).items()

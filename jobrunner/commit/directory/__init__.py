@@ -1,0 +1,1 @@
+"""The output committer for file systems that can rename a directory atomically, including HDFS."""

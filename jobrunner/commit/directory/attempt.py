@@ -1,0 +1,169 @@
+"""Output files of one attempt, in a directory of its own on a file system. Runs in slot processes.
+
+    open_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; never opened again
+                                               └──► discard()                 nothing is left
+
+An attempt writes only to its own directory. The publisher moves the files of the winners from there.
+"""
+
+import contextlib
+import os
+from types import TracebackType
+
+from jobrunner.checksum import crc32
+from jobrunner.commit.directory.disk import Disk, SinkLike
+from jobrunner.commit.directory.paths import StagingPaths, is_part_name, staged_name
+from jobrunner.commit.directory.staging import staging_gone
+from jobrunner.errors import Refused
+from jobrunner.failpoints import failpoint
+from jobrunner.protocol.values import OutputFile
+
+_BUFFER_BYTES = 1 << 18  # Size of one write call. Larger pieces are written without a copy.
+
+
+class OutputWriter:
+    """Writes a new file, counts its bytes and computes its checksum. The caller sets `records`, `types` and `schema`.
+
+    Libraries can use it as a binary stream: write, flush, tell, close.
+    """
+
+    def __init__(self, sink: SinkLike, name: str) -> None:
+        self.name = name
+        self.records = 0
+        self.types = self.schema = ""  # See OutputFile.
+        self.bytes = 0
+        self.closed = False
+        self._sink = sink
+        self._buffer = bytearray()
+        self._crc = 0
+
+    def write(self, data: bytes | bytearray | memoryview, records: int = 0) -> int:
+        """Append `data`, which holds `records` whole records. Return the length of `data` in bytes."""
+        view = memoryview(data).cast("B")
+        self.records += records
+        self.bytes += len(view)
+        if len(view) >= _BUFFER_BYTES:
+            self.flush()
+            self._crc = crc32(view, self._crc)
+            self._sink.write(view)
+            return len(view)
+        self._buffer += view
+        if len(self._buffer) >= _BUFFER_BYTES:
+            self.flush()
+        return len(view)
+
+    def flush(self) -> None:
+        """Write the buffer to the file, without a sync."""
+        if self._buffer:
+            self._crc = crc32(self._buffer, self._crc)
+            with memoryview(self._buffer) as view:
+                self._sink.write(view)
+            self._buffer.clear()
+
+    def tell(self) -> int:
+        return self.bytes
+
+    def writable(self) -> bool:
+        return True
+
+    def sync(self) -> None:
+        """Make the content durable, but not the file's name."""
+        self.flush()
+        self._sink.sync()
+
+    def close(self) -> None:
+        """Write the buffer and close the file, without a sync. Safe to repeat."""
+        if not self.closed:
+            try:
+                self.flush()
+            finally:
+                self.abandon()
+
+    def abandon(self) -> None:
+        """Close the file and drop the buffer. Safe to repeat."""
+        if not self.closed:
+            self.closed = True
+            self._buffer = bytearray()  # After a failed write, a memoryview may still lock the old buffer.
+            self._sink.close()
+
+    def describe(self, output: str) -> OutputFile:
+        checksum = f"crc32:{self._crc:08x}"
+        return OutputFile(output, self.name, self.records, self.bytes, checksum, self.types, self.schema)
+
+
+class AttemptOutput:
+    """The files of one attempt. Leaving the context discards them, unless they were sealed."""
+
+    def __init__(self, paths: StagingPaths, path: str, disk: Disk, *, hides_parts: bool) -> None:
+        self.path = path
+        self._hides_parts = hides_parts
+        self._paths = paths
+        self._disk = disk
+        self._writers: dict[str, tuple[str, OutputWriter]] = {}
+        self._is_sealed = False
+
+    def create(self, file_name: str, output: str = "main") -> OutputWriter:
+        """Create a file of the named output. Raises StageGone if the staging directory is gone."""
+        assert not self._is_sealed and is_part_name(file_name), file_name
+        try:
+            sink = self._disk.open_new(os.path.join(self.path, staged_name(file_name, is_hidden=self._hides_parts)))
+        except FileNotFoundError as error:
+            raise staging_gone(self._paths, self._disk) from error
+        writer = OutputWriter(sink, file_name)
+        self._writers[file_name] = (output, writer)
+        return writer
+
+    def seal(self) -> list[OutputFile]:
+        """Close all files and make them durable, with their names. Nobody writes to them afterwards.
+
+        Raises OSError if the disk fails, StageGone if the staging directory is gone.
+        """
+        for _, writer in self._writers.values():
+            writer.flush()
+        failpoint("commit.attempt.written")
+        for _, writer in self._writers.values():
+            writer.sync()
+            writer.close()
+        try:
+            self._disk.sync_directory(self.path)
+            self._disk.sync_directory(self._paths.attempts)
+        except FileNotFoundError as error:
+            raise staging_gone(self._paths, self._disk) from error
+        self._is_sealed = True
+        failpoint("commit.attempt.synced")
+        return [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
+
+    def discard(self) -> None:
+        """Close and delete all files. Allowed after `seal` too, if the attempt has lost. Safe to repeat."""
+        for _, writer in self._writers.values():
+            with contextlib.suppress(OSError):
+                writer.abandon()
+        self._disk.remove_tree(self.path)
+
+    def __enter__(self) -> "AttemptOutput":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self._is_sealed:
+            self.discard()
+
+
+def open_attempt(
+    paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int, hides_parts: bool
+) -> AttemptOutput:
+    """Make the attempt's directory.
+
+    Raises Refused if the directory exists: the attempt ran before, and no path is written twice. Raises StageGone if
+    the staging directory is gone, and does not make it again.
+    """
+    path = paths.attempt(partition=partition, attempt=attempt, token=token)
+    try:
+        disk.claim(path)
+    except FileExistsError as error:
+        raise Refused(f"{path} exists: this attempt has run before") from error
+    except FileNotFoundError as error:
+        raise staging_gone(paths, disk) from error
+    failpoint("commit.attempt.mkdir")
+    return AttemptOutput(paths, path, disk, hides_parts=hides_parts)

@@ -1,0 +1,140 @@
+"""Checks of a local output before a job is submitted. They run in the client, because masters never open a user's URL.
+
+They only spare the user a long wait. The path lock and the rename that publishes the output decide.
+"""
+
+import fnmatch
+import glob
+import os
+from collections.abc import Iterable, Sequence
+
+from jobrunner.commit.directory.disk import PosixDisk
+from jobrunner.commit.directory.paths import SUCCESS, staging_paths
+from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
+from jobrunner.errors import SpecError
+from jobrunner.ids import job_id_from_number
+from jobrunner.spec.plan_values import IfExists
+from jobrunner.storage.urls import is_local, is_text, local_path
+
+_ANY_JOB = job_id_from_number(0)  # For the length of paths: all job ids have the same length.
+
+
+def canonical_output(url: str) -> str:
+    """Return the absolute path of an output directory, with links resolved. Raises SpecError if it is not local."""
+    path = local_path(url, "output")
+    if not path or "\0" in path:
+        raise SpecError(f"output: {url!r} is not the path of a directory")
+    output = os.path.realpath(path)
+    if not is_text(output):
+        raise SpecError(f"output: the path {output!a} is not UTF-8")
+    return output
+
+
+def check_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> str:
+    """Return the output's canonical URL if a job may write there now. Otherwise raise SpecError with one line.
+
+    `inputs` are files, directories, globs and URLs, as the user named them or as they were listed.
+    """
+    output = canonical_output(url)
+    staging_paths(output, _ANY_JOB)
+    _check_inputs(output, inputs)
+    _check_parent(output)
+    _check_above(output)
+    _check_existing(output, if_exists)
+    return output
+
+
+def _inspect(path: str) -> OutputState:
+    try:
+        return inspect_output(path, PosixDisk())
+    except OSError as error:
+        raise SpecError(f"output: cannot look at {path}: {error.strerror}") from error
+
+
+def _check_existing(output: str, if_exists: IfExists) -> None:
+    if os.path.lexists(output) and not os.path.isdir(output):
+        raise SpecError(f"output: {output} is a file; expected a directory that is absent or empty")
+    if os.path.ismount(output):  # No rename can put another directory there.
+        raise SpecError(f"output: {output} is a mount point, which cannot be replaced; name a directory below it")
+    current = _inspect(output)
+    if current.job is not None and if_exists == "replace":
+        if not os.access(output, os.W_OK | os.X_OK):
+            raise SpecError(f"output: no permission to write in {output}, which is needed to replace it")
+        refuse_foreign_files(find_foreign_files(output, PosixDisk()), output)
+        return
+    if current.is_free:
+        return
+    if current.job is not None:
+        exists = f"{output} exists (the output of {current.job})"
+        raise SpecError(f"output: {exists}; name another, or use --if-exists replace")
+    hint = "; --if-exists replace replaces only outputs of jobrunner" if if_exists == "replace" else ""
+    raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
+
+
+def refuse_foreign_files(names: Sequence[str], output: str) -> None:
+    """Raise SpecError if there are files in an output that its manifest does not list."""
+    if names:
+        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+        raise SpecError(
+            f"output: {output} holds {names[0]}{more}, which no job wrote there and --if-exists replace would delete; "
+            "move it away, or name another output"
+        )
+
+
+def _check_parent(output: str) -> None:
+    above = os.path.dirname(output)
+    while not os.path.lexists(above):
+        above = os.path.dirname(above)
+    if not os.path.isdir(above):
+        raise SpecError(f"output: {above} is a file; {output} cannot be made below it")
+    if not os.access(above, os.W_OK | os.X_OK):
+        raise SpecError(f"output: no permission to write in {above}")
+
+
+def _check_above(output: str) -> None:
+    """Refuse an output inside another output: replacing the outer one would delete it."""
+    above = os.path.dirname(output)
+    while above != os.path.dirname(above):
+        if os.path.lexists(os.path.join(above, SUCCESS)) and (job := _inspect(above).job) is not None:
+            raise SpecError(f"output: {output} is inside {above}, the output of {job}; name a directory outside")
+        above = os.path.dirname(above)
+
+
+def _check_inputs(output: str, inputs: Iterable[str]) -> None:
+    for url in inputs:
+        if not is_local(url):
+            continue
+        path = local_path(url, "output")
+        if glob.has_magic(path) and not os.path.lexists(path):
+            _check_glob(output, path, url)
+            continue
+        path = os.path.realpath(path)
+        if path == output:
+            raise SpecError(f"output: {output} is also an input")
+        if _is_inside(output, path):
+            raise SpecError(f"output: {output} is inside the input {url}: the next run would read it")
+        if _is_inside(path, output):
+            raise SpecError(f"output: the input {url} is inside {output}")
+
+
+def _check_glob(output: str, path: str, url: str) -> None:
+    """Refuse an output that a pattern certainly matches. Only a listing can tell the rest."""
+    path = os.path.abspath(path)
+    prefix = _fixed_prefix(path)
+    fixed = os.path.realpath(prefix)
+    pattern = os.path.join(fixed, os.path.relpath(path, prefix))
+    if _is_inside(fixed, output) or fixed == output:
+        raise SpecError(f"output: the input {url} is inside {output}")
+    if fnmatch.fnmatchcase(output, pattern) or ("**" in path and _is_inside(output, fixed)):
+        raise SpecError(f"output: {output} matches the input {url}: the next run would read it")
+
+
+def _fixed_prefix(path: str) -> str:
+    """Return the directory above the first component with a wildcard."""
+    while glob.has_magic(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def _is_inside(path: str, directory: str) -> bool:
+    return path.startswith(directory.rstrip("/") + "/")

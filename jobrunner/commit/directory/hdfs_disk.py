@@ -1,0 +1,167 @@
+"""File operations of a commit on HDFS and similar systems, whose renames are atomic but differ from POSIX.
+
+The differences, and what this module does about them:
+
+- A rename to an existing directory may move into it, report success without doing anything, or fail after it has
+  succeeded. So each rename is checked afterwards, and one that moved into a directory is undone (storage/hdfs.py).
+- A file does not replace another one. COMMIT.json and _SUCCESS are always written with the same content, so the first
+  one may stay.
+- A directory is made with all missing directories above it. So a late attempt can leave an empty staging directory,
+  which `jobrunner gc` deletes. It cannot publish, because only the first instance has `final`, and that is gone.
+- A closed file is as durable as the store promises, so there is nothing to sync.
+
+`refuses`: the store refuses to rename a directory to an existing one, as a probe has shown. Only then may an output be
+replaced. Elsewhere a publisher that wakes up late would move the new output away.
+"""
+
+import errno
+import os
+import posixpath
+import stat
+import uuid
+
+from jobrunner.commit.directory.disk import SinkLike, fill
+from jobrunner.errors import CommitRefused
+from jobrunner.storage.hdfs import FileStatus, RenameResult, Tree, rename_and_check
+from jobrunner.storage.object_store import to_os_error
+
+_TRIES = 3  # For a rename that reports success and has no effect.
+_MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}
+
+
+class RenameDisk:
+    """A Disk on a Tree."""
+
+    must_verify = True
+
+    def __init__(self, tree: Tree, *, refuses: bool) -> None:
+        self._tree = tree
+        self._refuses = refuses
+
+    def mkdir(self, path: str) -> None:
+        self._need_parent(path)
+        if self._tree.info(path) is not None:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+        self._tree.make(path)
+
+    def claim(self, path: str) -> None:
+        """Rename a directory of a unique name, because only one such rename succeeds."""
+        self._need_parent(path)
+        drawn = uuid.uuid4().hex
+        mine = f"{posixpath.dirname(path)}/.{drawn}"
+        self._tree.make(f"{mine}/{drawn}")
+        try:
+            self.rename(mine, path)
+        except OSError as error:
+            self._tree.delete(mine)
+            if error.errno == errno.ENOTEMPTY:
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path) from error
+            raise
+
+    def make_parents(self, path: str) -> None:
+        self._tree.make(path)
+
+    def rename(self, source: str, target: str) -> None:
+        if not self._refuses:
+            self._make_way(source, target)
+        for _ in range(_TRIES):  # Safe to repeat: the source exists only once.
+            result = rename_over_empty(self._tree, source, target)
+            if result is not RenameResult.NOTHING:
+                break
+        if result is RenameResult.GONE:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
+        if result is RenameResult.NOTHING:
+            raise OSError(errno.EAGAIN, "the rename was answered, and had no effect", target)
+        if result is RenameResult.INSIDE and self._refuses:
+            message = f"{target}: a rename moved into a directory that exists, although the store refused that before"
+            raise CommitRefused(message, url=target)
+        if result is not RenameResult.DONE:
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
+
+    def rename_record(self, source: str, target: str) -> None:
+        try:
+            self.rename(source, target)
+        except OSError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
+            self._tree.delete(source)  # The target exists and has the same content.
+
+    def write_new(self, path: str, data: bytes) -> None:
+        fill(self.open_new(path), data)
+
+    def open_new(self, path: str) -> SinkLike:
+        self._need_parent(path)
+        return TreeSink(self._tree, path)
+
+    def read(self, path: str) -> bytes:
+        entry = self._tree.info(path)
+        if entry is not None and entry.is_directory:
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+        return self._tree.read(path)
+
+    def list(self, path: str) -> list[str]:
+        return self._tree.list(path)
+
+    def stat(self, path: str) -> os.stat_result | None:
+        entry = self._tree.info(path)
+        return None if entry is None else _stat_result(entry)
+
+    def sync_directory(self, path: str) -> None:
+        if self._tree.info(path) is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+
+    def remove_tree(self, path: str) -> None:
+        self._tree.delete(path)
+
+    def _need_parent(self, path: str) -> None:
+        parent = posixpath.dirname(path)
+        if self._tree.info(parent) is None:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), parent)
+
+    def _make_way(self, source: str, target: str) -> None:
+        """Delete an empty target, and refuse any other. So a rename moves into a directory only if that appears between
+        this check and the rename."""
+        entry = self._tree.info(target)
+        if entry is None or self._tree.info(source) is None:
+            return
+        if not (entry.is_directory and not self._tree.list(target) and self._tree.delete_empty(target)):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
+
+
+def rename_over_empty(tree: Tree, source: str, target: str) -> RenameResult:
+    """Rename a path. As on POSIX, a directory replaces an empty one."""
+    result = rename_and_check(tree, source, target)
+    if result is not RenameResult.OCCUPIED:
+        return result
+    try:
+        is_free = not tree.list(target) and tree.delete_empty(target)
+    except OSError:
+        return result
+    return rename_and_check(tree, source, target) if is_free else result
+
+
+class TreeSink:
+    """A file that is being written. `sync` closes it, because only a closed file is whole."""
+
+    def __init__(self, tree: Tree, path: str) -> None:
+        self._path = path
+        self._file = tree.write(path)
+
+    def write(self, data: memoryview) -> None:
+        try:
+            self._file.write(bytes(data))
+        except Exception as error:
+            raise to_os_error(error, self._path) from error
+
+    def sync(self) -> None:
+        self.close()
+
+    def close(self) -> None:
+        try:
+            self._file.close()
+        except Exception as error:
+            raise to_os_error(error, self._path) from error
+
+
+def _stat_result(entry: FileStatus) -> os.stat_result:
+    return os.stat_result((_MODES[entry.is_directory], 0, 0, 1, 0, 0, entry.bytes, 0, 0, 0))

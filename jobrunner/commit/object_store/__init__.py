@@ -1,0 +1,1 @@
+"""The output committer for object stores, which have no atomic rename."""

@@ -1,0 +1,129 @@
+"""Output files of one attempt on an object store: durable, but not yet released. Runs in slot processes.
+
+    open_store_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; a publisher releases them
+                           <file>.begun                   sealed.json
+
+An attempt never releases its files, so the files of a loser never become visible.
+`<file>.begun` is written before the first byte of a file, so that others can withdraw what a killed attempt has left.
+"""
+
+import contextlib
+import uuid
+from types import TracebackType
+
+import msgspec
+
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.paths import hidden_name, is_part_name
+from jobrunner.commit.object_store.paths import StorePaths
+from jobrunner.errors import Refused, StageGone
+from jobrunner.failpoints import failpoint
+from jobrunner.protocol.values import OutputFile
+from jobrunner.storage.object_store import ObjectStore, Sink, Staged
+from jobrunner.storage.urls import shown_url
+
+JOB, TOKEN = "jr-job", "jr-token"  # Metadata of each file: the job and the attempt that wrote it.
+
+_encode = msgspec.json.Encoder(order="deterministic").encode
+_staged = msgspec.json.Decoder(Staged)
+_sealed = msgspec.json.Decoder(dict[str, Staged])
+
+
+class StoreAttempt:
+    """The files of one attempt. Leaving the context discards them, unless they were sealed."""
+
+    def __init__(
+        self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
+    ) -> None:
+        self._paths, self._store, self._hides_parts = paths, store, hides_parts
+        self._partition, self._attempt, self._token = partition, attempt, token
+        self._writers: dict[str, tuple[str, OutputWriter, Sink]] = {}
+        self._is_sealed = False
+
+    def create(self, file_name: str, output: str = "main") -> OutputWriter:
+        """Create a file of the named output."""
+        assert not self._is_sealed and is_part_name(file_name), file_name
+        name = hidden_name(file_name) if self._hides_parts else file_name
+        source = f"{self._paths.data(**self._identity)}/{name}"
+        metadata = {JOB: self._paths.job, TOKEN: str(self._token)}
+        sink = self._store.stage(self._paths.part(file_name), source, metadata)
+        self._store.put(f"{self._paths.attempt(**self._identity)}/{name}.begun", _encode(sink.staged))
+        writer = OutputWriter(sink, file_name)
+        self._writers[file_name] = (output, writer, sink)
+        failpoint("commit.attempt.mkdir")
+        return writer
+
+    def seal(self) -> list[OutputFile]:
+        """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
+        for _, writer, _ in self._writers.values():
+            writer.flush()
+        failpoint("commit.attempt.written")
+        for _, writer, _ in self._writers.values():
+            writer.sync()
+            writer.close()
+        staged = {name: sink.staged for name, (_, _, sink) in self._writers.items()}
+        self._store.put(self._paths.sealed(**self._identity), _encode(staged))
+        self._is_sealed = True
+        failpoint("commit.attempt.synced")
+        return [writer.describe(output) for _, (output, writer, _) in sorted(self._writers.items())]
+
+    def discard(self) -> None:
+        """Withdraw and delete all files. Allowed after `seal` too, if the attempt has lost. Safe to repeat."""
+        for _, writer, sink in self._writers.values():
+            with contextlib.suppress(OSError):
+                writer.abandon()
+            self._store.withdraw(sink.staged)
+        discard_attempt(self._paths, self._store, **self._identity)
+
+    @property
+    def _identity(self) -> dict[str, int]:
+        return {"partition": self._partition, "attempt": self._attempt, "token": self._token}
+
+    def __enter__(self) -> "StoreAttempt":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self._is_sealed:
+            with contextlib.suppress(OSError):  # The first error matters more, and clean-up deletes the rest.
+                self.discard()
+
+
+def open_store_attempt(
+    paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
+) -> StoreAttempt:
+    """Begin an attempt. Raises StageGone if the job is over, Refused if this attempt has run before."""
+    if store.head(paths.marker) is None:
+        raise StageGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
+    claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
+    data = uuid.uuid4().hex.encode()
+    if not store.create(claim, data) and store.read(claim)[0] != data:
+        raise Refused(f"{claim} exists: this attempt has run before")
+    return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token, hides_parts=hides_parts)
+
+
+def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:
+    """Delete the files of an attempt that has lost or died. Never call this for a winner. Safe to repeat."""
+    identity = {"partition": partition, "attempt": attempt, "token": token}
+    notes = store.list_files(paths.attempt(**identity))
+    withdraw_begun(store, notes)
+    for path in [*store.list_files(paths.data(**identity)), *notes]:
+        store.delete(path)
+
+
+def withdraw_begun(store: ObjectStore, notes: list[str]) -> None:
+    """Withdraw the files that the `.begun` notes among these paths describe. Nobody can release them any more."""
+    for path in notes:
+        if path.endswith(".begun"):
+            with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
+                staged = _staged.decode(store.read(path)[0])
+                if staged.target != staged.source:  # Otherwise the file has its final path, and may count.
+                    store.withdraw(staged)
+
+
+def read_sealed(
+    paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
+) -> dict[str, Staged]:
+    """Return the staged files of an attempt by name. Raises FileNotFoundError if it never sealed, or is cleaned up."""
+    return _sealed.decode(store.read(paths.sealed(partition=partition, attempt=attempt, token=token))[0])

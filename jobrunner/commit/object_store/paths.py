@@ -1,0 +1,115 @@
+"""Paths of a job's output and of its staging files on an object store, where names are flat. Pure functions.
+
+<output>/part-00000.txt                      winners' files, if the store can release them (`multipart`, `move`)
+<output>/_SUCCESS                            the manifest; the output counts from the moment that this file exists
+<output>/_jobrunner/LOCK                     the job that may release files here now (publish.py)
+<output>/_jobrunner/<job>/                   staging files; readers skip names that begin with `_`
+    SUBMITTED                                the sentinel: only who finds it sees the same store as the submitter
+    STAGE.json                               what set-up reserved; a step that does not find this file is late
+    attempts/<partition>-<attempt>-<token>/  `claim`; `<file>.begun`, to withdraw a file; `sealed.json`, to release it
+    data/<partition>-<attempt>-<token>/      files with hidden names, until they move; with `manifest` they stay here
+    COMMIT.json                              the winners
+    REPLACED.json                            manifest of the output that this job replaces
+    SUCCESS                                  _SUCCESS before it is moved
+"""
+
+import msgspec
+
+from jobrunner.commit.directory.paths import SUCCESS, attempt_directory, hidden_name
+from jobrunner.errors import SpecError
+from jobrunner.ids import JobId, parse_job_id
+from jobrunner.protocol.worker import Winner
+from jobrunner.storage.urls import refuse_password, shown_url
+
+ROOT = "_jobrunner"
+
+
+class StorePaths(msgspec.Struct, frozen=True):
+    """All paths of one job's commit. `output` is the path that fsspec uses, `url` the canonical URL."""
+
+    url: str
+    output: str
+    job: JobId
+
+    @property
+    def root(self) -> str:
+        return f"{self.output}/{ROOT}"
+
+    @property
+    def lock(self) -> str:
+        return f"{self.root}/LOCK"
+
+    @property
+    def staging(self) -> str:
+        return f"{self.root}/{self.job}"
+
+    @property
+    def sentinel(self) -> str:
+        return f"{self.staging}/SUBMITTED"
+
+    @property
+    def marker(self) -> str:
+        return f"{self.staging}/STAGE.json"
+
+    @property
+    def record(self) -> str:
+        return f"{self.staging}/COMMIT.json"
+
+    @property
+    def replaced(self) -> str:
+        return f"{self.staging}/REPLACED.json"
+
+    @property
+    def staged_success(self) -> str:
+        return f"{self.staging}/SUCCESS"
+
+    @property
+    def success(self) -> str:
+        return f"{self.output}/{SUCCESS}"
+
+    @property
+    def attempts(self) -> str:
+        return f"{self.staging}/attempts"
+
+    def part(self, name: str) -> str:
+        return f"{self.output}/{name}"
+
+    def attempt(self, *, partition: int, attempt: int, token: int) -> str:
+        return f"{self.attempts}/{attempt_directory(partition=partition, attempt=attempt, token=token)}"
+
+    def data(self, *, partition: int, attempt: int, token: int) -> str:
+        return f"{self.staging}/data/{attempt_directory(partition=partition, attempt=attempt, token=token)}"
+
+    def sealed(self, *, partition: int, attempt: int, token: int) -> str:
+        return f"{self.attempt(partition=partition, attempt=attempt, token=token)}/sealed.json"
+
+    def of(self, job: JobId) -> "StorePaths":
+        """Return the paths of another job at the same output."""
+        return StorePaths(self.url, self.output, job)
+
+
+def kept_path(job: JobId, winner: Winner, file: str, *, is_hidden: bool) -> str:
+    """Return the final path of a file of a `manifest` output, relative to the output."""
+    directory = attempt_directory(partition=winner.partition, attempt=winner.attempt, token=winner.token)
+    return f"{ROOT}/{job}/data/{directory}/{hidden_name(file) if is_hidden else file}"
+
+
+def check_store_url(url: str) -> None:
+    """Raise SpecError if no output can be at this canonical URL of a store."""
+    refuse_password(url, "output")
+    path = url.partition("://")[2]
+    if "::" in url or "\0" in url:
+        raise SpecError(f"output: {shown_url(url)} is not the URL of one directory")
+    if "/" not in path:
+        raise SpecError(f"output: {shown_url(url)} is a whole bucket; expected a directory below it")
+    if any(part in ("", ".", "..") for part in path.split("/")[1:]):
+        raise SpecError(f"output: {shown_url(url)} has an empty, `.` or `..` component")
+
+
+def job_of_staging_path(path: str) -> JobId | None:
+    """Return the job that a path below `<output>/_jobrunner/` belongs to, or None."""
+    parts = path.split("/")
+    try:
+        return parse_job_id(parts[parts.index(ROOT) + 1])
+    except (ValueError, IndexError):
+        return None

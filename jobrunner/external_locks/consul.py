@@ -1,0 +1,82 @@
+"""A session at Consul, by the recipe of `consul lock`.
+
+    PREFIX/.lock     a key that the session has acquired, with flags that say what it is
+
+`consul lock -n` makes a semaphore of the same key. It lets several in at once, so a job never shares it.
+"""
+
+import contextlib
+from typing import Any
+
+from consul.exceptions import ACLDisabled, ACLPermissionDenied, NotFound
+from consul.std import Consul
+
+from jobrunner.external_locks.address import GuardAddress
+from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSessionEnded, read_secret
+from jobrunner.ids import JobId
+
+_LOCK_FLAGS = 0x2DDCCBC058A50C18
+
+
+class ConsulSession:
+    def __init__(self, address: GuardAddress, id: str) -> None:
+        (host, port), options = address.hosts[0], address.options
+        self._client = Consul(
+            host, port, read_secret(address) or None, scheme="https" if "ca" in options else "http",
+            verify=options.get("ca"), cert=(options["cert"], options["key"]) if "cert" in options else None,
+            connections_timeout=CALL_S,
+        )  # fmt: skip
+        with _errors():
+            self.id = id or self._client.session.create("jobrunner", ttl=TTL_S)
+
+    def renew(self) -> None:
+        with _errors():
+            try:
+                self._client.session.renew(self.id)
+            except NotFound:
+                raise GuardSessionEnded from None
+
+    def take(self, lock: str, job: JobId) -> str:
+        key = f"{lock}/.lock"
+        with _errors():
+            _, found = self._client.kv.get(key, consistency="consistent")
+            if found is not None and found["Flags"] != _LOCK_FLAGS:
+                return "`consul lock -n`, which uses it as a semaphore"
+            holder = found.get("Session") if found else None
+            if holder == self.id:
+                return ""
+            if holder is None:
+                who = f"jobrunner job {job}"
+                if self._client.kv.put(key, who, acquire=self.id, flags=_LOCK_FLAGS):
+                    return ""
+                return "nobody: Consul keeps it closed for a while after its last holder was lost"
+            _, session = self._client.session.info(holder)
+        value = (found["Value"] or b"").decode(errors="replace")
+        return value or (f"{session['Name']} at {session['Node']}" if session else f"session {holder[:8]}")
+
+    def release(self, lock: str, job: JobId) -> None:
+        """Release the lock, and delete its key if nobody wants it."""
+        key = f"{lock}/.lock"
+        with _errors():
+            _, found = self._client.kv.get(key, consistency="consistent")
+            if found is None or found.get("Session") != self.id:
+                return
+            self._client.kv.put(key, "", release=self.id, flags=_LOCK_FLAGS)
+            _, found = self._client.kv.get(key, consistency="consistent")
+            if found is not None and found.get("Session") is None:
+                self._client.kv.delete(key, cas=found["ModifyIndex"])
+
+    def end(self) -> None:
+        with _errors():
+            self._client.session.destroy(self.id)
+
+    def leave(self) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def _errors() -> Any:
+    try:
+        yield
+    except (ACLDisabled, ACLPermissionDenied):
+        raise GuardError("Consul does not allow it: see the option auth", is_final=True) from None

@@ -1,0 +1,87 @@
+"""A session at etcd, by the recipe of `etcdctl lock`: that of the package `concurrency` of etcd's own client.
+
+NAME/326963a02758b407     a key with the lease's id in hex: the one that was created first has the lock
+"""
+
+import contextlib
+import json
+from typing import Any
+
+import requests
+from etcd3gw.client import Etcd3Client
+from etcd3gw.exceptions import Etcd3Exception
+from etcd3gw.lease import Lease
+
+from jobrunner.external_locks.address import GuardAddress
+from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSessionEnded, read_secret
+from jobrunner.ids import JobId
+
+_FINAL = ("permission denied", "authentication failed", "user name is empty", "authentication is not enabled")
+
+
+class EtcdSession:
+    def __init__(self, address: GuardAddress, id: str) -> None:
+        (host, port), options = address.hosts[0], address.options
+        self._http = http = requests.Session()
+        http.verify = options.get("ca", True)
+        http.cert = (options["cert"], options["key"]) if "cert" in options else None
+        protocol = "https" if "ca" in options else "http"
+        self._client = Etcd3Client(host, port, protocol, timeout=CALL_S, session=http)
+        with _errors():
+            if secret := read_secret(address):
+                user, _, password = secret.partition(":")
+                question = {"name": user, "password": password}
+                answer = self._client.post(self._client.get_url("/auth/authenticate"), json=question)
+                http.headers["Authorization"] = answer["token"]
+            self._lease = Lease(int(id), self._client) if id else self._client.lease(TTL_S)
+        self.id = str(self._lease.id)
+
+    def renew(self) -> None:
+        with _errors():
+            if self._lease.refresh() <= 0:
+                raise GuardSessionEnded
+
+    def take(self, lock: str, job: JobId) -> str:
+        own = self._key(lock)
+        with _errors():
+            line = self._line(lock)
+            if own not in line:
+                self._client.create(own, f"jobrunner job {job}", self._lease)
+                line = self._line(lock)
+        holder = next(iter(line), "")
+        return "" if holder == own else line.get(holder) or f"lease {holder.rpartition('/')[2]}"
+
+    def _line(self, lock: str) -> dict[str, str]:
+        """Return the keys that have or want the lock, in their order, and what their owners say of themselves."""
+        found = self._client.get_prefix(f"{lock}/", sort_order="ascend", sort_target="create")
+        return {one["key"].decode(errors="replace"): value.decode(errors="replace").strip() for value, one in found}
+
+    def _key(self, lock: str) -> str:
+        return f"{lock}/{self._lease.id:x}"
+
+    def release(self, lock: str, job: JobId) -> None:
+        with _errors():
+            self._client.delete(self._key(lock))
+
+    def end(self) -> None:
+        with contextlib.suppress(GuardSessionEnded), _errors():
+            self._lease.revoke()
+        self.leave()
+
+    def leave(self) -> None:
+        self._http.close()
+
+
+@contextlib.contextmanager
+def _errors() -> Any:
+    """Tell errors that time may mend from others. etcd3gw has one class for most of them."""
+    try:
+        yield
+    except Etcd3Exception as error:
+        try:
+            text = json.loads(error.detail_text or "")["message"]
+        except (ValueError, KeyError, TypeError):  # No answer, or none of etcd.
+            raise error from None
+        if "lease not found" in text:
+            raise GuardSessionEnded from None
+        raise GuardError(text, is_final=any(reason in text for reason in _FINAL)) from None

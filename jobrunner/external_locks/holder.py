@@ -1,0 +1,157 @@
+"""Holds the locks of jobs at one guard, in a thread of its own.
+
+    wishes and session, from the log ─► every second: take each lock ─► answers, which the leader compares with the log
+
+The thread has no part in decisions. It says what the guard says, again and again, until the log agrees.
+"""
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.external_locks.address import GuardAddress, parse_guard
+from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSession, GuardSessionEnded
+from jobrunner.external_locks.table import GuardAnswer, GuardLock, GuardState
+from jobrunner.ids import JobId
+
+logger = logging.getLogger(__name__)
+
+_LOOK_S = 1.0
+_CHARS_MAX = 200  # Of what a guard says, such as the name of a lock's holder.
+
+
+def open_session(address: GuardAddress, id: str) -> GuardSession:
+    """Go on with a session. "": begin a new one."""
+    if address.kind == "zookeeper":
+        from jobrunner.external_locks.zookeeper import ZooKeeperSession
+
+        return ZooKeeperSession(address, id)
+    if address.kind == "etcd":
+        from jobrunner.external_locks.etcd import EtcdSession
+
+        return EtcdSession(address, id)
+    from jobrunner.external_locks.consul import ConsulSession
+
+    return ConsulSession(address, id)
+
+
+class GuardReport(msgspec.Struct, frozen=True):
+    """The session that holds the locks, and what the guard says about each of them."""
+
+    session: str
+    answers: list[GuardAnswer] = []
+
+
+class GuardKeeper:
+    """Begins with the first call of `want`. `report` is called in the thread after every look."""
+
+    def __init__(
+        self,
+        guard: str,
+        report: Callable[[GuardReport], None],
+        open_session: Callable[[GuardAddress, str], GuardSession] = open_session,
+    ) -> None:
+        self._address = parse_guard(guard)
+        self._report, self._open = report, open_session
+        self._session: GuardSession | None = None
+        self._wanted: tuple[str, Mapping[JobId, GuardLock]] = ("", {})
+        self._changed = threading.Event()
+        self._stopped = False
+        self._problem, self._answered_at = "", time.monotonic()
+        self._thread = threading.Thread(target=self._run, name=f"guard {self._address.shown}", daemon=True)
+
+    def want(self, session: str, locks: Mapping[JobId, GuardLock]) -> None:
+        """Hold these locks in this session from now on. `locks` must not change later."""
+        self._wanted = session, locks
+        self._changed.set()
+        if not self._thread.ident:  # Not before: it would begin another session.
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Let go of the session soon, without ending it. Do not wait for the thread."""
+        self._stopped = True
+        self._changed.set()
+
+    def _run(self) -> None:
+        while not self._stopped:
+            self._changed.clear()
+            report = self.look(*self._wanted)
+            if not self._stopped:
+                self._report(report)
+                self._changed.wait(_LOOK_S)
+        self._leave()
+
+    def look(self, id: str, locks: Mapping[JobId, GuardLock]) -> GuardReport:
+        """Ask the guard once for each lock."""
+        try:
+            if self._session is None or (id and self._session.id != id):
+                self._leave()
+                self._session = self._open(self._address, id)
+            if self._session.id != id:
+                return GuardReport(self._session.id)  # The log must know a session before it holds a lock.
+            self._session.renew()
+            report = self._take_all(self._session, locks)
+            self._problem, self._answered_at = "", time.monotonic()
+            return report
+        except GuardSessionEnded:
+            self._leave()
+            return GuardReport("")
+        except Exception as error:  # Each library has its own errors. A later look may succeed.
+            self._leave()
+            return self._failed(error, id, locks)
+
+    def _failed(self, error: Exception, id: str, locks: Mapping[JobId, GuardLock]) -> GuardReport:
+        is_final = isinstance(error, GuardError) and error.is_final
+        has_session = id and time.monotonic() - self._answered_at < TTL_S
+        if not has_session and all(lock.is_over for lock in locks.values()):
+            return GuardReport("", [GuardAnswer(job, None) for job in locks])
+        before = self._problem
+        if isinstance(error, GuardError):
+            self._problem = f"which refuses: {error}"
+        elif not before:  # Otherwise the log would grow while hosts fail in different ways.
+            self._problem = self._explain(error)
+        if self._problem != before:
+            logger.warning("%s: %s", self._address.shown, self._problem)
+        self._address = replace(self._address, hosts=(*self._address.hosts[1:], self._address.hosts[0]))
+        return GuardReport(id, [GuardAnswer(job, GuardState.IN_DOUBT, self._problem, is_final) for job in locks])
+
+    def _explain(self, error: Exception) -> str:
+        """Say why the guard does not answer. What libraries say may be long, or hold a secret."""
+        try:
+            socket.create_connection(self._address.hosts[0], CALL_S).close()
+        except OSError as reason:
+            return f"which cannot be reached: {reason.strerror or reason}"
+        return f"which gives no right answer: {type(error).__name__}"
+
+    def _take_all(self, session: GuardSession, locks: Mapping[JobId, GuardLock]) -> GuardReport:
+        answers, users = [], dict[str, JobId]()
+        for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # First those to release.
+            name = self._address.lock_name(lock.output)
+            if lock.is_over:
+                session.release(name, job)
+                answers.append(GuardAnswer(job, None))
+            elif name in users:  # Outputs whose names differ only in `/` and `:`. A session has one place in line.
+                answers.append(GuardAnswer(job, GuardState.WAITING, f"held by jobrunner job {users[name]}"))
+            else:
+                users[name] = job
+                holder = " ".join(session.take(name, job).split())[:_CHARS_MAX]
+                state = GuardState.WAITING if holder else GuardState.HELD
+                answers.append(GuardAnswer(job, state, f"held by {holder}" if holder else ""))
+        if users:
+            return GuardReport(session.id, answers)
+        session.end()
+        self._session = None
+        return GuardReport("", answers)
+
+    def _leave(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            try:
+                session.leave()
+            except Exception as error:
+                logger.info("%s: %s", self._address.shown, type(error).__name__)

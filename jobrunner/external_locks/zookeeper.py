@@ -1,0 +1,137 @@
+"""A session at ZooKeeper, by the recipe of kazoo's `Lock`, or with `recipe=curator` of Curator's `InterProcessMutex`.
+
+    PATH/j-...__lock__0000000007     ephemeral and sequential: the lowest number has the lock
+
+The two recipes do not see each other's nodes. We wait for the nodes of both, and of kazoo's read locks.
+"""
+
+import logging
+import re
+import socket
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import AuthFailedError, NoAuthError, NodeExistsError, NoNodeError
+from kazoo.handlers.threading import SequentialThreadingHandler
+
+from jobrunner.external_locks.address import GuardAddress
+from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSessionEnded, read_secret
+from jobrunner.ids import JobId
+
+_NODES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
+_IN_LINE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
+
+logger = logging.getLogger(__name__)
+logger.setLevel(logging.ERROR)  # Below, kazoo tells of each lost connection, and on its lowest level of passwords.
+
+
+class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
+    """Can cut the connection for good. Without this, the client could only end the session, which frees all locks."""
+
+    _is_cut = False
+    _socket: socket.socket | None = None
+
+    def create_connection(self, *args: Any, **options: Any) -> Any:
+        if self._is_cut:
+            raise OSError("cut")
+        self._socket = super().create_connection(*args, **options)
+        return self._socket
+
+    def cut(self) -> None:
+        self._is_cut = True
+        if self._socket is not None:
+            try:
+                self._socket.shutdown(socket.SHUT_RDWR)
+            except OSError:  # It is closed already.
+                pass
+
+
+class ZooKeeperSession:
+    def __init__(self, address: GuardAddress, id: str) -> None:
+        number, _, password = id.partition(":")
+        secret, options = read_secret(address), address.options
+        self._node = _NODES[options.get("recipe", "kazoo")]
+        self._handler = _Handler()
+        self._client = KazooClient(
+            ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts),
+            timeout=TTL_S, client_id=(int(number), bytes.fromhex(password)) if id else None, handler=self._handler,
+            auth_data=[("digest", secret)] if secret else None, use_ssl="ca" in options, ca=options.get("ca"),
+            certfile=options.get("cert"), keyfile=options.get("key"), logger=logger,
+        )  # fmt: skip
+        self._client.start_async().wait(CALL_S)
+        try:
+            self.id = self._current()
+        except Exception:
+            self.leave()
+            raise
+        if id and self.id != id:
+            self.end()
+            raise GuardSessionEnded
+
+    def _current(self) -> str:
+        """Return the session that the client has now. When one ends, kazoo begins another without a word."""
+        if self._client.client_id is None:
+            raise ConnectionError
+        number, password = self._client.client_id
+        return f"{number}:{password.hex()}"
+
+    def _ask(self, call: str, *args: Any, **options: Any) -> Any:
+        """Call a method of the client, and wait for its answer no longer than CALL_S."""
+        if self._current() != self.id:
+            raise GuardSessionEnded
+        try:
+            return getattr(self._client, f"{call}_async")(*args, **options).get(timeout=CALL_S)
+        except (AuthFailedError, NoAuthError):
+            raise GuardError("ZooKeeper does not allow it: see the option auth", is_final=True) from None
+
+    def renew(self) -> None:
+        """The client sends signs of life by itself. Make sure that the server has heard of all that others did."""
+        self._ask("sync", "/")
+
+    def take(self, lock: str, job: JobId) -> str:
+        line = self._line(lock)
+        own = self._own(line, job)
+        if own is None:
+            try:
+                self._ask("create", f"{lock}/{self._node.format(job)}", f"jobrunner job {job}".encode(), ephemeral=True,
+                          sequence=True, makepath=True)  # fmt: skip
+            except NodeExistsError:  # Somebody else has made the path meanwhile.
+                pass
+            line = self._line(lock)
+            own = self._own(line, job)
+        return "" if line and line[0] == own else self._describe(lock, line[0]) if line else "nobody"
+
+    def _own(self, line: list[str], job: JobId) -> str | None:
+        return next((node for node in line if node.startswith(self._node.format(job))), None)
+
+    def _line(self, lock: str) -> list[str]:
+        """Return the nodes that have or want the lock, in their order."""
+        try:
+            found = [(match[1], node) for node in self._ask("get_children", lock) if (match := _IN_LINE.search(node))]
+        except NoNodeError:
+            return []
+        return [node for _, node in sorted(found)]
+
+    def _describe(self, lock: str, node: str) -> str:
+        try:
+            data, status = self._ask("get", f"{lock}/{node}")
+        except NoNodeError:
+            return "somebody who releases it"
+        return data.decode(errors="replace").strip() or f"session {status.owner_session_id:#x}"
+
+    def release(self, lock: str, job: JobId) -> None:
+        """Leave the path: others may be about to use it."""
+        own = self._own(self._line(lock), job)
+        if own is not None:
+            try:
+                self._ask("delete", f"{lock}/{own}")
+            except NoNodeError:
+                pass
+
+    def end(self) -> None:
+        self._client.stop()
+        self._client.close()
+
+    def leave(self) -> None:
+        self._handler.cut()
+        self.end()

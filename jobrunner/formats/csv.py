@@ -1,0 +1,355 @@
+"""Read the rows of CSV files, as dicts or record batches.
+
+A row ends at \\n, \\r\\n or \\r outside of quotes. It belongs to the piece in which it begins, and must end there too.
+So a file that is cut inside a quoted field raises an error. `Csv(multiline=True)` never cuts a file.
+
+Python's `csv` defines what a row is. Arrow is much faster, but accepts any text after a closing quote, and a quote that
+stays open. So Arrow reads only data that both understand alike.
+"""
+
+import csv
+import io
+import re
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+from typing import Any, BinaryIO
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv
+
+from jobrunner.arrow import text_column
+from jobrunner.errors import BadInput
+from jobrunner.formats.encoding import open_text
+from jobrunner.formats.lines import BLOCK_BYTES, BadRecord, BatchReader, LineReader
+from jobrunner.ids import RecordPosition
+from jobrunner.spec.formats import Csv
+from jobrunner.storage.filesystem import open_input, read_exactly
+
+pa.enable_signal_handlers(False)  # Otherwise Arrow catches Ctrl-C while it reads CSV, which a slot does not need.
+csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
+
+_LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
+_CUT = "if a quoted field holds line ends, Csv(multiline=True) reads the file without cutting it"
+
+
+class _Progress(msgspec.Struct):
+    """The values that decoding a block of lines changes."""
+
+    is_header_due: bool = False  # The row with the column names is still to come.
+    skipped: int = 0  # Rows of the block up to the row with the column names.
+    rest: int = 0  # Bytes at the end of the block that belong to an incomplete row.
+
+
+class _CsvReaderBase(LineReader):
+    """Common code of both CSV readers. Set `shape` first."""
+
+    shape = Csv()
+    _progress: _Progress
+    _names: tuple[str, ...] = ()
+    _named = ""  # The file that `_names` belongs to.
+    _started = 0  # Where the piece begins.
+    _is_last = False  # No more lines of the piece follow.
+    _has_torn_row = False  # A row of the piece was left out because of its quotes.
+
+    def position(self, record: int) -> RecordPosition:
+        """Return the position of a row. This parses the block again, so it is only for reports."""
+        lines = _LINE.findall(self._data)
+        rows = csv.reader(io.StringIO(self._text.keep(self._data)[0], newline=""), **self._dialect())
+        keeps_blank, begins, left = len(self._columns()) == 1, 0, self._progress.skipped + record
+        try:
+            for row in rows:
+                if row or keeps_blank:
+                    left -= 1
+                if left < 0:
+                    break
+                begins = rows.line_num
+        except csv.Error:  # This is the row in question.
+            pass
+        return RecordPosition(self.url, self._offset + sum(map(len, lines[:begins])))
+
+    def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
+        """Yield whole lines. If the last row of a block is incomplete, yield its lines again with the next block."""
+        self._started, self._is_last, self._has_torn_row = start, False, False
+        self._progress = _Progress(is_header_due=start == 0 and self.shape.has_header)
+        held: list[bytes] = []
+        held_bytes = wanted = 0
+        for data in super()._whole_lines(file, size, start, end):
+            held.append(data)
+            held_bytes += len(data)
+            if held_bytes < wanted:
+                continue
+            data = b"".join(held)
+            self._progress.rest = 0
+            yield data
+            held_bytes = self._progress.rest
+            held = [data[-held_bytes:]] if held_bytes else []
+            wanted = 2 * held_bytes  # So that a long row is not parsed again for each of its blocks.
+            self._offset -= held_bytes
+            if held_bytes > self._line_bytes_max:
+                self._refuse_long_line(self._offset)
+        if held:
+            self._is_last = True
+            yield b"".join(held)
+
+    def _columns(self) -> tuple[str, ...]:
+        """Return the column names of the current file.
+
+        Raises BadInput if its first row names a column twice, or spells a column of `shape.types` differently.
+        """
+        if self.shape.columns:
+            return self.shape.columns
+        if self._named != self.url:
+            row = self._first_row()
+            self._names = tuple(row) if self.shape.has_header else tuple(f"f{number}" for number in range(len(row)))
+            if len(set(self._names)) < len(self._names):
+                raise BadInput(f"{self.url}: the first line names a column twice", url=self.url, offset=0)
+            self._refuse_misspelt_types()
+            self._named = self.url
+        return self._names
+
+    def _refuse_misspelt_types(self) -> None:
+        """A file may lack a column that other files have. But under another spelling, the column would stay text."""
+        untyped = {_letters(name): name for name in self._names if name not in self.shape.types}
+        for name in self.shape.types:
+            if name not in self._names and (found := untyped.get(_letters(name))):
+                why = f"Csv(types=...) names {name!r}, but the file spells it {found!r}; add that spelling to the types"
+                raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
+
+    def _first_row(self) -> list[str]:
+        """Return the first row that is not blank. It may be longer than a block."""
+        with open_input(self.url) as file:
+            text = open_text(file, self.url, encoding=self._encoding)
+            data = text.ahead
+            while True:
+                block = read_exactly(text.file, max(BLOCK_BYTES, len(data)))
+                data += block
+                lines = io.StringIO(text.keep(data)[0], newline="")
+                rows = csv.reader(lines, **{**self._dialect(), "strict": False})
+                first = next(filter(None, rows), [])
+                if not block or next(lines, None) is not None:
+                    return first
+                if len(data) > self._line_bytes_max:
+                    self._refuse_long_line(0)
+
+    def _dialect(self) -> dict[str, Any]:
+        shape = self.shape
+        return {
+            "delimiter": shape.delimiter,
+            "quotechar": shape.quote or None,
+            "quoting": csv.QUOTE_MINIMAL if shape.quote else csv.QUOTE_NONE,
+            "escapechar": shape.escape or None,
+            "strict": True,
+        }
+
+    def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
+        """Return rows with as many fields as there are column names. Raises BadInput."""
+        shape, width, progress = self.shape, len(self._columns()), self._progress
+        progress.skipped = 0
+        if self._has_torn_row and not self._lines_are_rows():
+            raise self._no_row(0, "it has a quote too many or too few, after a row that was left out for its quotes")
+        if (shape.quote and shape.quote in text) or (shape.escape and shape.escape in text):
+            rows = self._split_quoted(text)
+        else:
+            if "\r" in text:
+                text = text.replace("\r\n", "\n").replace("\r", "\n")
+            delimiter = shape.delimiter
+            rows = [line.split(delimiter) if line else [] for line in text.removesuffix("\n").split("\n") if text]
+        if progress.is_header_due and any(rows):
+            header = next(number for number, row in enumerate(rows) if row)
+            progress.skipped, progress.is_header_due = header + 1 if width == 1 else 1, False
+            del rows[: header + 1]
+        if not all(rows):
+            rows = [row or [""] for row in rows] if width == 1 else list(filter(None, rows))
+        if set(map(len, rows)) - {width}:
+            return [row if len(row) == width else self._fitted(number, row, width) for number, row in enumerate(rows)]
+        return rows
+
+    def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
+        """Fit a row with more or fewer fields than column names, if `shape.ragged` allows this."""
+        if self.shape.ragged == "fill" and not any(row[width:]):
+            return [*row[:width], *[None] * (width - len(row))]
+        help = f"; {_CUT}" if self._started else ""
+        raise self._bad_row(number, f"{len(row)} fields, expected {width}{help}")
+
+    def _split_quoted(self, text: str) -> list[list[str]]:
+        """Return the rows that `csv` finds, with [] for a blank line. Sets `rest` if the last row is incomplete."""
+        try:
+            return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
+        except csv.Error:
+            pass
+        rows: list[list[str]] = []
+        lines = io.StringIO(text, newline="")
+        reader = csv.reader(lines, **self._dialect())
+        read = 0
+        try:
+            for row in reader:
+                rows.append(row)
+                read = reader.line_num
+        except csv.Error as error:
+            if next(lines, None) is not None or "end of data" not in str(error):
+                help = "; Csv(escape=...) names the character before a quote" if '\\"' in text else ""
+                refusal = self._bad_row if self._lines_are_rows() else self._no_row
+                raise refusal(self._count_records(rows), f"no row of CSV: {error}{help}") from error
+            if self._is_last:
+                raise self._no_row(self._count_records(rows), f"a quoted field does not end; {_CUT}") from error
+            self._progress.rest = sum(map(len, _LINE.findall(self._data)[read:]))
+        return rows
+
+    def _count_records(self, rows: list[list[str]]) -> int:
+        """Count rows without the header and, unless there is only one column, without blank lines."""
+        count = len(rows) if len(self._columns()) == 1 else sum(map(bool, rows))
+        return count - 1 if self._progress.is_header_due and count else count
+
+    def _lines_are_rows(self) -> bool:
+        """True if each line has an even number of quotes, and no line end is escaped.
+
+        Then no row is longer than a line, and even a bad row ends with its line.
+        """
+        quote, escape, data = self.shape.quote.encode(), self.shape.escape.encode(), self._data
+        if escape and escape in data:
+            escaped = re.compile(re.escape(escape) + b"(.)", re.DOTALL)
+            if {b"\r", b"\n"}.intersection(escaped.findall(data)):
+                return False
+            data = escaped.sub(b"", data)
+        return not quote or all(line.count(quote) % 2 == 0 for line in _LINE.findall(data))
+
+    def _record_ends(self, data: bytes) -> list[int]:
+        ends = list(accumulate(map(len, _LINE.findall(data))))
+        rows = csv.reader(io.StringIO(self._text.keep(data)[0], newline=""), **self._dialect())
+        row_ends: list[int] = []
+        try:
+            for _ in rows:
+                row_ends.append(ends[rows.line_num - 1])
+        except csv.Error:
+            if self._lines_are_rows():
+                return ends
+            row_ends.append(len(data))  # The last row is incomplete.
+        return row_ends
+
+    def _leave_out(self, data: bytes, error: BadRecord) -> None:
+        if self._progress.is_header_due:  # Without this row, the next one would be taken for the header.
+            raise error.as_fatal() from error
+        self._has_torn_row |= isinstance(error.__cause__, csv.Error)
+        super()._leave_out(data, error)
+
+    def _no_row(self, number: int, why: str) -> BadInput:
+        """Return the error for a row whose end is unknown. It ends the job, because the next rows may be parts of
+        it."""
+        return self._bad_row(number, why).as_fatal()
+
+    def _bad_row(self, number: int, why: str) -> BadRecord:
+        if self._progress.is_header_due:
+            self._progress.skipped = 1
+        return self._bad(number, why)
+
+    def _typed(self, texts: Any, kind: str) -> Any:
+        """Convert a string column to numbers. Empty text becomes null. Raises ValueError."""
+        trimmed = pc.ascii_trim_whitespace(texts)
+        filled = pc.if_else(pc.equal(trimmed, ""), pa.scalar(None, pa.string()), trimmed)
+        return filled.cast(pa.type_for_alias(kind))
+
+    def _typed_or_bad(self, texts: Any, name: str) -> Any:
+        kind = self.shape.types[name]
+        try:
+            return self._typed(texts, kind)
+        except ValueError as error:
+            first, end = 0, len(texts)
+            while end - first > 1:  # The first bad text is in this range.
+                middle = (first + end) // 2
+                try:
+                    self._typed(texts[first:middle], kind)
+                    first = middle
+                except ValueError:
+                    end = middle
+            text = texts[first : first + 1].cast(pa.binary())[0].as_py().decode("utf-8", "surrogatepass")
+            raise self._bad_row(first, f"column {name}: {text!r:.100} is no {kind}") from error
+
+
+class CsvReader(_CsvReaderBase):
+    """Yields lists of dicts. Values are text, or numbers for columns in `shape.types`."""
+
+    def _decode(self, data: bytes) -> list[Any]:
+        rows, names = self._rows(self._decode_text(data)), self._columns()
+        typed = [name for name in self.shape.types if name in names]
+        if typed and rows:
+            columns = dict(zip(names, zip(*rows, strict=True), strict=True))
+            columns |= {name: self._typed_or_bad(text_column(columns[name]), name).to_pylist() for name in typed}
+            rows = list(zip(*columns.values(), strict=True))
+        return [dict(zip(names, row, strict=True)) for row in rows]
+
+
+class CsvBatchReader(_CsvReaderBase, BatchReader):
+    """Yields record batches. Columns are text, or numbers if they are in `shape.types`."""
+
+    def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        data, names = self._valid(data), self._columns()
+        columns = self._by_arrow(data, names)
+        if columns is None:
+            rows = self._rows(data.decode("utf-8", "surrogatepass"))
+            columns = list(map(text_column, zip(*rows, strict=True)))
+        if columns:
+            typed = [
+                self._typed_or_bad(column, name) if name in self.shape.types else column
+                for name, column in zip(names, columns, strict=True)
+            ]
+            yield pa.RecordBatch.from_arrays(typed, names=list(names))
+
+    def _by_arrow(self, data: bytes, names: Sequence[str]) -> list[Any] | None:
+        """Return columns of text, or None if Arrow might see other rows than `csv`."""
+        shape, progress = self.shape, self._progress
+        if self._has_torn_row or (shape.escape and shape.escape.encode() in data) or not _is_clean(data, shape):
+            return None
+        if progress.is_header_due and data[:1] in (b"\n", b"\r"):
+            return None
+        convert = pa.csv.ConvertOptions(
+            column_types=dict.fromkeys(names, pa.string()), strings_can_be_null=False, check_utf8=False
+        )
+        read = pa.csv.ReadOptions(
+            use_threads=False,
+            block_size=len(data) + 1,
+            column_names=list(names),
+            skip_rows_after_names=progress.is_header_due,
+        )
+        parse = pa.csv.ParseOptions(
+            delimiter=shape.delimiter,
+            quote_char=shape.quote or False,
+            newlines_in_values=True,
+            ignore_empty_lines=len(names) > 1,
+        )
+        try:
+            table = pa.csv.read_csv(pa.BufferReader(data), read, parse, convert)
+        except pa.ArrowInvalid:  # A row has another number of fields. `_rows` decides what to do.
+            return None
+        progress.skipped, progress.is_header_due = int(progress.is_header_due), False
+        return [column.combine_chunks() for column in table.columns]
+
+
+def read_column_names(url: str, shape: Csv, *, encoding: str, line_bytes_max: int) -> tuple[str, ...]:
+    """Return the column names of a file. Raises BadInput, BadCompression, OSError."""
+    reader = CsvReader((), (), errors="replace", line_bytes_max=line_bytes_max, counters={}, encoding=encoding)
+    reader.url, reader.shape = url, msgspec.structs.replace(shape, types={})
+    return reader._columns()
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).casefold()
+
+
+def _is_clean(data: bytes, shape: Csv) -> bool:
+    """True if each quote begins or ends a field, or is doubled inside one, and no quote stays open."""
+    if not shape.quote or shape.quote.encode() not in data:
+        return True
+    codes = np.frombuffer(b"\n" + data + b"\n", np.uint8)
+    quotes = np.flatnonzero(codes == ord(shape.quote))
+    if len(quotes) % 2:
+        return False
+    opening, closing = quotes[0::2], quotes[1::2]
+    ends = np.zeros(256, bool)
+    ends[[10, 13, ord(shape.delimiter)]] = True
+    doubled = opening[1:] == closing[:-1] + 1
+    opens, closes = ends[codes[opening - 1]], ends[codes[closing + 1]]
+    return bool(opens[0] and closes[-1] and (opens[1:] | doubled).all() and (closes[:-1] | doubled).all())

@@ -1,0 +1,288 @@
+"""Read the (key, value) pairs of Hadoop's SequenceFiles.
+
+    header        classes of keys and values, codec, a mark of 16 random bytes
+    segments      records, or one compressed block of records; ff ff ff ff and the mark separate the segments
+
+A segment belongs to the piece in which it begins, so several maps can read a large file.
+Source: Hadoop's SequenceFile.Reader, version 6 of the format.
+"""
+
+import io
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, BinaryIO, cast
+
+import msgspec
+
+from jobrunner.errors import BadInput
+from jobrunner.formats.lines import check_unchanged, open_planned
+from jobrunner.ids import RecordPosition
+from jobrunner.spec.plan_values import InputFile, Piece
+from jobrunner.storage.urls import shown_url
+
+MAGIC = b"SEQ\x06"
+_INT = struct.Struct(">i")
+_ESCAPE = b"\xff\xff\xff\xff"
+_MARK_BYTES = 16
+_BUFFER_BYTES = 1 << 20
+_RECORDS = 4_096  # Records in a list. A compressed block gives one list, whatever its size.
+_CODECS = {
+    "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
+    "SnappyCodec": "snappy", "Lz4Codec": "lz4_hadoop", "ZStandardCodec": "zstd",
+}  # fmt: skip
+
+
+class SequenceHeader(msgspec.Struct, frozen=True):
+    """The header of a file. Classes and codec have no package names."""
+
+    key: str
+    value: str
+    blocks: bool  # Records are compressed together, not each value alone.
+    codec: str  # "" if nothing is compressed.
+    mark: bytes
+    end: int  # Position of the first record.
+
+
+class SequenceReader:
+    """Yields lists of pairs, or record batches. `position` returns the position of the current segment."""
+
+    def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], *, line_bytes_max: int) -> None:
+        self.url = ""
+        self._inputs, self._pieces, self._bytes_max = inputs, pieces, line_bytes_max
+        self._segment = 0
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(self.url, self._segment)
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Raises InputChanged, BadInput, BadCompression, OSError."""
+        for piece in self._pieces:
+            planned = self._inputs[piece.file]
+            self.url, self._segment = planned.url, 0
+            if piece.length:
+                with open_planned(planned) as opened:
+                    file = io.BufferedReader(cast(Any, opened), _BUFFER_BYTES)
+                    try:
+                        yield from self._read(file, piece)
+                    except (EOFError, ValueError, struct.error) as error:
+                        raise self._bad(f"it is damaged or cut off: {error}") from error
+                    finally:
+                        file.detach()
+            check_unchanged(planned)
+
+    def batches(self) -> Iterator[Any]:
+        """Yield record batches with the columns `key` and `value`, none of them empty."""
+        import pyarrow as pa
+
+        from jobrunner.arrow import text_column
+
+        kinds = {
+            str: text_column,
+            int: pa.array,
+            float: pa.array,
+            bool: pa.array,
+            bytes: pa.array,
+            type(None): pa.array,
+        }
+        for pairs in self:
+            columns = [[pair[i] for pair in pairs] for i in range(2)]
+            yield pa.record_batch([kinds[type(column[0])](column) for column in columns], ["key", "value"])
+
+    def _read(self, file: io.BufferedReader, piece: Piece) -> Iterator[list[Any]]:
+        header = read_header(cast(BinaryIO, file))
+        read_key, read_value = (self._reader(name) for name in (header.key, header.value))
+        if piece.start > 0 and not self._find_segment(file, header, piece):
+            return
+        unpack = self._unpacker(header)
+        segments = _blocks if header.blocks else _records
+        for keys, values in segments(file, header, piece.start + piece.length, self, unpack):
+            yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
+
+    def _find_segment(self, file: io.BufferedReader, header: SequenceHeader, piece: Piece) -> bool:
+        """Go to the first segment that begins in the piece. Return False if there is none."""
+        wanted, at, end = _ESCAPE + header.mark, max(piece.start, header.end), piece.start + piece.length
+        file.seek(at)
+        held = b""
+        while at - len(held) < end:
+            block = file.read(_BUFFER_BYTES)
+            if not block:
+                return False
+            held += block
+            at += len(block)
+            index = held.find(wanted)
+            if index >= 0:
+                self._segment = at - len(held) + index
+                file.seek(self._segment)
+                return self._segment < end
+            held = held[1 - len(wanted) :]
+        return False
+
+    def _reader(self, name: str) -> Callable[[bytes], Any]:
+        if name not in WRITABLES:
+            raise self._bad(f"holds {name}, allowed: {', '.join(WRITABLES)}")
+        return WRITABLES[name]
+
+    def _unpacker(self, header: SequenceHeader) -> Callable[[bytes], bytes]:
+        if not header.codec:
+            return bytes
+        if header.codec not in _CODECS:
+            raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(_CODECS)}")
+        from jobrunner.storage.compression import DecompressedFile
+
+        kind, url = _CODECS[header.codec], self.url
+        return lambda data: DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
+
+    def take(self, file: io.BufferedReader, size: int) -> bytes:
+        """Read the bytes of a record, or of a compressed block. Raises EOFError, ValueError, BadInput."""
+        if size < 0:
+            raise ValueError(f"a length of {size}")
+        if size > self._bytes_max:
+            raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {self._bytes_max}")
+        data = file.read(size)
+        if len(data) < size:
+            raise EOFError(f"it ends in a record of {size} bytes")
+        return data
+
+    def begins(self, segment: int) -> None:
+        self._segment = segment
+
+    def _bad(self, why: str) -> BadInput:
+        text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {why}"
+        return BadInput(text, url=self.url, offset=self._segment)
+
+
+_Segments = Iterator[tuple[list[bytes], list[bytes]]]
+
+
+def _records(
+    file: io.BufferedReader, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
+) -> _Segments:
+    """Yield keys and values up to the first segment that begins at `end` or later."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    while head := file.read(_INT.size):
+        length = _INT.unpack(head)[0]
+        if length == -1:
+            segment = file.tell() - _INT.size
+            _check_mark(file, header)
+            if segment >= end:
+                break
+            if keys:
+                yield keys, values
+                keys, values = [], []
+            reader.begins(segment)
+            continue
+        key_length = _INT.unpack(reader.take(file, _INT.size))[0]
+        keys.append(reader.take(file, key_length))
+        values.append(unpack(reader.take(file, length - key_length)))
+        if len(keys) >= _RECORDS:
+            yield keys, values
+            keys, values = [], []
+    if keys:
+        yield keys, values
+
+
+def _blocks(
+    file: io.BufferedReader, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
+) -> _Segments:
+    """Do the same if each segment is a block: the number of records, then lengths and bytes of keys and of values."""
+    while head := file.read(_INT.size):
+        segment = file.tell() - _INT.size
+        if head != _ESCAPE:
+            raise ValueError("no mark before a block")
+        _check_mark(file, header)
+        if segment >= end:
+            return
+        reader.begins(segment)
+        count = _read_vint(file)
+        parts = [unpack(reader.take(file, _read_vint(file))) for _ in range(4)]
+        if count:
+            yield _cut(parts[1], parts[0], count), _cut(parts[3], parts[2], count)
+
+
+def _check_mark(file: io.BufferedReader, header: SequenceHeader) -> None:
+    if file.read(_MARK_BYTES) != header.mark:
+        raise ValueError("another mark than the file's own")
+
+
+def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
+    sizes, at, parts = io.BytesIO(lengths), 0, []
+    for _ in range(count):
+        size = _read_vint(sizes)
+        parts.append(data[at : at + size])
+        at += size
+    if at != len(data):
+        raise ValueError(f"{at} bytes of records in {len(data)}")
+    return parts
+
+
+def read_header(file: BinaryIO) -> SequenceHeader:
+    """Read the header. Raises EOFError, ValueError, struct.error if the file is no SequenceFile of version 6."""
+    if file.read(len(MAGIC)) != MAGIC:
+        raise ValueError("it does not begin as a SequenceFile of version 6 does")
+    key, value = _last_name(file), _last_name(file)
+    packed, blocks = file.read(2)
+    codec = _last_name(file) if packed else ""
+    for _ in range(2 * _INT.unpack(file.read(_INT.size))[0]):  # Skip the metadata.
+        file.read(_read_vint(file))
+    mark = file.read(_MARK_BYTES)
+    if len(mark) < _MARK_BYTES:
+        raise EOFError("it ends in its header")
+    return SequenceHeader(key, value, bool(blocks), codec, mark, file.tell())
+
+
+def refusal(head: bytes) -> str:
+    """Return the reason why a file cannot be read, by its first bytes, or "" if its header allows it."""
+    try:
+        header = read_header(io.BytesIO(head))
+    except (EOFError, ValueError, struct.error) as error:
+        return f"no SequenceFile: {error}"
+    for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, _CODECS)):
+        if name and name not in allowed:
+            return f"a SequenceFile with {name}, of which only {', '.join(allowed)} can be read"
+    return ""
+
+
+def _last_name(file: BinaryIO) -> str:
+    return file.read(_read_vint(file)).decode().rpartition(".")[2]
+
+
+def _read_vint(file: Any) -> int:
+    """Read a number in Hadoop's format: one byte, or the sign with a count of bytes, and then these bytes."""
+    head = file.read(1)
+    if not head:
+        raise EOFError("it ends in a number")
+    first = head[0] - 256 if head[0] > 127 else head[0]
+    if first >= -112:
+        return int(first)
+    negative = first < -120
+    number = int.from_bytes(file.read(-120 - first if negative else -112 - first), "big")
+    return ~number if negative else number
+
+
+def _text(data: bytes) -> str:
+    """Decode a text that begins with its length."""
+    first = data[0]
+    start = 1 if first < 128 else 1 + 256 - 112 - first
+    return data[start:].decode("utf-8", "surrogateescape")
+
+
+def _fixed(form: str) -> Callable[[bytes], Any]:
+    unpack = struct.Struct(form).unpack
+    return lambda data: unpack(data)[0]
+
+
+WRITABLES: dict[str, Callable[[bytes], Any]] = {
+    "Text": _text,
+    "BytesWritable": lambda data: data[_INT.size :],
+    "IntWritable": _fixed(">i"),
+    "LongWritable": _fixed(">q"),
+    "ShortWritable": _fixed(">h"),
+    "ByteWritable": _fixed(">b"),
+    "VIntWritable": lambda data: _read_vint(io.BytesIO(data)),
+    "VLongWritable": lambda data: _read_vint(io.BytesIO(data)),
+    "FloatWritable": _fixed(">f"),
+    "DoubleWritable": _fixed(">d"),
+    "BooleanWritable": _fixed(">?"),
+    "NullWritable": lambda data: None,
+}

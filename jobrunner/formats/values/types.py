@@ -1,0 +1,461 @@
+"""Find the column type of Python values, and convert them to an Arrow column. `spec.column_types` defines the types.
+
+    values ──► type_of ──► (merged with the types of other parts) ──► to_column ──► Parquet, Arrow
+
+This does not use Arrow's own conversion, which turns datetimes into dates, takes naive times for UTC, and has no type
+for a tuple of text and number.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import accumulate, chain
+from operator import attrgetter
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.arrow import NUMPY, NoPythonValue, from_numpy, number_column
+from jobrunner.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
+
+NO_TEXT = (
+    "it holds bytes that were no text in the input, which only text and CSV can give back; name the encoding of the "
+    "input (input.encoding), or replace them (input.errors = replace)"
+)
+
+_NAMES_MAX = 1_000  # Different keys of dicts in a column. The masters keep the types of every part.
+_DIGITS = 38  # All readers know decimals of this size, but no larger ones.
+_NONE = type(None)
+_KINDS: dict[type, str] = {
+    _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", date: "date", time: "time",
+    timedelta: "timedelta",
+}  # fmt: skip
+_ARROW: dict[str, Any] = {
+    "null": pa.null(), "bool": pa.bool_(), "int": pa.int64(), "uint": pa.uint64(), "bigint": pa.decimal128(_DIGITS, 0),
+    "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
+    "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"),
+}  # fmt: skip
+_VECTOR_ITEMS = {  # By the name of numpy's dtype.
+    **dict.fromkeys(("float16", "float32", "float64"), "float"),
+    **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
+}
+_TYPES = {kind: name for name, kind in _ARROW.items()}
+
+
+class NoColumn(ValueError):
+    """Values that no column can hold."""
+
+
+def type_of(values: Sequence[Any]) -> ColumnType | None:
+    """Return the narrowest column type that holds all values, or None. Raises NoColumn for a value without any type."""
+    kinds = set(map(type, values)) - {_NONE}
+    if len(kinds) < 2:
+        return _type_of_kind(kinds.pop(), values) if kinds else "null"
+    ordered = sorted(kinds, key=lambda kind: kind.__name__)
+    return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])
+
+
+def arrow_type(kind: ColumnType) -> Any:
+    """Return the Arrow type of a column type. A tuple is a list if all items have one type, or else a struct of f0, f1
+    ..."""
+    if isinstance(kind, dict):
+        return pa.struct([(name, arrow_type(item)) for name, item in kind.items()])
+    if isinstance(kind, list):
+        items = [arrow_type(item) for item in kind[1:]]
+        if is_list(kind):
+            return pa.list_(items[0])
+        return pa.struct([(f"f{number}", item) for number, item in enumerate(items)])
+    scale = decimal_scale(kind)
+    if scale is not None:
+        return pa.decimal128(_DIGITS, scale)
+    return _ARROW.get(kind) or pa.timestamp("us", kind.removeprefix("datetime "))
+
+
+def type_of_arrow(kind: Any) -> ColumnType | None:
+    """Return the column type of an Arrow type for text, bytes, numbers or nulls. Return None for other types."""
+    return _TYPES.get(kind)
+
+
+def is_list(kind: list[ColumnType]) -> bool:
+    """True if a list or tuple type is a list in Arrow."""
+    return kind[0] == "list" or (len(kind) > 1 and all(item == kind[1] for item in kind[1:]))
+
+
+def to_column(values: Sequence[Any], kind: ColumnType) -> Any:
+    """Return an Arrow array of a column type. Raises NoColumn if it cannot hold a value exactly."""
+    try:
+        return _to_column(values, kind)
+    except UnicodeError as error:
+        raise NoColumn(NO_TEXT) from error
+    except (pa.ArrowException, OverflowError, TypeError) as error:
+        raise NoColumn(str(error)) from error
+
+
+def _to_column(values: Sequence[Any], kind: ColumnType) -> Any:
+    if not _is_plain(values):
+        if kind == ["list", _vector_items(values)]:
+            return _vector_column(values, kind)
+        values = list(map(plain_value, values))
+    if not isinstance(kind, dict | list):
+        return pa.array(values, arrow_type(kind))
+    if isinstance(kind, dict):
+        columns = [_to_column([v.get(name) if v else None for v in values], item) for name, item in kind.items()]
+        return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=_nulls(values))
+    if is_list(kind):
+        items = _to_column(list(chain.from_iterable(value or () for value in values)), kind[1])
+        return _list_column(values, items, kind)
+    columns = [_to_column([v and v[number] for v in values], item) for number, item in enumerate(kind[1:])]
+    return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=_nulls(values))
+
+
+def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
+    """Return the column type of values that all have one class, or None."""
+    if kind is time and any(value is not None and value.tzinfo for value in values):
+        raise NoColumn("a time of day with a zone has no column type; give a datetime")
+    if kind in _KINDS:
+        return _KINDS[kind]
+    if kind is int:
+        return _int_type(values)
+    some = [value for value in values if value is not None]
+    if kind is Decimal:
+        return _decimal_type(some)
+    if kind is datetime:
+        return merge_types(sorted({_zoned(zone) for zone in set(map(attrgetter("tzinfo"), some))}))
+    if kind is tuple:
+        if len(set(map(len, some))) == 1 and some[0]:
+            return _whole(["tuple", *map(type_of, zip(*some, strict=True))])
+        return _whole(["list", type_of(list(chain.from_iterable(some)))])
+    if kind is list:
+        return _whole(["list", type_of(list(chain.from_iterable(some)))])
+    if kind is dict:
+        return _dict_type(some)
+    if items := _vector_items(some):
+        return ["list", items]
+    return type_of(list(map(plain_value, some)))
+
+
+def _whole(kind: list[Any]) -> ColumnType | None:
+    return None if None in kind else kind
+
+
+def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
+    names = set(chain.from_iterable(values))
+    if set(map(type, names)) - {str}:
+        raise NoColumn("a dict's keys are text where it is a column")
+    try:
+        "".join(names).encode()
+    except UnicodeError as error:
+        raise NoColumn(NO_TEXT) from error
+    if len(names) > _NAMES_MAX:
+        raise NoColumn(f"dicts with more than {_NAMES_MAX} different keys; give a list of pairs instead")
+    fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
+    return None if None in fields.values() else fields
+
+
+def _int_type(values: Sequence[Any]) -> str:
+    for kind in ("int", "uint"):
+        try:
+            pa.array(values, _ARROW[kind])
+            return kind
+        except OverflowError:
+            continue
+    return "bigint"
+
+
+def _decimal_type(values: Sequence[Decimal]) -> str:
+    """Return the type with the usual scale, or with the nearest one that holds all values."""
+    try:
+        pa.array(values, pa.decimal128(_DIGITS, SCALE))
+        return f"decimal {SCALE}"
+    except pa.ArrowException:
+        finite = [value for value in values if value.is_finite()]
+    behind = max((-int(value.normalize().as_tuple().exponent) for value in finite), default=0)
+    before = max((value.adjusted() + 1 for value in finite if value), default=0)
+    return f"decimal {min(max(behind, SCALE), _DIGITS) if behind > SCALE else max(0, min(SCALE, _DIGITS - before))}"
+
+
+def _zoned(zone: Any) -> str:
+    """Return the type of datetimes in a zone. If it has no name, use UTC, because not all readers know such zones."""
+    if zone is None:
+        return "datetime"
+    name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # For zoneinfo and pytz.
+    return f"datetime {name}" if name else "datetime UTC"
+
+
+def _is_plain(values: Iterable[Any]) -> bool:
+    return set(map(type, values)) <= _PLAIN
+
+
+_PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
+
+
+def plain_value(value: Any) -> Any:
+    """Convert an instance of a subclass, a scalar or an array of any library to a Python value. Raises NoColumn."""
+    if type(value) in _PLAIN:
+        return value
+    if getattr(value, "nanosecond", 0):
+        raise NoColumn(f"{value!r} has nanoseconds; datetimes have microseconds")
+    for kind, plain in _BASES:
+        if isinstance(value, kind):
+            return plain(value)
+    if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
+        raise NoColumn(f"a {type(value).__name__} has labels; give its .to_dict() or .tolist()")
+    convert = getattr(value, "tolist", None) or getattr(value, "item", None)
+    try:
+        if callable(convert):
+            converted = from_numpy(value) if isinstance(value, NUMPY) else convert()
+            if type(converted) in _PLAIN:
+                return converted
+    except NoPythonValue as error:
+        raise NoColumn(str(error)) from error
+    raise NoColumn(f"{value!r:.200} of type {type(value).__name__} is no column's")
+
+
+def _vector_items(values: Sequence[Any]) -> str | None:
+    """Return the type of the items if all values are None or numpy vectors of one dtype of numbers.
+
+    Such vectors become a column without a Python object for each number.
+    """
+    vectors = [value for value in values if value is not None]
+    if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
+        return None
+    dtypes = set(map(attrgetter("dtype"), vectors))
+    return _VECTOR_ITEMS.get(dtypes.pop().name) if len(dtypes) == 1 else None
+
+
+def _vector_column(values: Sequence[Any], kind: list[ColumnType]) -> Any:
+    dtype = np.float64 if kind[1] == "float" else np.int64
+    return _list_column(values, number_column(np.concatenate([v for v in values if v is not None], dtype=dtype)), kind)
+
+
+def _list_column(values: Sequence[Any], items: Any, kind: list[ColumnType]) -> Any:
+    offsets = pa.array(accumulate((0 if value is None else len(value) for value in values), initial=0), pa.int32())
+    return pa.ListArray.from_arrays(offsets, items, type=arrow_type(kind), mask=_nulls(values))
+
+
+def _nulls(values: Sequence[Any]) -> Any:
+    return pa.array([value is None for value in values], pa.bool_())
+
+
+def _datetime(value: datetime) -> datetime:
+    return datetime.combine(value.date(), value.timetz(), value.tzinfo)
+
+
+_BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
+    (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
+    (datetime, _datetime), (tuple, tuple), (list, list), (dict, dict),
+)  # fmt: skip
+
+
+# --- typed values ----------------------------------------------------------------------------------------------------
+# Give readers of an output the values that the job wrote, although most formats lose their types.
+#
+#     pairs ──► Notes ──► types in the manifest ──► restorer ──► pairs
+#
+# A writer notes the column types of its pairs. If a text could stand for two different values, the type is "mixed", and
+# readers refuse to guess.
+
+_TYPE_BYTES_MAX = 4_096  # The masters keep the types of every part.
+MIXED, JSON = "mixed", "json"
+_NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
+_OFTEN = {str: "str", int: "int"}  # Shortcuts. The size of an int does not matter in text.
+_SEQUENCES = (tuple, list)
+_ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
+
+
+class Notes:
+    """Collects the column types of pairs that are written as text.
+
+    `blank`: the format writes None as an empty text. `cells`: it writes each item of a tuple or list as a field.
+    """
+
+    def __init__(self, *, blank: bool = True, cells: bool = False, delimiter: str = ",") -> None:
+        make = _Cells if cells else _Column
+        self._more = [] if delimiter == "," else [delimiter]
+        self.columns: tuple[_Column, _Column] = make(blank), make(blank)
+
+    def add(self, keys: Sequence[Any], values: Sequence[Any]) -> None:
+        for column, some in zip(self.columns, (keys, values), strict=True):
+            column.add(some)
+
+    def add_types(self, key: ColumnType, value: ColumnType, *, has_blank: bool) -> None:
+        """Add types that the caller knows. `has_blank`: some keys were empty."""
+        self.columns[0].add_type(key, has_blank=has_blank)
+        self.columns[1].add_type(value)
+
+    def encoded(self) -> str:
+        """Return the types of keys and values as JSON, with the delimiter unless it is a comma."""
+        types = [column.type() for column in self.columns]
+        return json.dumps([kind if len(json.dumps(kind)) < _TYPE_BYTES_MAX else MIXED for kind in types] + self._more)
+
+
+class _Column:
+    def __init__(self, blank: bool) -> None:
+        self.types: list[ColumnType] = []
+        self._blank = blank
+        self._has_none = self._has_blank = False
+
+    def add(self, values: Sequence[Any]) -> None:
+        values, kinds = _without_numpy(values)
+        blanks = [blank for kind, blank in ((str, ""), (bytes, b"")) if kind in kinds] if self._blank else []
+        has_blank = not self._has_blank and any(blank in values for blank in blanks)
+        kind = _noted(kinds, values) or (JSON if kinds <= _NATIVE and not self._blank else MIXED)
+        self.add_type(kind, has_none=type(None) in kinds, has_blank=has_blank)
+
+    def add_type(self, kind: ColumnType, *, has_none: bool = False, has_blank: bool = False) -> None:
+        """`has_none`: some values were None. `has_blank`: some text or bytes were empty."""
+        if kind not in self.types:
+            self.types.append(kind)
+        self._has_none |= has_none
+        self._has_blank |= has_blank
+
+    def type(self) -> ColumnType:
+        kinds = [kind for kind in self.types if kind != "null"]
+        if JSON in kinds and not self._blank:
+            return JSON if all(kind in (JSON, "bool", "int", "float", "str") for kind in kinds) else MIXED
+        merged = kinds[0] if len(kinds) == 1 else merge_types(kinds)
+        if merged is None:
+            return MIXED if self._blank or not {*kinds} <= {"bool", "int", "float", "str"} else JSON
+        if self._blank and self._has_none and merged in ("str", "bytes"):
+            return MIXED if self._has_blank else f"{merged}?"
+        return merged
+
+
+class _Cells(_Column):
+    """A column whose tuples and lists are written as several fields."""
+
+    def __init__(self, blank: bool) -> None:
+        super().__init__(blank)
+        self._columns: list[_Column] = []
+        self._shape: tuple[str, int] | None = None
+        self._is_mixed = False
+
+    def add(self, values: Sequence[Any]) -> None:
+        values, _ = _without_numpy(values)
+        shapes = {("tuple" if isinstance(value, tuple) else "list", len(value)) if isinstance(value, _SEQUENCES)
+                  else ("", 1) for value in values}  # fmt: skip
+        if self._shape is None and len(shapes) == 1:
+            (self._shape,) = shapes
+            self._columns = [_Column(self._blank) for _ in range(self._shape[1])]
+        if shapes != {self._shape}:
+            self._is_mixed = self._is_mixed or bool(shapes)
+        elif self._shape and self._shape[0]:
+            for column, some in zip(self._columns, zip(*values, strict=True), strict=True):
+                column.add(some)
+        else:
+            self._columns[0].add(values)
+
+    def type(self) -> ColumnType:
+        if self._is_mixed:
+            return MIXED
+        types = [column.type() for column in self._columns]
+        if self._shape is None or not self._shape[0]:
+            return types[0] if types else "null"
+        return MIXED if MIXED in types else [f"{self._shape[0]} of", *types]
+
+
+def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
+    """Return the values as the writer has converted them, and their classes."""
+    kinds = set(map(type, values))
+    if not any(issubclass(kind, NUMPY) for kind in kinds):
+        return values, kinds
+    values = [from_numpy(value) if isinstance(value, NUMPY) else value for value in values]
+    return values, set(map(type, values))
+
+
+def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
+    if len(kinds) == 1 and (often := _OFTEN.get(next(iter(kinds)))):
+        return often
+    if kinds & {list, dict} and _is_native(values):
+        return JSON
+    try:
+        return type_of(values)
+    except (NoColumn, RecursionError):
+        return MIXED
+
+
+def _is_native(values: Iterable[Any]) -> bool:
+    """True if JSON preserves the types of all values, at any depth."""
+    while values:
+        nested = [value for value in values if type(value) not in _NATIVE]
+        if not set(map(type, nested)) <= {list, dict}:
+            return False
+        dicts = [value for value in nested if type(value) is dict]
+        if not set(map(type, chain.from_iterable(dicts))) <= {str}:
+            return False
+        lists = (value for value in nested if type(value) is list)
+        values = [*chain.from_iterable(lists), *chain.from_iterable(map(dict.values, dicts))]
+    return True
+
+
+def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Callable[[Any], Any] | None:
+    """Return a function that converts what a format returns to the original value. None: they are equal.
+
+    `leaves` converts the scalars that the format has no type for.
+    """
+    if isinstance(kind, dict):
+        fields = {name: make for name, item in kind.items() if (make := restorer(item, leaves))}
+        if not fields:
+            return None
+        return _unless_none(lambda given: given | {name: make(given.get(name)) for name, make in fields.items()})
+    if isinstance(kind, list):
+        items = [restorer(item, leaves) or _same for item in kind[1:]]
+        if kind[0] == "list":
+            return None if items == [_same] else _unless_none(lambda given: list(map(items[0], given)))
+        return _unless_none(lambda given: tuple([make(one) for make, one in zip(items, _items(given), strict=True)]))
+    leaf = leaves.get(kind.partition(" ")[0])
+    return _unless_none(leaf) if leaf else None
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _items(given: Any) -> Iterable[Any]:
+    return given.values() if isinstance(given, dict) else given
+
+
+def _unless_none(make: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    return lambda given: None if given is None else make(given)
+
+
+def unescaped_bytes(text: str) -> bytes:
+    r"""Undo the escapes \xNN and \\ of bytes in text."""
+    return _ESCAPED.sub(_byte, text.encode("ascii"))
+
+
+def _byte(found: "re.Match[bytes]") -> bytes:
+    return b"\\" if found[1] == b"\\" else bytes([int(found[1][1:], 16)])
+
+
+FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}
+FROM_JSON: dict[str, Callable[[Any], Any]] = {
+    "decimal": Decimal, "date": date.fromisoformat, "datetime": datetime.fromisoformat, "time": time.fromisoformat,
+    "bytes": unescaped_bytes,
+}  # fmt: skip
+_FROM_TEXT: dict[str, Callable[[str], Any]] = {
+    **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": float, JSON: json.loads,
+}  # fmt: skip
+
+
+def text_restorer(kind: ColumnType, *, unescape: Callable[[str], str] | None = None) -> Callable[[str], Any]:
+    """Return a function that converts a field of text to the original value.
+
+    `unescape` is for text output, which escapes some characters, and quotes dates as JSON does.
+    """
+    make: Callable[[str], Any]
+    if isinstance(kind, list | dict):
+        nested = restorer(kind, FROM_JSON) or _same
+        return lambda text: nested(json.loads(text)) if text else None
+    name = kind.partition(" ")[0]
+    if name in ("str", "str?"):
+        make = unescape or _same
+    elif unescape and name in ("date", "datetime", "time"):
+        quoted = FROM_JSON[name]
+        make = lambda text: quoted(text[1:-1])  # noqa: E731
+    else:
+        make = _FROM_TEXT.get(name.removesuffix("?"), _same)
+    return make if name in ("str", "bytes") else lambda text: make(text) if text else None

@@ -1,0 +1,271 @@
+"""Calls functions of the user, and checks what they return.
+
+    map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count() also of keys
+    the same of a @batch function            a table
+    partition                                the number of a reducer
+
+A generator may also return pairs; they follow those that it has yielded.
+
+A result is taken only if it has one possible meaning. Otherwise the error shows the value and what to write instead.
+The caller adds the name of the function.
+"""
+
+import copy
+import dis
+import inspect
+import os
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from functools import lru_cache
+from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
+from operator import index
+from types import CodeType, GeneratorType
+from typing import Any
+
+import msgspec
+
+from jobrunner.errors import TaskError
+from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
+from jobrunner.functions.reducers import BuiltinReducer, Count
+
+_PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # Need no check.
+_TEXTS = (str, bytes, bytearray, memoryview)
+_CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
+_TABLE = "a pa.RecordBatch or pa.Table with columns key and value"
+
+
+class BadPair(TaskError):
+    """Map, combine or reduce gave an item that is not a (key, value) pair."""
+
+
+class BadResult(BadPair):
+    """A function returned something that is no iterable of pairs, or that has several meanings."""
+
+
+class UserFunction(msgspec.Struct, frozen=True):
+    """A function of the user, prepared for one attempt. It has no state from earlier attempts.
+
+    If `counted`, it may give bare keys.
+    """
+
+    name: str
+    call: Callable[..., Any]
+    setup: Callable[[], Any] | None = None
+    close: Callable[[], Any] | None = None
+    always_iterable: bool = False  # True for generator functions that only yield, whose result needs no check.
+    batch: bool = False  # Takes and gives Arrow tables.
+    blocks: bool = False  # A batch function that takes bytes of whole lines.
+    whole: bool = False  # Called once, with an iterator of records.
+    counted: bool = False
+
+    def opening(self) -> Iterable[Any]:
+        """Run setup() and return its pairs or tables. Raises BadResult."""
+        return self._results_of("setup()", self.setup)
+
+    def closing(self) -> Iterable[Any]:
+        """Run close() and return its pairs or tables. Raises BadResult."""
+        return self._results_of("close()", self.close)
+
+    def around(self, body: Iterable[Any]) -> Iterator[Any]:
+        """Yield the pairs of setup(), then `body`, then the pairs of close().
+
+        Each runs after the one before is used up.
+        """
+        return chain.from_iterable(self._around(body))
+
+    def _around(self, body: Iterable[Any]) -> Iterator[Iterable[Any]]:
+        yield self.opening()
+        yield body
+        yield self.closing()
+
+    def results(self, records: Iterable[Any]) -> Iterator[Iterable[Any]]:
+        """Call the function with each record. Yield what it returned, unless that is None. Raises BadResult."""
+        call, checked = self.call, None  # `checked`: the code of a generator that only yields.
+        for record in records:  # map() would take a StopIteration of user code for the end.
+            result = call(record)
+            kind = type(result)
+            if (kind is GeneratorType and result.gi_code is checked) or kind in _PLAIN:
+                yield result
+            elif kind is GeneratorType and _only_yields(result.gi_code):
+                checked = result.gi_code
+                yield result
+            elif result is not None:
+                yield items_of(result, counted=self.counted)
+
+    def table(self, batch: Any) -> Iterable[Any]:
+        """Call the function with a record batch. Return its table in a tuple, or nothing. Raises BadResult."""
+        return _tables(self.call(batch))
+
+    def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
+        result = function() if function is not None else None
+        if self.batch:
+            return _tables(result, part)
+        return items_of(result, part, counted=self.counted)
+
+
+def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
+    """Return the pairs that a function gave (or keys, if `counted`), without checking single items.
+
+    None stands for no pairs.
+
+    `part` is the part of the function that gave them, such as "setup()". Raises BadResult.
+    """
+    if type(result) in _PLAIN:
+        return result  # type: ignore[no-any-return]
+    if result is None:
+        return ()
+    if type(result) is GeneratorType:
+        return result if _only_yields(result.gi_code) else _with_returned(result, part, counted)
+    if isinstance(result, _CALLING):
+        return _to_their_end(result)
+    remedy = _remedy(result, counted=counted)
+    if remedy is None:
+        return result  # type: ignore[no-any-return]
+    wanted = "keys" if counted else "(key, value) pairs"
+    raise BadResult(f"expected an iterable of {wanted}, or None; {_got(result, part)}: {remedy}")
+
+
+def returned_items(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
+    """Return the pairs in the return value of a generator. True and False are a status, not a result."""
+    if isinstance(result, bool):
+        return ()
+    return items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
+
+
+def _with_returned(generator: Generator[Any, None, Any], part: str, counted: bool) -> Iterator[Any]:
+    result = yield from generator
+    if result is not None:
+        yield from returned_items(result, part, counted=counted)
+
+
+@lru_cache(maxsize=64)
+def _only_yields(code: CodeType) -> bool:
+    """Return True if every return statement of a generator returns the constant None.
+
+    Catching a return value takes a Python frame around the generator, which each pair would pass. This check spares
+    most generators that cost. Bytecode that it does not know gives False, which is slower but always right.
+    """
+    for before, one in pairwise(dis.get_instructions(code)):
+        if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
+            source = before if one.opname == "RETURN_VALUE" and not one.is_jump_target else one
+            if source.opname not in ("LOAD_CONST", "RETURN_CONST", "LOAD_COMMON_CONSTANT") or source.argrepr != "None":
+                return False
+    return True
+
+
+def _is_plain_generator(function: Any) -> bool:
+    code = getattr(function, "__code__", None)
+    return inspect.isgeneratorfunction(function) and code is not None and _only_yields(code)
+
+
+def _remedy(result: Any, *, counted: bool) -> str | None:
+    """Return what to write instead, or None if the result is fine."""
+    one = "`yield key`, or return [key]" if counted else "`yield key, value`, or return [(key, value)]"
+    if hasattr(result, "columns"):  # Iterating a DataFrame would give the names of its columns.
+        return "only a function that is marked with @batch gives tables, those of pyarrow"
+    if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
+        return f"for one write {one}"
+    if isinstance(result, Mapping):
+        return "return list(it) for its keys" if counted else "return its .items()"
+    if isinstance(result, tuple) and (len(result) == 2 or (counted and result)):  # One pair, or two items?
+        return f"for one write {one}; for several return a list of them"
+    return None
+
+
+def _to_their_end(items: Iterable[Any]) -> Iterator[Any]:
+    """Yield the items of an iterator that calls user code.
+
+    If user code raises StopIteration, do not take this for the end.
+    """
+    take = iter(items).__next__
+    while True:
+        try:
+            item = take()
+        except StopIteration as end:
+            frame = end.__traceback__.tb_next if end.__traceback__ is not None else None
+            while frame is not None and frame.tb_next is not None:
+                frame = frame.tb_next
+            if frame is None or frame.tb_frame.f_code.co_name == "__next__":  # The iterator itself has ended.
+                return
+            raise  # Becomes a RuntimeError, as in any generator.
+        yield item
+
+
+def _tables(result: Any, part: str = "") -> Iterable[Any]:
+    """Return the result of a batch function as an iterable of at most one table."""
+    if result is None:
+        return ()
+    import pyarrow as pa
+
+    if isinstance(result, pa.RecordBatch | pa.Table):
+        return (result,)
+    remedy = "return one; pa.concat_tables() makes one of several"
+    raise BadResult(f"expected {_TABLE}, or None; {_got(result, part)}: {remedy}")
+
+
+def _got(result: Any, part: str) -> str:
+    return f"got {result!r:.200} of type {type(result).__name__}{f' from {part}' if part else ''}"
+
+
+def reducer_number(result: Any, key: Any, reducers: int) -> int:
+    """Return the result of a partition function as a plain int. Raises BadResult."""
+    try:
+        number = index(result)  # Accepts numpy's ints too.
+    except TypeError:
+        number = -1
+    if 0 <= number < reducers:
+        return number
+    allowed = f"an int from 0 to {reducers - 1}: the second argument is the number of reducers"
+    raise BadResult(f"it gave {result!r:.100} of type {type(result).__name__} for key {key!r:.200}, expected {allowed}")
+
+
+def ready_function(function: Any, *, counted: bool = False) -> UserFunction:
+    """Prepare a function for an attempt: call a class, copy an object with state, keep a function.
+
+    This runs user code.
+    """
+    if inspect.isroutine(function):
+        return _ready_routine(function, counted)
+    instance = function() if isinstance(function, type) else copy.deepcopy(function)
+    method = getattr(type(instance), "__call__", None)  # noqa: B004 - to look at, not to call
+    return UserFunction(
+        function_name(function),
+        instance.__call__ if inspect.isfunction(method) else instance,  # Saves a look-up for every record.
+        getattr(instance, "setup", None),
+        getattr(instance, "close", None),
+        _is_plain_generator(method),
+        is_batch(instance),
+        takes_blocks(instance),
+        takes_split(instance),
+        counted,
+    )
+
+
+@lru_cache(maxsize=16)
+def _ready_routine(function: Any, counted: bool) -> UserFunction:
+    """Cached, because inspecting a function would take a noticeable part of a short attempt."""
+    return UserFunction(
+        function_name(function),
+        function,
+        always_iterable=_is_plain_generator(function),
+        batch=is_batch(function),
+        blocks=takes_blocks(function),
+        whole=takes_split(function),
+        counted=counted,
+    )
+
+
+def combiner_of(step: Any) -> Any:
+    """Return what combines the map output of a step: its built-in reducer, or its combine function."""
+    return step.reduce if isinstance(step.reduce, BuiltinReducer) else step.combine
+
+
+def ready_map(step: Any) -> UserFunction:
+    """Prepare the map function of a step. It may give bare keys if they are only counted."""
+    return ready_function(step.map, counted=isinstance(combiner_of(step), Count))
+
+
+def function_name(function: Any) -> str:
+    """Return the name by which a user knows the function: `words (wordcount.py:4)`."""
+    name = getattr(function, "__qualname__", None) or type(function).__qualname__
+    code = getattr(function, "__code__", None)
+    return f"{name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})" if code else str(name)

@@ -1,0 +1,187 @@
+"""Sessions of workers.
+
+A session belongs to one process of one worker directory. The leader tracks its keepalives in memory. Only a log entry
+ends the session.
+
+Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from itertools import count
+
+import msgspec
+
+from jobrunner.errors import Refused, SessionEnded
+from jobrunner.ids import ClientId, SessionId
+from jobrunner.locks.limits import LockLimits
+from jobrunner.protocol.locks import AnyOutcome
+from jobrunner.protocol.values import Capacity, HostInfo
+
+
+class WorkerSession(msgspec.Struct, frozen=True):
+    """One process of a worker's directory, as it registered."""
+
+    id: SessionId
+    directory: str
+    process: str
+    name: int  # The number of the worker. See SessionTable.free_number.
+    address: str
+    pid: int
+    host: HostInfo
+    slots: int
+    capacity: Capacity = Capacity()
+
+
+class SessionTable:
+    """Live sessions, and the last session of each directory that has no live one."""
+
+    def __init__(self) -> None:
+        self.live: dict[SessionId, WorkerSession] = {}
+        self.by_directory: dict[str, SessionId] = {}
+        self.lost: dict[str, WorkerSession] = {}  # By directory, for `cluster status`.
+        # Reasons by directory. A draining worker gets no new attempts, whichever process it has.
+        self.draining: dict[str, str] = {}
+        self._number_counts: Counter[int] = Counter()  # How many live sessions have each number.
+
+    def restore_live(self, sessions: Iterable[WorkerSession]) -> None:
+        """Replace the live sessions with those of a snapshot."""
+        self.live = {session.id: session for session in sessions}
+        self._number_counts = Counter(session.name for session in self.live.values())
+
+    def find_process(self, directory: str, process: str) -> WorkerSession | None:
+        """Return the live session of this process, or None. A process registers again if the reply was lost."""
+        session = self.live.get(self.by_directory.get(directory, SessionId(-1)))
+        return session if session is not None and session.process == process else None
+
+    def free_number(self, directory: str, wanted: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
+        """Return the number for a worker of this directory that calls itself worker-`wanted`.
+
+        Each machine may count its workers from 0. So if a worker of another host has the number, it gets a free one,
+        or the one that it had before.
+        """
+        before = self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
+        preferred = before.name if before is not None else wanted
+        if not self._number_counts[preferred]:  # The search below reads all workers.
+            return preferred
+        taken = {one.name for one in self.live.values() if one.directory != directory and not is_same_machine(one)}
+        if before is not None and before.name not in taken:
+            return before.name
+        return wanted if wanted not in taken else next(number for number in count() if number not in taken)
+
+    def register(self, session: WorkerSession) -> WorkerSession | None:
+        """Add a session. Return the live session of the same directory that it replaces, if any."""
+        replaced = self.live.pop(self.by_directory.get(session.directory, SessionId(-1)), None)
+        if replaced is not None:
+            self._number_counts[replaced.name] -= 1
+        self._number_counts[session.name] += 1
+        self.live[session.id] = session
+        self.by_directory[session.directory] = session.id
+        self.lost.pop(session.directory, None)
+        return replaced
+
+    def end(self, id: SessionId) -> WorkerSession | None:
+        """End a session and return it, or None if it has ended before."""
+        session = self.live.pop(id, None)
+        if session is not None:
+            self._number_counts[session.name] -= 1
+            self.by_directory.pop(session.directory, None)
+            self.lost[session.directory] = session
+        return session
+
+    def is_draining(self, session: WorkerSession) -> bool:
+        return session.directory in self.draining
+
+    def all_drain(self) -> bool:
+        """Return whether every live worker drains. True if there is none."""
+        return len(self.draining) >= len(self.live) and all(map(self.is_draining, self.live.values()))
+
+    def drain(self, session: WorkerSession, *, on: bool, reason: str) -> None:
+        if on:
+            self.draining.setdefault(session.directory, reason)
+        else:
+            self.draining.pop(session.directory, None)
+
+    def forget_lost(self, directory: str) -> None:
+        if self.lost.pop(directory, None) is not None:
+            self.draining.pop(directory, None)
+
+
+# --- client sessions -------------------------------------------------------------------------------------------------
+# Sessions of clients. Each request is carried out at most once, however often it is sent.
+#
+#     (client, sequence, lowest) ──► answered before? the same answer. Below `lowest`? refused. Else: carry out, save it
+#
+# An answer is kept until the client says with `lowest` that it no longer needs it. When a session has ended, all its
+# requests are refused. Otherwise a late request could take a lock that nobody would release.
+#
+# Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
+
+
+class ClientSession(msgspec.Struct):
+    """A client's session. Requests below `lowest` are refused. `answers` are by number, from `lowest` on."""
+
+    id: ClientId
+    key: str
+    owner: str
+    ttl_ms: int
+    opened_ms: int  # For display.
+    lowest: int = 1
+    answers: dict[int, AnyOutcome] = msgspec.field(default_factory=dict)
+
+
+class ClientTable:
+    """Live sessions. The leader tracks their keepalives in memory. Only a log entry ends a session."""
+
+    def __init__(self) -> None:
+        self.live: dict[ClientId, ClientSession] = {}
+        self.by_key: dict[str, ClientId] = {}
+        self.version = 0  # Rises when a session begins or ends.
+
+    def check_open(self, key: str, owner: str, ttl_ms: int, limits: LockLimits) -> None:
+        """Raise Refused if this session may not be opened."""
+        if not limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max:
+            raise Refused(f"ttl: found {ttl_ms} ms, allowed: {limits.ttl_ms_min} to {limits.ttl_ms_max} ms")
+        if not key or max(len(key.encode()), len(owner.encode())) > limits.name_bytes_max:
+            raise Refused(f"a session's key or owner is empty or longer than {limits.name_bytes_max} bytes")
+        if len(self.live) >= limits.sessions_max:
+            raise Refused(f"{len(self.live)} sessions are open: locks.sessions_max")
+
+    def open(self, session: ClientSession) -> None:
+        self.live[session.id] = session
+        self.by_key[session.key] = session.id
+        self.version += 1
+
+    def end(self, id: ClientId) -> ClientSession | None:
+        """End a session and return it, or None if it has ended before."""
+        session = self.live.pop(id, None)
+        if session is not None:
+            del self.by_key[session.key]
+            self.version += 1
+        return session
+
+    def session(self, id: ClientId) -> ClientSession:
+        """Return a live session. Raises SessionEnded."""
+        if id not in self.live:
+            raise SessionEnded(f"the session of client {id} is over")
+        return self.live[id]
+
+    def find_answer(self, id: ClientId, sequence: int, lowest: int, limits: LockLimits) -> AnyOutcome | None:
+        """Return the saved answer of a request, or None if it must be carried out. Then call `save_answer`.
+
+        Raises SessionEnded, Refused.
+        """
+        session = self.session(id)
+        if lowest > session.lowest:
+            session.lowest = lowest
+            for old in [number for number in session.answers if number < lowest]:
+                del session.answers[old]
+        if sequence < session.lowest:
+            raise Refused(f"request {sequence} of client {id} was given up: {session.lowest} is the lowest now")
+        known = session.answers.get(sequence)
+        if known is None and len(session.answers) >= limits.unanswered_max:
+            raise Refused(f"client {id} has {len(session.answers)} unacknowledged requests: locks.unanswered_max")
+        return known
+
+    def save_answer(self, id: ClientId, sequence: int, answer: AnyOutcome) -> None:
+        self.live[id].answers[sequence] = answer

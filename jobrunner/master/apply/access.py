@@ -1,0 +1,408 @@
+"""Tracks which workers can access a job's paths and each other, and ends a job that no worker can finish.
+
+The masters assume nothing about a host. A worker checks all paths of a job before its first attempt of the job, and
+the paths of an attempt again after a storage error. It reports a denial for each path that it cannot access. Such an
+attempt is not charged, and the worker gets no more tasks that need the path (see state/jobs.py).
+
+A reader that cannot fetch map output gets no more tasks that fetch. If two readers blame the same source, or no reader
+is left, the source stores no more map output instead. The set of broken links only grows, so map tasks run again a
+limited number of times. At worst the job finishes on one worker.
+
+A job is stranded if workers are live and none of them may run one of its tasks. The leader then waits, retries or
+gives up (see leader/access_watch.py).
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice, pairwise
+
+import msgspec
+
+from jobrunner.ids import AttemptId, SessionId, StageName
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase, commit_task_due
+from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, DeniedWorker, JobRecord, Requirement
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import NO_NEEDS, fits_any, slots_for
+from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState
+from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, ExcludedWorker, JobError
+from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
+from jobrunner.protocol.worker import Denial
+
+OUTPUT = 1 << OUTPUT_PATH
+_NAMED_MAX = 5  # Workers in one message.
+_REMOUNT_MS = 15_000  # A path that was accessible and is missing now may be back after this time.
+_TEXT_CHARS_MAX, _HOST_CHARS_MAX = 400, 100
+_PUBLISH, _CLEANUP = StageName(TaskKind.PUBLISH.value), StageName(TaskKind.CLEANUP.value)
+
+
+# --- what a task needs -----------------------------------------------------------------------------------------------
+
+
+def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
+    """Return the job's input paths. Older clients name none: all their input is one path."""
+    return job.submit.rules.inputs or (InputPath("its input", 0, 0, job.first_stage.spec.tasks),)
+
+
+def _url_of(job: JobRecord, path: int) -> str:
+    return job.submit.output if path == OUTPUT_PATH else _inputs(job)[path - 1].url
+
+
+def checked_paths(job: JobRecord, kind: TaskKind) -> int:
+    """Return the paths that a worker checks before its first attempt of this kind.
+
+    Set-up leaves out remote inputs: it runs without the job's code, which may bring their library or credentials.
+    """
+    if kind in COMMIT_KINDS and kind != TaskKind.SETUP:
+        return OUTPUT
+    inputs = enumerate(_inputs(job), 1)
+    return OUTPUT | sum(1 << n for n, one in inputs if kind != TaskKind.SETUP or "://" not in one.url)
+
+
+def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_first: bool) -> int:
+    """Return the paths that an attempt checks first. `is_first`: the worker has finished no task of the job yet."""
+    worker = job.exclusions.denied.get(session)
+    if worker is not None and worker.may_retry:
+        return checked_paths(job, kind)
+    return checked_paths(job, kind) & ~(worker.paths if worker else 0) if is_first or kind in COMMIT_KINDS else 0
+
+
+def _confirmed(job: JobRecord) -> int:
+    """Return the paths that some worker could access."""
+    if job.first_stage.ends.get(EndCause.DONE):
+        return checked_paths(job, TaskKind.MAP)
+    is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
+    return job.exclusions.confirmed | (checked_paths(job, TaskKind.SETUP) if is_set_up else 0)
+
+
+def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
+    """Return what a task needs of its worker."""
+    spec = stage.spec
+    if spec.kind in COMMIT_KINDS and spec.kind != TaskKind.SETUP:
+        return Requirement(OUTPUT)
+    unconfirmed = checked_paths(job, TaskKind.MAP) & ~_confirmed(job)
+    if spec.kind == TaskKind.SETUP:
+        return Requirement(OUTPUT | unconfirmed)
+    inputs = () if spec.reads else enumerate(_inputs(job), 1)
+    paths = sum(1 << number for number, one in inputs if one.first <= partition < one.last)
+    return Requirement(paths | unconfirmed | (OUTPUT if spec.final else 0), bool(spec.reads), not spec.final)
+
+
+def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> bool:
+    """Return whether a worker may get a task."""
+    return not job.exclusions.has_any or job.exclusions.allows(session, requirement(job, stage, partition))
+
+
+def barred_workers(job: JobRecord, stage: Stage, partition: int) -> set[SessionId]:
+    """Return the workers that must not get a task."""
+    return job.exclusions.barred(requirement(job, stage, partition)) if job.exclusions.has_any else set()
+
+
+def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
+    """Return the first later partition that may have another requirement, or the number of tasks."""
+    bounds = () if stage.spec.reads else (bound for one in _inputs(job) for bound in (one.first, one.last))
+    return min(stage.spec.tasks, min((bound for bound in bounds if bound > partition), default=stage.spec.tasks))
+
+
+def others_may_differ(job: JobRecord, stage: Stage, partition: int) -> bool:
+    """Return whether later tasks of the stage may be allowed on workers that are excluded from this one."""
+    return bool(job.exclusions.denied) and same_requirement_until(job, stage, partition) < stage.spec.tasks
+
+
+def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
+    """Yield the requirements of the tasks that the job still has to run."""
+    due = commit_task_due(job.phase)
+    if due is not None:
+        stage = job.commit_stages[StageName(due.value)]
+        yield stage, requirement(job, stage, 0)
+    if job.phase not in (JobPhase.QUEUED, JobPhase.RUNNING):
+        return
+    for name, stage in job.stages.items():
+        must_move = any(id in stage.outputs for id in job.exclusions.unreachable) and job.output_needed(name)
+        bounds = [0]
+        while bounds[-1] < stage.spec.tasks and (must_move or not stage.complete):
+            bounds.append(same_requirement_until(job, stage, bounds[-1]))
+        for first, last in pairwise(bounds):
+            if must_move or stage.state.count(TaskState.DONE, first, last) < last - first:
+                yield stage, requirement(job, stage, first)
+
+
+def able_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
+    """Yield the live workers that are large enough for a task and have what it needs, as far as is known.
+
+    A draining worker counts only while it still runs attempts of the job.
+    """
+    needs = NO_NEEDS if stage.spec.kind in COMMIT_KINDS else job.submit.needs
+    if not fits_any(needs, state.assigned.shapes):  # The job waits for a larger worker, and says so.
+        needs = NO_NEEDS
+    for id, session in state.sessions.live.items():
+        if job.exclusions.allows(id, needed, with_retries=False) and slots_for(needs, state.assigned.shape_of(id)):
+            attempts = state.assigned.by_session.get(id, {}).values()
+            if not state.sessions.is_draining(session) or any(one.attempt.job == job.submit.job for one in attempts):
+                yield id
+
+
+def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> list[WorkerSession]:
+    """Return the draining workers that may meet a requirement."""
+    draining = filter(state.sessions.is_draining, state.sessions.live.values())
+    return [one for one in draining if job.exclusions.allows(one.id, needed, with_retries=False)]
+
+
+def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
+    """Return a requirement that no live worker meets. None: the job is not stranded."""
+    if not job.exclusions.has_any or state.sessions.all_drain():
+        return None
+    open_ones = open_requirements(job)
+    return next((needed for stage, needed in open_ones if not any(able_workers(state, job, stage, needed))), None)
+
+
+# --- what workers report ---------------------------------------------------------------------------------------------
+
+
+def deny(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, session: WorkerSession,
+         denials: Iterable[Denial]) -> bool:  # fmt: skip
+    """Record the paths that an attempt could not access. Return False if it names none of the job's paths."""
+    known = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
+    if not known:
+        return False
+    exclusions = job.exclusions
+    confirm(job, stage, session.id)
+    worker = exclusions.denied.setdefault(session.id, DeniedWorker(session, attempt))
+    worker.attempt, worker.may_retry = attempt, False
+    for denial in known:
+        worker.denials[denial.path] = msgspec.structs.replace(denial, reason=denial.reason[:_TEXT_CHARS_MAX])
+        worker.paths |= 1 << denial.path
+    exclusions.confirmed |= checked_paths(job, stage.spec.kind) & ~worker.paths
+    choose_unreachable(state, job)
+    return True
+
+
+def confirm(job: JobRecord, stage: Stage, session: SessionId) -> None:
+    """Record that a worker that was to check its paths again has done so."""
+    worker = job.exclusions.denied.get(session)
+    if worker is not None and worker.may_retry:
+        worker.paths &= ~checked_paths(job, stage.spec.kind)
+        worker.denials = {path: denial for path, denial in worker.denials.items() if worker.paths >> path & 1}
+        if not worker.paths:
+            del job.exclusions.denied[session]
+
+
+def cut_off(state: MasterState, job: JobRecord, reader: SessionId, sources: Iterable[SessionId]) -> None:
+    """Record that a live worker could not fetch map output from these workers."""
+    exclusions, live = job.exclusions, state.sessions.live
+    for source in dict.fromkeys(sources):
+        if source != reader and source in live and source not in exclusions.unreachable:
+            known = exclusions.cut_off.setdefault(reader, CutOffWorker(live[reader])).sources
+            if live[source] not in known and len(known) <= SOURCES_MAX:
+                known.append(live[source])
+    job.version += 1
+    choose_unreachable(state, job)
+
+
+def choose_unreachable(state: MasterState, job: JobRecord) -> None:
+    """Decide which workers store no map output. Choose so that the job is not stranded, if that is possible."""
+    exclusions = job.exclusions
+    exclusions.unreachable = []
+    if not exclusions.cut_off:
+        return
+    # A reader that blames many workers is probably at fault itself.
+    few = min(SOURCES_MAX, max(1, len(state.sessions.live) // 3))
+    readers = list(exclusions.cut_off.values())
+    complaints = Counter(source.id for reader in readers if len(reader.sources) <= few for source in reader.sources)
+    agreed = [source for source, count in complaints.items() if count > 1]
+    for_one_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
+    for choice in (agreed, [], *for_one_reader):
+        exclusions.unreachable = choice
+        if unmet_requirement(state, job) is None:
+            return
+    exclusions.unreachable = []
+
+
+def forget_worker(state: MasterState, job: JobRecord, session: WorkerSession) -> None:
+    """Forget what a lost worker could not do, because its next process checks again. Remember that it may return."""
+    exclusions = job.exclusions
+    denied = exclusions.denied.pop(session.id, None)
+    if session.id in job.workers_used or denied or exclusions.has_any:
+        exclusions.absent.pop(session.directory, None)
+        exclusions.absent[session.directory] = denied.paths if denied else 0
+        if len(exclusions.absent) > LISTED_MAX:
+            del exclusions.absent[next(iter(exclusions.absent))]
+    exclusions.cut_off.pop(session.id, None)
+    for id, reader in list(exclusions.cut_off.items()):
+        reader.sources = [source for source in reader.sources if source.id != session.id]
+        if not reader.sources:
+            del exclusions.cut_off[id]
+    choose_unreachable(state, job)
+
+
+# --- stranded jobs ---------------------------------------------------------------------------------------------------
+
+
+def is_outcome_open(job: JobRecord) -> bool:
+    """Return whether the output may have been published, although no worker has reported that."""
+    return job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) and _has_begun(job.commit_stages[_PUBLISH])
+
+
+def _has_begun(stage: Stage) -> bool:
+    return stage.started > stage.ends.get(EndCause.NO_ACCESS, 0)
+
+
+def _denials_of(job: JobRecord, needed: Requirement) -> list[tuple[DeniedWorker, Denial]]:
+    workers = job.exclusions.denied.values()
+    return [
+        (worker, denial) for worker in workers for denial in worker.denials.values() if needed.paths >> denial.path & 1
+    ]
+
+
+def patience_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
+    """Return how long a stranded job should wait. It waits only if a worker or its storage may come back."""
+    rules = job.submit.rules
+    if is_outcome_open(job):
+        return rules.commit_timeout_ms
+    if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
+        if _has_begun(job.commit_stages[_CLEANUP]):
+            return 0  # Clean-up deletes the proof of access, so an attempt whose report was lost looks just like this.
+        if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
+            return 0
+    if _may_return(state, job, needed):
+        return rules.access_timeout_ms
+    lost = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
+    if DenialKind.TEMPORARY in lost:
+        return rules.access_timeout_ms
+    return min(_REMOUNT_MS, rules.access_timeout_ms) if lost - {DenialKind.CHANGED} else 0
+
+
+def _may_return(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
+    """Return whether a worker that may meet a requirement is lost or drains, or has restarted before its mount."""
+    exclusions = job.exclusions
+    missing = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
+    unmounted = {worker.session.directory for worker in missing}
+    had_access = (one for one, paths in exclusions.absent.items() if not paths & needed.paths)
+    is_away = any(one in unmounted or one not in state.sessions.by_directory for one in had_access)
+    return is_away or bool(_draining_for(state, job, needed))
+
+
+def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
+    """Return whether a job is stranded by broken links, and should try them again."""
+    exclusions = job.exclusions
+    is_blocked = any(not exclusions.allows(id, Requirement(0, needed.fetches)) for id in exclusions.cut_off)
+    return is_blocked and exclusions.network_retries + 1 < job.submit.faults_max
+
+
+def recheck(state: MasterState, job: JobRecord) -> None:
+    """Let the job's excluded workers try again."""
+    exclusions, needed = job.exclusions, unmet_requirement(state, job)
+    for worker in exclusions.denied.values():
+        worker.may_retry = True
+    if needed is not None and has_network_retries(job, needed):
+        exclusions.cut_off, exclusions.unreachable = {}, []
+        exclusions.network_retries += 1
+    job.version += 1
+
+
+def give_up(state: MasterState, job: JobRecord) -> None:
+    """End a job, or its clean-up, if it is still stranded."""
+    needed = unmet_requirement(state, job)
+    if needed is None:
+        return
+    output = job.submit.output
+    problem = f"no worker can {describe_requirement(job, needed)}: {describe_lacking(state, job, needed)}"
+    if job.ended:
+        is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
+        if is_set_up and (job.phase == JobPhase.COMMITTED or not _has_begun(job.commit_stages[_CLEANUP])):
+            job.cleanup_error = f"no worker can access {output}; `jobrunner gc` deletes temporary files there"
+        _end_clean_up(state, job)
+    elif is_outcome_open(job):
+        leave_outcome_open(state, job, problem)
+    else:
+        job.error = job.error or _stranded_error(state, job, needed, problem)
+        state.move_job(job, JobEvent.GIVE_UP)
+
+
+def leave_outcome_open(state: MasterState, job: JobRecord, problem: str) -> None:
+    """Fail a job whose publication no worker can finish or undo. Its staged files stay."""
+    advice = f"run `jobrunner recover {job.submit.output}` on a host that can access it"
+    job.error = JobError(UNKNOWN_OUTCOME_ERROR, f"the output may or may not be published: {problem}; {advice}")
+    state.move_job(job, JobEvent.GIVE_UP)
+    _end_clean_up(state, job)
+
+
+def _end_clean_up(state: MasterState, job: JobRecord) -> None:
+    for running in job.commit_stages[_CLEANUP].attempts():
+        state.drop_attempt(running, EndCause.OPERATOR, "clean-up was given up")
+    state.move_job(job, JobEvent.CLEANED_UP)
+
+
+def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, problem: str) -> JobError:
+    denials = _denials_of(job, needed)
+    if not denials or (needed.fetches and job.exclusions.cut_off):
+        advice = "open the workers' ports to each other (`jobrunner worker --port`); `jobrunner doctor` tests them"
+        return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
+    attempt, paths = denials[-1][0].attempt, {denial.path for _, denial in denials}
+    differs = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
+    if differs and len(paths) == 1 and _confirmed(job) >> min(paths) & 1 and not _may_return(state, job, needed):
+        message = f"{problem}; inputs must not change while the job runs"
+        return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
+    advice = "use storage that the workers share with the submitter; `jobrunner doctor URL` tests it"
+    if len(paths - {OUTPUT_PATH}) > 1:
+        advice += "; or set input.split_files_max = 1, so that no map needs two inputs"
+    return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
+
+
+# --- for people ------------------------------------------------------------------------------------------------------
+
+
+def describe_lacking(state: MasterState, job: JobRecord, needed: Requirement) -> str:
+    """Name some of the workers that do not meet a requirement, with their reasons."""
+    rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
+    rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
+    rows += _network_rows(job) if needed.fetches or needed.serves else ()
+    more = f"; and {len(rows) - _NAMED_MAX} more" if len(rows) > _NAMED_MAX else ""
+    return "; ".join(map(str, rows[:_NAMED_MAX])) + more
+
+
+def describe_requirement(job: JobRecord, needed: Requirement) -> str:
+    """Name the parts of a requirement that some worker lacks, such as "access /data/out"."""
+    paths = sorted({denial.path for _, denial in _denials_of(job, needed)})
+    parts = [f"access {' and '.join(_url_of(job, path) for path in paths)}"] if paths else []
+    parts += ["fetch the map output of the others"] if needed.fetches and job.exclusions.cut_off else []
+    return " and ".join(parts) or "serve map output to the others"
+
+
+def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
+    """Return up to LISTED_MAX exclusions. Those of clean-up are left out once it is over: it deletes their proof."""
+    if not job.exclusions.has_any:
+        return ()
+    workers = (one for one in job.exclusions.denied.values() if not (job.cleaned_up and one.attempt.stage == _CLEANUP))
+    denied = (_denied_row(job, worker, denial) for worker in workers for denial in worker.denials.values())
+    return (*islice(denied, LISTED_MAX), *islice(_network_rows(job), LISTED_MAX))[:LISTED_MAX]
+
+
+def _row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
+    """Texts are truncated, so that LISTED_MAX rows fit one message."""
+    host, address = session.host.hostname[:_HOST_CHARS_MAX], session.address[:_HOST_CHARS_MAX]
+    return ExcludedWorker(session.name, host, address, path and path[:_TEXT_CHARS_MAX], reason[:_TEXT_CHARS_MAX])
+
+
+def _denied_row(job: JobRecord, worker: DeniedWorker, denial: Denial) -> ExcludedWorker:
+    return _row(worker.session, _url_of(job, denial.path), denial.reason)
+
+
+def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
+    exclusions = job.exclusions
+    for id in exclusions.unreachable:
+        yield unreachable_row(job, id)
+    for id, reader in exclusions.cut_off.items():
+        if not exclusions.allows(id, Requirement(0, fetches=True)):
+            yield _row(reader.session, None, f"cannot fetch map output from {_names(reader.sources)}")
+
+
+def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
+    """Describe a worker that stores no map output of the job."""
+    links = [(one.session, to) for one in job.exclusions.cut_off.values() for to in one.sources if to.id == source]
+    return _row(links[0][1], None, f"is unreachable from {_names([reader for reader, _ in links])}")
+
+
+def _names(sessions: Collection[WorkerSession]) -> str:
+    names = [f"worker {one.name} on {one.host.hostname} ({one.address})" for one in islice(sessions, _NAMED_MAX)]
+    return ", ".join(names) + (f" and {len(sessions) - _NAMED_MAX} more" if len(sessions) > _NAMED_MAX else "")

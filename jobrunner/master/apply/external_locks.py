@@ -1,0 +1,71 @@
+"""Applies what guards say to the jobs whose outputs they protect.
+
+While a job lacks its lock, no set-up, commit or publication begins. Its maps and reduces go on. If somebody else may
+have the lock, a publication that runs is stopped. It may have ended just before: then its report still counts.
+"""
+
+from jobrunner.external_locks.table import GuardLock, GuardState
+from jobrunner.ids import JobId, StageName
+from jobrunner.master.state.commands import RecordGuard
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.protocol.client import JobError, SubmitJob
+from jobrunner.protocol.values import EndCause, TaskKind
+
+
+def add_lock(state: MasterState, submit: SubmitJob) -> None:
+    """Let a new job wait for the lock of its output."""
+    state.guards.put(submit.job, GuardLock(submit.guard, submit.output, state.at_ms))
+    state.jobs[submit.job].lacks_lock = True
+
+
+def doubt_locks(state: MasterState) -> None:
+    """Let a new leader ask for all locks, because the old one may have been lost long ago."""
+    for id, lock in list(state.guards.locks.items()):
+        if lock.state == GuardState.HELD:
+            _change(state, id, lock, GuardState.IN_DOUBT, "for which a new leader asks")
+
+
+def record_guard(state: MasterState, command: RecordGuard) -> None:
+    guards = state.guards
+    if command.session != guards.sessions.get(command.guard, ""):
+        guards.begin_session(command.guard, command.session)
+        for id, lock in guards.of(command.guard).items():
+            if lock.state != GuardState.WAITING:
+                _change(state, id, lock, GuardState.WAITING, "whose session has ended")
+    for answer in command.answers:
+        wanted = guards.locks.get(answer.job)
+        if wanted is None or wanted.guard != command.guard:
+            continue
+        if answer.state is None:
+            if wanted.is_over:
+                guards.remove(answer.job)
+            continue
+        _change(state, answer.job, wanted, answer.state, answer.detail)
+        job = state.active.get(answer.job)
+        if answer.is_final and job is not None and job.phase == JobPhase.QUEUED:
+            state.fail_job(job, JobError("guard", f"output.guard, {answer.detail}"))
+
+
+def _change(state: MasterState, id: JobId, lock: GuardLock, now: GuardState, detail: str) -> None:
+    after = lock.after(now, detail, state.at_ms)
+    if after == lock:
+        return
+    state.guards.put(id, after)
+    job = state.active.get(id)
+    if job is None:
+        return
+    if after.state != lock.state:
+        what = "lost" if after.state == GuardState.WAITING else after.state
+        job.add_event(state.at_ms, f"lock {what}", cause=detail)
+    job.lacks_lock = after.state != GuardState.HELD
+    job.version += 1
+    if after.state == GuardState.WAITING:
+        stop_publication(state, job, "the lock of the output was lost")
+
+
+def stop_publication(state: MasterState, job: JobRecord, reason: str) -> None:
+    """Stop a publication that runs. It can be repeated, or found out about by a retraction."""
+    for running in job.commit_stages[StageName(TaskKind.PUBLISH.value)].attempts():
+        state.drop_attempt(running, EndCause.PREEMPTED, reason)

@@ -1,0 +1,262 @@
+"""Runs tasks again when their output was lost, and then decides whether the tasks that read it may go on.
+
+Map output lies on the disk of one worker, until all partitions that depend on it are sealed. The same holds for the
+output of merges. `accept_output` decides what happens when a task has output again:
+
+    new output               sealed partitions depend on it    what happens
+    -----------------------  --------------------------------  ---------------------------------------------------------
+    the first, or as before  yes or no                         The readers go on.
+    different                no                                All tasks that depend on it start again.
+    different                yes                               The job fails: a user's function is not deterministic.
+    different, of a merge    yes or no                         The reduce task that reads it starts again.
+
+A merge never invalidates a sealed partition, because the map output behind the partition is unchanged.
+
+A task may itself be the reason why its worker is lost. So each loss without notice counts against the tasks that ran
+there. After two of them a task runs alone, and at `losses_max` it fails the job.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from jobrunner.ids import AttemptId, SessionId
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.apply import access
+from jobrunner.master.state.commands import HOSTS_LEVEL
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.jobs import JobRecord, WorkerLoss
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState, merges_name
+from jobrunner.protocol.client import JobError
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone
+
+_NAMED_MAX = 10  # Workers in one message.
+_ANNOUNCED_MAX = 100  # From this attempt on SIGTERM counts as a loss: the task may cause it, as under earlyoom.
+_WAITING_MAX = 512  # Attempts that a lost worker may have started, although the masters saw them wait.
+
+# --- different output ------------------------------------------------------------------------------------------------
+
+
+def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapDone | BlockOffer) -> bool:
+    """Decide by the table above. Return False if the job has failed."""
+    partition = output.attempt.partition
+    if not stage.done_token[partition] or stage.digest[partition] == output.digest:
+        return True
+    if stage.spec.kind == TaskKind.MERGE:
+        _restart_reduce_of(state, job, stage, partition)
+        return True
+    dependents = job.dependents(stage.spec.name)
+    if any(dependent.done for dependent in dependents if dependent.spec.final):
+        _fail_not_deterministic(state, job, stage, output.attempt)
+        return False
+    for dependent in dependents:
+        _restart_all(state, job, dependent, f"a {stage.spec.kind} that ran again made other output")
+    return True
+
+
+def _restart_reduce_of(state: MasterState, job: JobRecord, merges: Stage, merge: int) -> None:
+    reduces = job.reduces_of(merges.spec.name)
+    assert reduces is not None
+    for running in reduces.attempts_of(reduces.split_of(merge)[0]):
+        state.drop_attempt(running, EndCause.LOST_INPUT, "a merge that ran again made other output")
+
+
+def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId) -> None:
+    message = (
+        f"your {stage.spec.kind} is not deterministic: run again, it made other output than the one that finished "
+        "partitions were made of"
+    )
+    state.fail_job(job, JobError("not_deterministic", message, str(attempt.task), str(attempt)))
+
+
+def _restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) -> None:
+    """Start all tasks of a stage again, also those that are done."""
+    for running in stage.attempts():
+        state.drop_attempt(running, EndCause.LOST_INPUT, reason)
+    if not stage.spec.final:
+        for partition in range(len(stage.state)):
+            stage.forget_output(partition)
+        rerun_inputs(state, job, stage, range(len(stage.state)))
+
+
+# --- lost output -----------------------------------------------------------------------------------------------------
+
+
+def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_announced: bool = False) -> None:
+    """Drop the attempts of a worker whose session has ended, and make its map output again where it is needed."""
+    worker = f"worker {session.name} ({session.address})"
+    state.chronicle.add(state.at_ms, worker, "lost", reason)
+    attempts = list(state.assigned.by_session.get(session.id, {}).values())
+    is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
+    counts = state.level >= HOSTS_LEVEL and not (is_announced or state.sessions.is_draining(session))
+    culprit = _count_loss(state, session, attempts) if counts else None
+    # Followers come first, because they would be taken back with the attempt before them.
+    for running in reversed(attempts):
+        cause = f"worker {session.name} was lost: {reason}"
+        state.drop_attempt(running, EndCause.LOST_WORKER, cause, number=session.name)
+    state.assigned.end_session(session.id)
+    if culprit is not None:
+        _give_up_culprit(state, culprit)
+    for job in state.active.values():
+        if job.phase == JobPhase.RUNNING:
+            for stage, count in _rerun_outputs_at(state, job, session.id):
+                cause = f"{reason}; {count} of the outputs of {stage.spec.name} that lay there are needed again"
+                job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
+        if state.level >= HOSTS_LEVEL:
+            access.forget_worker(state, job, session)
+            leave_unreachable(state, job)
+        job.workers_used.pop(session.id, None)
+
+
+def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[Stage, int]]:
+    """Reopen the tasks whose output is on this worker and still needed. Yield their number for each stage."""
+    for stage in job.stages.values():
+        if not stage.spec.final and job.output_needed(stage.spec.name):
+            lost = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
+            _rerun(state, job, stage, lost)
+            if lost:
+                yield stage, len(lost)
+
+
+def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
+    """Count a loss against the tasks that ran at a worker. Return the only one of them, if it has no loss left."""
+    waiting = state.assigned.waiting.get(session.id, ())
+    ran = {one.token: one for one in attempts if one.token not in waiting}  # Followers too: they report late.
+    loss = WorkerLoss(session.directory, f"worker {session.name} on {session.host.hostname}")
+    for one in attempts[: len(ran) + _WAITING_MAX]:
+        task = one.attempt
+        job = state.jobs[task.job]
+        losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
+        if one.token in ran:
+            losses[:] = [*losses, loss][-job.submit.rules.losses_max :]
+    suspects = [one for one in ran.values() if one.kind not in COMMIT_KINDS] or list(ran.values())
+    if len(suspects) != 1:
+        return None
+    task = suspects[0].attempt
+    job = state.jobs[task.job]
+    return task if len(job.losses[task.stage][task.partition]) >= job.submit.rules.losses_max else None
+
+
+def _give_up_culprit(state: MasterState, attempt: AttemptId) -> None:
+    job = state.jobs[attempt.job]
+    stage = job.stage(attempt.stage)
+    assert stage is not None
+    losses = job.losses_of(stage, attempt.partition)
+    workers = ", ".join(list(dict.fromkeys(loss.worker for loss in losses))[:_NAMED_MAX])
+    message = (
+        f"task {attempt.stage}/{attempt.partition} was running each time a worker was lost ({len(losses)} times: "
+        f"{workers}), the last time alone; it may use up its host's memory: lower worker.memory_bytes so that only the "
+        "task fails, or raise attempt.losses_max"
+    )
+    if stage.spec.kind == TaskKind.RETRACT:
+        access.leave_outcome_open(state, job, message)
+    else:
+        state.give_up_task(job, stage, JobError(EndCause.LOST_WORKER, message, str(attempt.task), str(attempt)))
+
+
+def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
+    """Handle map output that `reader` could not read, and end `reader` without charging its task.
+
+    Missing and damaged output is made again. A task whose output is lost again and again fails the job. If the output's
+    worker is unreachable, access.py decides whether the reader or the output moves.
+    """
+    job = state.jobs.get(reader.job)
+    if job is None or job.phase != JobPhase.RUNNING:
+        return
+    is_tracked = state.level >= HOSTS_LEVEL
+    broken: list[SessionId] = []  # Workers that the reader cannot use.
+    for attempt in lost:
+        stage = job.stages.get(attempt.stage)
+        if stage is None or stage.spec.final or stage.state_of(attempt.partition) != TaskState.DONE:
+            continue
+        if stage.done_attempt[attempt.partition] != attempt.attempt:
+            continue
+        if not job.needed_outputs(attempt.stage, [attempt.partition]):
+            continue
+        owner = SessionId(stage.owner[attempt.partition])
+        # Output that is missing twice may mean that another worker answers at the owner's address.
+        if kind == LossKind.UNREACHABLE or (kind == LossKind.MISSING and attempt.partition in stage.corruptions):
+            broken.append(owner)
+        if is_tracked and kind == LossKind.UNREACHABLE:
+            continue
+        _rerun(state, job, stage, [attempt.partition])
+        found = f"{reader.stage}/{reader.partition} found it {kind}"
+        job.add_attempt_event(attempt, state.at_ms, "output lost", cause=found)
+        if (is_tracked or kind == LossKind.CORRUPT) and _is_lost_too_often(state, job, stage, attempt, kind):
+            return
+    readers = job.stages.get(reader.stage)
+    for running in readers.attempts_of(reader.partition) if readers is not None else ():
+        if running.attempt == reader:
+            state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_some(lost)}")
+            if is_tracked and broken:
+                access.cut_off(state, job, running.session, broken)
+                leave_unreachable(state, job)
+
+
+def leave_unreachable(state: MasterState, job: JobRecord) -> None:
+    """Move the map output of a job off the workers that its readers cannot reach."""
+    for id in job.exclusions.unreachable if job.phase == JobPhase.RUNNING else ():
+        worker, reason = state.describe_worker(id), f"it {access.unreachable_row(job, id).reason}"
+        for running in reversed(list(state.assigned.by_session[id].values())):
+            stage = job.stages.get(running.attempt.stage) if running.attempt.job == job.submit.job else None
+            if stage is not None and not stage.spec.final:
+                state.drop_attempt(running, EndCause.PREEMPTED, reason)
+        for stage, count in _rerun_outputs_at(state, job, id):
+            cause = f"{reason}; {count} outputs of {stage.spec.name} are made again on other workers"
+            job.add_event(state.at_ms, "worker unreachable", cause=cause, worker=worker)
+
+
+def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, kind: LossKind) -> bool:
+    """Count a damaged or missing output. Fail the job and return True if it was the last that is allowed."""
+    partition, submit = attempt.partition, job.submit
+    count = stage.corruptions[partition] = stage.corruptions.get(partition, 0) + 1
+    if count < (submit.faults_max if kind == LossKind.CORRUPT else max(submit.faults_max, submit.rules.losses_max)):
+        return False
+    message = f"the output of map {attempt.task} was damaged {count} times: look at the disks"
+    if state.level >= HOSTS_LEVEL:
+        owner = state.describe_worker(SessionId(stage.owner[partition]))
+        message = (
+            f"the output of map {attempt.task} was damaged or missing {count} times, last on {owner}: check its disk"
+        )
+    state.fail_job(job, JobError("corrupt", message, str(attempt.task), str(attempt)))
+    return True
+
+
+def _some(lost: list[AttemptId]) -> str:
+    shown = ", ".join(str(attempt) for attempt in lost[:3])
+    return shown if len(lost) <= 3 else f"{shown} and {len(lost) - 3} more"
+
+
+def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int]) -> None:
+    """Open tasks again that are done, because their output is lost."""
+    for partition in partitions:
+        stage.move(partition, TaskEvent.OUTPUT_LOST)
+        kept_max = job.submit.attempts_kept_max
+        job.story.add_of_task(stage.spec.name, partition, state.at_ms, "output lost", kept_max=kept_max)
+    if partitions:
+        stage.version += len(partitions)
+        job.version += len(partitions)
+        for reader in job.readers(stage.spec.name):  # The leader decides which of these attempts must end.
+            state.assigned.mark_changed(running.session for running in reader.attempts())
+        rerun_inputs(state, job, stage, partitions)
+
+
+def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: Sequence[int]) -> None:
+    """Make the input of reopened tasks again, as far as it was lost while no task needed it."""
+    if stage.spec.kind == TaskKind.MERGE:  # The input of merges is needed until the reduces are done.
+        return
+    for partition in partitions:
+        if partition in stage.splits:
+            first, merges = stage.splits[partition]
+            _rerun_lost(state, job, job.stages[merges_name(stage.spec.name)], range(first, first + merges))
+    if stage.spec.reads:
+        source = job.stages[stage.spec.reads]
+        _rerun_lost(state, job, source, partitions if stage.reads_same_partition else range(len(source.state)))
+
+
+def _rerun_lost(state: MasterState, job: JobRecord, source: Stage, partitions: Sequence[int]) -> None:
+    """Open those of these tasks again whose output went with a worker."""
+    gone = {owner for owner in source.outputs if owner not in state.sessions.live}
+    if gone:
+        lost = [p for p in partitions if source.owner[p] in gone and source.state_of(p) == TaskState.DONE]
+        _rerun(state, job, source, lost)

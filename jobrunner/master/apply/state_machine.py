@@ -1,0 +1,531 @@
+"""The replicated state machine: applies the commands of the log to the state, in their order.
+
+    CommandEntry ──► apply_entry ──► result for whoever proposed the command: a value, or an error to raise
+
+`apply_entry` is a pure function of state and entry. So every master reaches the same state.
+"""
+
+import logging
+from collections.abc import Callable
+from copy import copy
+from traceback import walk_tb
+from typing import Any
+
+from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
+from jobrunner.ids import JobId, SessionId, StageName, Token
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.apply import access, lost_output, transitions
+from jobrunner.master.apply.external_locks import add_lock, doubt_locks, record_guard, stop_publication
+from jobrunner.master.state.commands import (
+    HOSTS_LEVEL,
+    Assign,
+    BeginClient,
+    CommandEntry,
+    CommitJob,
+    DrainWorkers,
+    DropAttempts,
+    DropBlobs,
+    EndAttempts,
+    EndClient,
+    EndDelay,
+    EndSession,
+    ForgetJobs,
+    ForgetWorkers,
+    GiveUp,
+    HashState,
+    Kill,
+    LeaveSession,
+    LoseOutput,
+    Offer,
+    Placement,
+    Prioritize,
+    PutAndSubmit,
+    PutPiece,
+    RaiseLevel,
+    Recheck,
+    RecordEvent,
+    RecordGuard,
+    RecordNotice,
+    RegisterSession,
+    RunOperation,
+    SetLockLimits,
+    SetSinks,
+    Speculate,
+    StopMaster,
+    Submit,
+    TakeLock,
+)
+from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
+from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
+from jobrunner.master.state.model import AssignmentIndex, MasterState
+from jobrunner.master.state.snapshot import index_attempts
+from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob
+from jobrunner.protocol.locks import OUTPUT_PREFIX
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import Verdict
+
+# --- containment -----------------------------------------------------------------------------------------------------
+# The last line of defense: a bug that raises while one job is changed fails this job, and not the masters.
+#
+# Without it, every master would end at the same entry, and again after each restart.
+#
+# The replicas stay equal, because `apply_entry` is deterministic also when it raises: each of them stops at the same
+# point and repairs the same damage. Nothing that the interrupted code may have left half done is trusted. The job's
+# tasks and winners are discarded, and the index of assignments is rebuilt from the other jobs.
+#
+# The master still stops in these cases:
+#
+# - The exception depends on the machine, such as MemoryError. Other masters may have applied the entry.
+# - It comes from the index of assignments. A master that restored a snapshot has rebuilt that index, and may not raise.
+# - The job's output may be published. To call such a job failed could be wrong.
+#
+# A contained exception is an outcome of its entry like any other. So a fix that avoids it needs a new log level.
+
+logger = logging.getLogger(__name__)
+
+INTERNAL_ERROR = "internal"  # The kind of the JobError.
+_NOT_CONTAINED = (JobrunnerError, MemoryError, RecursionError, OSError, ImportError, SystemError)
+_UNPUBLISHED = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.KILLED)
+
+
+class Containment:
+    """A context in which only one job is changed. A contained exception leaves it as Unavailable, which ends the entry.
+
+    The proposer then repeats the command, so that its other jobs are not affected.
+    """
+
+    __slots__ = ("_id", "_state")
+
+    def __init__(self, state: MasterState, id: JobId) -> None:
+        self._state, self._id = state, id
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if not isinstance(error, Exception) or isinstance(error, _NOT_CONTAINED):
+            return
+        job = self._state.active.get(self._id)
+        if job is None or job.phase not in _UNPUBLISHED or _comes_from_index(error):
+            return
+        logger.error("%s fails because of a bug in the masters", self._id, exc_info=error)
+        _discard_tasks(self._state, job)
+        # The text of the exception may depend on the version of Python, so it must not enter the state.
+        message = "this job triggered a bug in the masters; please report it with the traceback from their logs"
+        self._state.fail_job(job, JobError(INTERNAL_ERROR, message))
+        raise Unavailable(f"job {self._id} has failed because of a bug in the masters: repeat the request")
+
+
+def _comes_from_index(error: Exception) -> bool:
+    return any(isinstance(frame.f_locals.get("self"), AssignmentIndex) for frame, _ in walk_tb(error.__traceback__))
+
+
+def _discard_tasks(state: MasterState, job: JobRecord) -> None:
+    id, blank = job.submit.job, JobRecord(job.submit)
+    state.locks.forget(id, list(job.stages))
+    job.stages, job.commit_stages, job.written = blank.stages, blank.commit_stages, OutputTotals()
+    job.exclusions, job.losses = blank.exclusions, blank.losses
+    job.version += 1
+    others = [
+        (session, [token for token, one in attempts.items() if one.attempt.job != id])
+        for session, attempts in state.attempts.items()
+    ]
+    state.assigned = AssignmentIndex()
+    index_attempts(state, others)
+
+
+# --- state machine ---------------------------------------------------------------------------------------------------
+
+Result = object | JobrunnerError
+_SETUP = StageName(TaskKind.SETUP.value)
+
+
+def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
+    """Apply one entry. Return the command's result, or the error that refuses the command."""
+    if entry.epoch < state.epoch:
+        return NotLeader("proposed by a leader that has been replaced meanwhile", leader="")
+    state.at_ms = entry.at_ms
+    if entry.epoch != state.epoch and state.guards.locks:
+        doubt_locks(state)
+    state.epoch = entry.epoch
+    state.service.names.granted.clear()
+    try:
+        return _HANDLERS[type(entry.command)](state, entry.command)
+    except (Refused, Unavailable) as refusal:
+        return refusal
+    finally:
+        state.at_ms = 0
+
+
+# --- workers ---------------------------------------------------------------------------------------------------------
+
+
+def _register(state: MasterState, command: RegisterSession) -> Result:
+    known = state.sessions.find_process(command.directory, command.process)
+    if known is not None:
+        return known.id
+
+    def is_same_machine(other: WorkerSession) -> bool:
+        if state.level < HOSTS_LEVEL:
+            return other.host.hostname == command.host.hostname
+        # Cloned machines may have one host name.
+        return other.host == command.host and other.address.rpartition(":")[0] == command.address.rpartition(":")[0]
+
+    number = state.sessions.free_number(command.directory, command.name, is_same_machine)
+    session = WorkerSession(
+        SessionId(state.locks.next_token()), command.directory, command.process, number, command.address,
+        command.pid, command.host, command.slots, command.capacity,
+    )  # fmt: skip
+    replaced = state.sessions.register(session)
+    if replaced is not None:
+        lost_output.worker_lost(state, replaced, "its directory registered again")
+    state.assigned.begin_session(session.id, session.slots, session.capacity)
+    state.chronicle.add(state.at_ms, state.describe_worker(session.id), "joined")
+    return session.id
+
+
+def _end_session(state: MasterState, command: EndSession) -> Result:
+    session = state.sessions.end(command.session)
+    if session is None:
+        return False
+    lost_output.worker_lost(state, session, command.reason, is_announced=isinstance(command, LeaveSession))
+    return True
+
+
+def _forget_workers(state: MasterState, command: ForgetWorkers) -> Result:
+    for directory in command.directories:
+        state.sessions.forget_lost(directory)
+    return None
+
+
+def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
+    sessions = [state.sessions.live[id] for id in command.sessions if id in state.sessions.live]
+    for session in sessions:
+        if state.sessions.is_draining(session) != command.on:
+            what = "draining" if command.on else "working again"
+            state.chronicle.add(state.at_ms, state.describe_worker(session.id), what, command.reason)
+        state.sessions.drain(session, on=command.on, reason=command.reason)
+    state.assigned.mark_changed(session.id for session in sessions)
+    return [session.id for session in sessions if state.sessions.is_draining(session)]
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+
+def _put_piece(state: MasterState, command: PutPiece) -> Result:
+    return state.blobs.put(command.hash, command.offset, command.total, command.data)
+
+
+def _drop_blobs(state: MasterState, command: DropBlobs) -> Result:
+    in_use = state.blobs_in_use()
+    for hash in command.hashes:
+        if hash not in in_use:
+            state.blobs.drop(hash)
+    return None
+
+
+def _put_and_submit(state: MasterState, command: PutAndSubmit) -> Result:
+    if command.job.job not in state.jobs:
+        for hash, data in command.blobs.items():
+            state.blobs.put(hash, 0, len(data), data)
+    return _submit(state, command)
+
+
+def _submit(state: MasterState, command: Submit) -> Result:
+    """Return whether the job was there already."""
+    submit = command.job
+    if submit.job in state.jobs:
+        return True
+    _check_submit(submit)
+    missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
+    if missing:
+        raise Refused(f"job {submit.job}: blob {missing[0][:12]} is not here; send it first")
+    if submit.stages[0].locations:
+        state.blobs.locations(submit.stages[0].locations)  # Refuses a blob that cannot be read.
+    _reserve_output(state, submit)
+    job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
+    state.index_job(job)
+    job.add_event(state.at_ms, "submitted", cause=f"by {submit.user}" if submit.user else "")
+    if submit.guard:
+        add_lock(state, submit)
+    return False
+
+
+def _check_submit(submit: SubmitJob) -> None:
+    names = [spec.name for spec in submit.stages]
+    if not names or len(set(names)) != len(names) or any(spec.tasks < 1 for spec in submit.stages):
+        raise Refused(f"job {submit.job}: stages need distinct names and at least one task each")
+    if any(spec.reads and spec.reads not in names[:position] for position, spec in enumerate(submit.stages)):
+        raise Refused(f"job {submit.job}: a stage reads one that is not before it")
+    if any(spec.locations for spec in submit.stages[1:]):
+        raise Refused(f"job {submit.job}: only the first stage may have locations")
+    if not any(spec.final for spec in submit.stages):
+        raise Refused(f"job {submit.job}: no stage makes final output")
+
+
+def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
+    """Give the output path and its lock to the job. Raises OutputBusy."""
+    nested = state.locks.find_overlapping(submit.output)
+    if nested is not None:
+        path, other = nested
+        text = f"job {other} is writing {path}; of {submit.output} one is inside the other"
+        raise OutputBusy(text, url=path, job=other)
+    holder = state.locks.reserve_path(submit.output, submit.job)
+    if holder != submit.job:
+        raise OutputBusy(f"job {holder} is writing {submit.output}", url=submit.output, job=holder)
+    owner = state.service.names.reserve(OUTPUT_PREFIX + submit.output, submit.job)
+    if owner:
+        state.locks.release_path(submit.output, submit.job)
+        raise OutputBusy(f"{owner} holds the lock of {submit.output}", url=submit.output, job="")
+
+
+def _kill(state: MasterState, command: Kill) -> Result:
+    """Return the state after it. A job that has ended, or whose output is being published, stays as it is.
+
+    If the publication waits for a lock, a retraction finds out whether anything was published before.
+    """
+    job = state.job(command.job)
+    waits = job.phase == JobPhase.COMMITTING and job.lacks_lock
+    if job.ended or (job.state == JobState.COMMITTING and not waits):
+        return job.state
+    if job.error is None:
+        job.error = JobError(KILL_ERROR, command.reason or "killed by an operator")
+    if waits:
+        stop_publication(state, job, "the job was killed")
+    with Containment(state, command.job):
+        state.move_job(job, JobEvent.PUBLISH_REFUSED if waits else JobEvent.KILL)
+    return job.state
+
+
+def _prioritize(state: MasterState, command: Prioritize) -> Result:
+    job = state.job(command.job)
+    if not job.ended and job.submit.priority != command.priority:
+        state.prioritize(job, command.priority)
+    return job.state
+
+
+def _commit_job(state: MasterState, command: CommitJob) -> Result:
+    with Containment(state, command.job):
+        return transitions.commit(state, state.job(command.job))
+
+
+def _recheck(state: MasterState, command: Recheck) -> Result:
+    if command.job in state.active:
+        with Containment(state, command.job):
+            access.recheck(state, state.active[command.job])
+    return None
+
+
+def _give_up(state: MasterState, command: GiveUp) -> Result:
+    job = state.active.get(command.job)
+    if job is not None and job.phase == command.phase:
+        with Containment(state, command.job):
+            access.give_up(state, job)
+    return None
+
+
+def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
+    for id in command.jobs:
+        job = state.jobs.get(id)
+        if job is not None and job.cleaned_up:
+            state.drop_attempts_of(job)  # Below HOSTS_LEVEL, a second attempt of its clean-up may be left.
+            state.locks.forget(id, list(job.stages))
+            state.assigned.job_forgotten(id, job.workers_used)
+            state.outbox.forget(id)
+            del state.jobs[id]
+    return None
+
+
+# --- attempts --------------------------------------------------------------------------------------------------------
+
+
+def _assign(state: MasterState, command: Assign) -> Result:
+    """Return how many attempts were started."""
+    started = 0
+    open_stages: dict[JobId, list[Stage]] = {}  # Computed once a job: assigning a task opens no other stage.
+    chains: dict[tuple[JobId, StageName, SessionId], Token] = {}  # Attempts of this command that others may follow.
+    for placement in command.placements:
+        target = _find_target(state, placement)
+        if target is None:
+            continue
+        job, stage = target
+        before = (placement.job, stage.spec.reads or _SETUP, placement.session)
+        after = chains.get(before, Token(0)) if placement.is_chained else Token(0)
+        if placement.job not in open_stages:
+            open_stages[placement.job] = job.open_stages()
+        if stage.state_of(placement.partition) != TaskState.OPEN or placement.partition in job.held_back(stage):
+            continue
+        if not after and stage not in open_stages[placement.job]:
+            continue
+        with Containment(state, placement.job):
+            token = transitions.assign(state, job, stage, placement, after=after)
+        # A chain begins with a set-up. Only then the tokens of its attempts are consecutive.
+        is_in_chain = after or placement.stage == _SETUP or state.level < HOSTS_LEVEL
+        if stage.spec.tasks == 1 and token and is_in_chain:
+            chains[placement.job, stage.spec.name, placement.session] = token
+        started += bool(token)
+    return started
+
+
+def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, Stage] | None:
+    """Return the job and stage of a placement, or None if it is out of date."""
+    job = state.active.get(placement.job)
+    stage = job.stage(placement.stage) if job is not None else None
+    session = state.sessions.live.get(placement.session)
+    if job is None or stage is None or session is None or state.sessions.is_draining(session):
+        return None
+    return (job, stage) if 0 <= placement.partition < stage.spec.tasks else None
+
+
+def _speculate(state: MasterState, command: Speculate) -> Result:
+    """Return how many attempts were started."""
+    started = 0
+    for placement in command.placements:
+        target = _find_target(state, placement)
+        if target is None:
+            continue
+        job, stage = target
+        running = stage.attempts_of(placement.partition)
+        if len(running) != 1 or running[0].session == placement.session or job.input_lost(stage, placement.partition):
+            continue
+        cause = f"attempt {running[0].attempt.attempt} is slow"
+        with Containment(state, placement.job):
+            started += bool(transitions.assign(state, job, stage, placement, cause=cause))
+    return started
+
+
+def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
+    """Return one verdict for each item."""
+    is_live = command.session in state.sessions.live
+    verdicts = []
+    for item in command.items:
+        with Containment(state, item.attempt.job):
+            verdicts.append(transitions.end_attempt(state, command.session, item))
+    if not is_live and any(verdict is None for verdict in verdicts):
+        raise SessionEnded(f"session {command.session} has ended")
+    return [verdict if verdict is not None else Verdict.GONE for verdict in verdicts]
+
+
+def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:
+    for token in command.tokens:
+        running = state.assigned.by_token.get(token)
+        if running is not None:
+            with Containment(state, running.attempt.job):
+                state.drop_attempt(running, command.cause, command.reason)
+    return None
+
+
+def _offer(state: MasterState, command: Offer) -> Result:
+    """Return for each block whether to keep it."""
+    if command.session not in state.sessions.live:
+        raise SessionEnded(f"session {command.session} has ended")
+    keep = []
+    for block in command.blocks:
+        with Containment(state, block.attempt.job):
+            keep.append(transitions.offer(state, command.session, block))
+    return keep
+
+
+def _lose_output(state: MasterState, command: LoseOutput) -> Result:
+    with Containment(state, command.reader.job):
+        lost_output.lose_output(state, command.reader, command.lost, command.kind)
+    return None
+
+
+# --- clients' sessions, locks and keys -------------------------------------------------------------------------------
+
+
+def _begin_client(state: MasterState, command: BeginClient) -> Result:
+    return state.service.open(command.key, command.owner, command.ttl_ms, state.at_ms)
+
+
+def _run_operation(state: MasterState, command: RunOperation) -> Result:
+    return state.service.run(command.client, command.sequence, command.lowest, command.operation, state.at_ms)
+
+
+def _end_client(state: MasterState, command: EndClient) -> Result:
+    return state.service.end(command.client, state.at_ms, failed=command.failed)
+
+
+def _end_delay(state: MasterState, command: EndDelay) -> Result:
+    return state.service.names.end_delay(command.token, state.at_ms)
+
+
+def _take_lock(state: MasterState, command: TakeLock) -> Result:
+    state.service.names.force(command.name, command.token, command.reason, state.at_ms)
+    return None
+
+
+def _set_lock_limits(state: MasterState, command: SetLockLimits) -> Result:
+    state.service.limits = command.limits
+    return None
+
+
+# --- masters ----------------------------------------------------------------------------------------------------------
+def _set_sinks(state: MasterState, command: SetSinks) -> Result:
+    state.outbox.set_wanted(command.wanted)
+    return None
+
+
+def _record_notice(state: MasterState, command: RecordNotice) -> Result:
+    job = state.jobs.get(command.job)
+    if state.outbox.record(command.job, command.sink, command.event, command.problem) and job is not None:
+        if job.cleaned_up:  # Such a record never changes: snapshots keep its bytes. So this is another record.
+            job = state.jobs[command.job] = copy(job)
+        job.add_event(state.at_ms, "notice given up", cause=f"{command.sink}: {command.problem}")
+        job.version += 1
+    return None
+
+
+def _raise_level(state: MasterState, command: RaiseLevel) -> Result:
+    state.level = max(state.level, command.level)
+    return state.level
+
+
+def _record_event(state: MasterState, command: RecordEvent) -> Result:
+    state.chronicle.add(state.at_ms, command.who, command.what, command.cause)
+    return None
+
+
+def _change_nothing(state: MasterState, command: HashState | StopMaster) -> Result:
+    """Leave the state alone. The corruption check acts on these commands."""
+    return None
+
+
+_HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
+    RegisterSession: _register,
+    EndSession: _end_session,
+    LeaveSession: _end_session,
+    PutPiece: _put_piece,
+    DropBlobs: _drop_blobs,
+    Submit: _submit,
+    PutAndSubmit: _put_and_submit,
+    Kill: _kill,
+    Prioritize: _prioritize,
+    Assign: _assign,
+    Speculate: _speculate,
+    EndAttempts: _end_attempts,
+    DropAttempts: _drop_attempts,
+    Offer: _offer,
+    LoseOutput: _lose_output,
+    CommitJob: _commit_job,
+    Recheck: _recheck,
+    GiveUp: _give_up,
+    ForgetJobs: _forget_jobs,
+    ForgetWorkers: _forget_workers,
+    DrainWorkers: _drain_workers,
+    BeginClient: _begin_client,
+    RunOperation: _run_operation,
+    EndClient: _end_client,
+    EndDelay: _end_delay,
+    TakeLock: _take_lock,
+    SetLockLimits: _set_lock_limits,
+    SetSinks: _set_sinks,
+    RecordNotice: _record_notice,
+    RecordGuard: record_guard,
+    HashState: _change_nothing,
+    StopMaster: _change_nothing,
+    RaiseLevel: _raise_level,
+    RecordEvent: _record_event,
+}

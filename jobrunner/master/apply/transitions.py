@@ -1,0 +1,462 @@
+"""Applies the end of an attempt to its task and to its job.
+
+- A result counts whenever it arrives and whoever reports it, if its attempt was assigned and its task is not done.
+- Only failures of the task itself are charged to it. `faults_max` of them fail the job.
+- Map output can be lost and made again (see lost_output.py). A sealed partition keeps its winner.
+"""
+
+from jobrunner import big_integers
+from jobrunner.ids import AttemptId, SessionId, Token
+from jobrunner.locks.table import SealedOutput
+from jobrunner.master.apply import access, lost_output
+from jobrunner.master.state.commands import HOSTS_LEVEL, LATE_KILL_LEVEL, Placement
+from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
+from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import grow_memory, size_at, task_needs
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
+from jobrunner.protocol.client import AttemptInfo, JobError
+from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
+from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Verdict
+from jobrunner.spec.column_types import merge_schemas
+
+# --- schemas ---------------------------------------------------------------------------------------------------------
+# Gives all tables of an output one schema, though each task writes its table without knowing the others.
+#
+#     seal a table ─► widen_schema ─► ... ─► all are sealed ─► reopen_narrow_tables ─► these tasks run again ─► commit
+#
+# An attempt starts with the schema of the tables that are sealed already. So a table is rewritten only if it had no
+# rows, only None, or narrower numbers, and was sealed before a wider one. A schema only widens, so this comes to an
+# end. No output is published before.
+
+
+def widen_schema(job: JobRecord, item: OutputDone) -> bool:
+    """Widen the job's schema for the tables of an attempt. Return False if no schema holds the values of all tables."""
+    for file in item.files:
+        if file.schema and file.schema != job.schema:
+            merged = merge_schemas(job.schema, file.schema)
+            if merged is None:
+                return False
+            job.has_mixed_schemas |= bool(job.schema)
+            job.schema = merged
+    return True
+
+
+def explain_misfit(job: JobRecord, item: OutputDone) -> str:
+    """Return the error message for tables that `widen_schema` has refused."""
+    misfit = next(file for file in item.files if file.schema and merge_schemas(job.schema, file.schema) is None)
+    return (
+        f"{misfit.file} has keys and values of types {misfit.schema}, other parts {job.schema}: a table has one type a "
+        "column; give values of one type, or use output_format = jsonl"
+    )
+
+
+def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage, list[int]]]:
+    """Reopen the sealed partitions whose table has another schema than the job. Return them by stage.
+
+    Every partition must be sealed.
+    """
+    if not job.has_mixed_schemas:
+        return []
+    job.has_mixed_schemas, job.is_counted = False, True
+    id, reopened = job.submit.job, []
+    for stage in job.final_stages():
+        winners = state.locks.winners[id, stage.spec.name]
+        narrow = {
+            partition: winner.attempt
+            for partition, winner in winners.items()
+            if any(file.schema not in ("", job.schema) for file in winner.files)
+        }
+        for partition in narrow:
+            job.add_written(winners[partition].files, -1)
+        state.locks.unseal(id, stage.spec.name, narrow)
+        for partition, attempt in narrow.items():
+            stage.revoke(partition, attempt, state.locks.next_token())  # A late copy of its report must not win.
+            stage.move(partition, TaskEvent.OUTPUT_LOST)
+        cause = f"{len(narrow)} of {stage.spec.tasks} parts had another schema than {job.schema}"
+        job.add_event(state.at_ms, "written again", cause=cause)
+        reopened.append((stage, list(narrow)))
+    job.version += 1
+    return reopened
+
+
+# --- counters --------------------------------------------------------------------------------------------------------
+# The limit on the counters of one job. A part of the replicated state machine.
+
+# A job's status has all its counters, and so does the first page of its winners. Both must fit a frame.
+COUNTER_BYTES_MAX = 500_000
+
+
+def counters_error(counters: dict[str, int]) -> str:
+    """Return the error message if a job has too many counters, else ""."""
+    size = len(big_integers.encode(counters))
+    if size <= COUNTER_BYTES_MAX:
+        return ""
+    return (
+        f"counters: found {len(counters)} with {size} bytes, the last is {next(reversed(counters))[:200]!r}; allowed: "
+        f"{COUNTER_BYTES_MAX} bytes. To count by values of the data, emit them as keys"
+    )
+
+
+# --- transitions -----------------------------------------------------------------------------------------------------
+
+_COMMIT_EVENTS = {
+    (TaskKind.SETUP, "done"): JobEvent.SET_UP,
+    (TaskKind.SETUP, "refused"): JobEvent.SET_UP_REFUSED,
+    (TaskKind.PUBLISH, "done"): JobEvent.PUBLISHED,
+    (TaskKind.PUBLISH, "refused"): JobEvent.PUBLISH_REFUSED,
+    (TaskKind.RETRACT, "withdrawn"): JobEvent.WITHDRAWN,
+    (TaskKind.RETRACT, "published"): JobEvent.PUBLISHED_AFTER_ALL,
+    (TaskKind.CLEANUP, "done"): JobEvent.CLEANED_UP,
+}
+
+
+def assign(
+    state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, after: Token = Token(0), cause: str = ""
+) -> Token:
+    """Start the next attempt of a task at a live worker, or when the attempt `after` has a result.
+
+    Return its token, or 0 if the task does not fit there or may not run there.
+    """
+    partition, session = placement.partition, placement.session
+    size = size_at(task_needs(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
+    if size is None or not access.allows(job, stage, partition, session):
+        return Token(0)
+    attempt = AttemptId(placement.job, placement.stage, partition, stage.next_attempt(partition))
+    running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms, after=after)
+    stage.note_begun(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)
+    state.assigned.add(running, job.submit)
+    job.workers_used[session] = None
+    job.add_attempt_event(attempt, state.at_ms, "assigned", worker=state.describe_worker(session), cause=cause)
+    job.version += 1
+    return running.token
+
+
+def commit(state: MasterState, job: JobRecord) -> bool:
+    """Decide to publish the output, if every partition is sealed and the job has its lock, or needs none.
+
+    From then on the job can be killed only while it lacks its lock.
+
+    Return False if there was nothing to decide.
+    """
+    if job.phase == JobPhase.QUEUED:
+        return False
+    if job.phase == JobPhase.RUNNING:
+        if not job.may_commit:
+            return False
+        if reopened := reopen_narrow_tables(state, job):
+            for stage, partitions in reopened:
+                lost_output.rerun_inputs(state, job, stage, partitions)
+            return False
+    if not job.move(JobEvent.COMMIT):
+        return False
+    job.add_event(state.at_ms, job.state, cause="every partition is sealed")
+    for stage in job.stages.values():
+        for running in stage.attempts():  # Maps that ran again for a partition that is sealed by now.
+            state.drop_attempt(running, EndCause.SUPERSEDED, "every partition is sealed")
+    job.version += 1
+    return True
+
+
+def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict | None:
+    """Apply what a worker reports. Return None if only a live session may report it."""
+    job = state.jobs.get(item.attempt.job)
+    stage = job.stage(item.attempt.stage) if job is not None else None
+    if job is None or stage is None or not _was_assigned(stage, item):
+        return Verdict.GONE
+    if isinstance(item, OutputDone):
+        return _seal(state, job, stage, reporter, item)
+    if isinstance(item, CommitTaskDone):
+        return _end_commit_task(state, job, stage, reporter, item)
+    if reporter not in state.sessions.live:
+        return None
+    if isinstance(item, MapDone):
+        return _end_map(state, job, stage, reporter, item)
+    return _fail_attempt(state, job, stage, reporter, item)
+
+
+def _was_assigned(stage: Stage, item: Ended | BlockOffer) -> bool:
+    return stage.was_assigned(item.attempt.partition, item.attempt.attempt, item.token)
+
+
+# --- final output ----------------------------------------------------------------------------------------------------
+
+
+def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: OutputDone) -> Verdict:
+    """Make an attempt the winner of its partition, unless there is one."""
+    partition = item.attempt.partition
+    winner = state.locks.winner(item.attempt.job, item.attempt.stage, partition)
+    if winner is not None:
+        if winner.token != item.token:
+            _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
+            return Verdict.LOST
+        is_same = (winner.files, winner.input_digest) == (item.files, item.input_digest)
+        return Verdict.WON if is_same else Verdict.REFUSED
+    if job.phase != JobPhase.RUNNING or not stage.spec.final:
+        return Verdict.GONE
+    if not _input_is_current(job, stage, item):
+        _reject_old_input(state, job, stage, item)
+        return Verdict.LOST
+    if not widen_schema(job, item):
+        state.fail_job(job, JobError("schema", explain_misfit(job, item), str(item.attempt.task), str(item.attempt)))
+        return Verdict.GONE
+    sealed = SealedOutput(item.attempt.attempt, item.token, reporter, item.files, item.input_digest)
+    state.locks.seal(item.attempt.job, item.attempt.stage, partition, sealed)
+    running, before = _finish(state, job, stage, item), job.written.bytes
+    job.add_written(item.files)
+    _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes,
+              written=job.written.bytes - before)  # fmt: skip
+    if not job.is_counted:
+        _count(state, job, stage, reporter, item)
+    return Verdict.WON
+
+
+def _count(
+    state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
+) -> None:
+    """Add the counters of a task to those of the job. Fail the job if it has left out too many records."""
+    names = len(job.counters)
+    job.add_counters(item.counters)
+    if state.level >= HOSTS_LEVEL and len(job.counters) > names and (text := counters_error(job.counters)):
+        state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
+    if stage.spec.locations:
+        from jobrunner.master.apply.pinning import count_locality  # A cluster on one host never needs it.
+
+        count_locality(state, job, stage, item.attempt.partition, worker)
+    if text := job.bad_records_error():
+        state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
+
+
+def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone | BlockOffer) -> bool:
+    """Return whether the input that an attempt read is the output that is recorded now."""
+    source = job.source(stage, item.attempt.partition)
+    if source is None:
+        return item.input_digest == 0
+    share = job.share(stage, item.attempt.partition)
+    if share is not None:
+        return source.digest_of(share.first, share.last) == item.input_digest
+    return source.recorded == source.spec.tasks and source.digest_sum == item.input_digest
+
+
+def _reject_old_input(state: MasterState, job: JobRecord, stage: Stage, item: OutputDone | MapDone) -> None:
+    """End an attempt whose input was replaced meanwhile.
+
+    The worker will delete its files. So a late copy of its report must not win, even if the input becomes again what
+    the attempt has read.
+    """
+    _end_if_running(state, job, stage, item, EndCause.LOST_INPUT)
+    stage.revoke(item.attempt.partition, item.attempt.attempt, state.locks.next_token())
+
+
+# --- map output ------------------------------------------------------------------------------------------------------
+
+
+def _end_map(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: MapDone) -> Verdict:
+    partition = item.attempt.partition
+    if job.phase != JobPhase.RUNNING or stage.spec.final or stage.spec.kind in COMMIT_KINDS:
+        return Verdict.GONE
+    if stage.state_of(partition) == TaskState.DONE:
+        return Verdict.ACCEPTED if stage.done_token[partition] == item.token else Verdict.LOST
+    if stage.spec.reads and not _input_is_current(job, stage, item):
+        _reject_old_input(state, job, stage, item)
+        return Verdict.LOST
+    if not _record_output(state, job, stage, reporter, item):
+        return Verdict.GONE
+    return Verdict.ACCEPTED
+
+
+def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
+    """Use a block file that a worker found on its disk when it started. Return whether to keep the file.
+
+    The file is used if its task is open and has no recorded output, or the same.
+    """
+    job = state.jobs.get(block.attempt.job)
+    stage = job.stages.get(block.attempt.stage) if job is not None else None
+    if job is None or stage is None or stage.spec.final or job.phase != JobPhase.RUNNING:
+        return False
+    partition = block.attempt.partition
+    if not _was_assigned(stage, block):
+        return False
+    if stage.state_of(partition) == TaskState.DONE:
+        return stage.done_token[partition] == block.token and stage.owner[partition] == session
+    if stage.done_token[partition] and stage.digest[partition] != block.digest:
+        return False
+    if stage.spec.reads and not _input_is_current(job, stage, block):
+        return False
+    return _record_output(state, job, stage, session, block)
+
+
+def _record_output(
+    state: MasterState, job: JobRecord, stage: Stage, owner: SessionId, item: MapDone | BlockOffer
+) -> bool:
+    """Finish an open task whose output others read. Return False if the job has failed instead."""
+    if not lost_output.accept_output(state, job, stage, item):
+        return False
+    partition = item.attempt.partition
+    is_counted = stage.owner[partition] > 0  # Its task had output before, even if that output was forgotten.
+    running = _finish(state, job, stage, item)
+    if isinstance(item, MapDone):
+        _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes, written=item.bytes)
+    stage.record_output(partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest,
+                        bytes=item.bytes)  # fmt: skip
+    job.workers_used[owner] = None
+    if not is_counted:
+        _count(state, job, stage, owner, item)
+        if item.weights is not None and stage.spec.kind == TaskKind.MAP:
+            stage.sizes = stage.sizes or PartitionSizes()
+            stage.sizes.add(item.weights, item.bytes)
+    if stage.complete and stage.spec.kind == TaskKind.MAP and not job.ended:
+        job.split_skewed(stage)
+    return True
+
+
+# --- commit tasks ----------------------------------------------------------------------------------------------------
+
+
+def _end_commit_task(
+    state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: CommitTaskDone
+) -> Verdict:
+    """Apply the outcome of a commit task. It holds whoever reports it and however late."""
+    event = _COMMIT_EVENTS.get((stage.spec.kind, item.outcome))
+    # After the job's end only a clean-up still counts. The worker of a late set-up is told GONE, and then deletes the
+    # staging directory that it has made again.
+    is_late = job.cleaned_up if stage.spec.kind == TaskKind.CLEANUP else job.ended
+    is_forged = item.attempt.partition > 0  # Older versions have accepted stages of any kind and size from clients.
+    if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
+        _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
+        return Verdict.GONE
+    _note_run(state, job, stage, _finish(state, job, stage, item), 0, ran_ms=item.ran_ms)
+    owner = SessionId(max(0, reporter))  # Older versions have logged any number as the session.
+    stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
+    if item.outcome == "refused" and job.error is None:
+        job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
+    is_killed = job.error is not None and job.error.kind == KILL_ERROR
+    if event == JobEvent.WITHDRAWN and is_killed and state.level >= LATE_KILL_LEVEL:
+        event = JobEvent.WITHDRAWN_AFTER_KILL
+    state.move_job(job, event)
+    return Verdict.ACCEPTED
+
+
+# --- failed attempts -------------------------------------------------------------------------------------------------
+
+
+def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> Verdict:
+    """End an attempt that failed. Fail its job if the task has no try left, or further tries are useless."""
+    partition = item.attempt.partition
+    running = state.assigned.by_token.get(item.token)
+    if running is None or running.session != reporter:
+        return Verdict.GONE
+    is_tracked = state.level >= HOSTS_LEVEL
+    is_pinned = not is_tracked and item.cause == EndCause.INPUT_CHANGED and _pin(state, job, stage, running)
+    state.end_running(job, stage, running, item.cause)
+    worker, session = state.describe_worker(reporter), state.sessions.live[reporter]
+    job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
+    is_useless = item.cause in FAILS_JOB or _fails_again(state, job, stage, reporter, item)
+    job.add_unsuccessful(
+        AttemptInfo(item.attempt, item.token, running.kind, item.cause, session.address, item.message, item.traceback,
+                    item.tail, item.place, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
+                    worker_id=session.name, record=item.record)
+    )  # fmt: skip
+    if is_tracked and access.deny(state, job, stage, item.attempt, session, item.denials):
+        lost_output.leave_unreachable(state, job)
+        return Verdict.ACCEPTED
+    if item.cause not in CHARGED or is_pinned:
+        return Verdict.ACCEPTED
+    if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
+        return Verdict.ACCEPTED
+    stage.faults[partition] = stage.faults.get(partition, 0) + 1
+    if stage.faults[partition] >= job.submit.faults_max or is_useless:
+        error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
+                         item.place, item.record)  # fmt: skip
+        state.give_up_task(job, stage, error)
+        if is_tracked and stage.spec.kind == TaskKind.RETRACT:  # Other workers try, and then the job waits for access.
+            access.deny(
+                state, job, stage, item.attempt, session, [Denial(OUTPUT_PATH, DenialKind.TEMPORARY, item.message)]
+            )
+    return Verdict.ACCEPTED
+
+
+def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> bool:
+    """Return whether an attempt has missed input that another host may have. Only below log level 3."""
+    from jobrunner.master.apply.pinning import host_to_pin
+
+    host = host_to_pin(state, job, stage, running.attempt.partition, running.session)
+    if host is not None and EndCause.INPUT_CHANGED not in stage.ends:
+        cause = f"{state.describe_worker(running.session)} does not see the input on the disk of {host.name}"
+        job.add_event(state.at_ms, "maps pinned", cause=cause)
+    return host is not None
+
+
+def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:
+    """Return whether the task has failed before with the same error at the same record.
+
+    Then the record or the function is at fault, and another try would fail too. If there are several workers, the
+    earlier failure must be from another one. Tasks that read map output have no position: their message names the key.
+    """
+    if item.cause != EndCause.EXCEPTION or (item.place is None and not stage.spec.reads):
+        return False
+    here = state.address_of(reporter) if len(state.sessions.live) > 1 else None
+    return any(
+        (one.state, one.place, one.message) == (item.cause, item.place, item.message)
+        and one.attempt.task == item.attempt.task
+        and one.worker != here
+        for one in job.unsuccessful
+    )
+
+
+# --- the task of an attempt ------------------------------------------------------------------------------------------
+
+
+def _finish(
+    state: MasterState, job: JobRecord, stage: Stage, item: MapDone | OutputDone | CommitTaskDone | BlockOffer
+) -> AssignedAttempt | None:
+    """Mark the task of this attempt as done. Other attempts of the task are superseded.
+
+    Return the attempt if it was known to run.
+    """
+    own = None
+    for running in stage.attempts_of(item.attempt.partition):
+        if running.token == item.token:
+            own = running
+            if job.exclusions.denied:
+                access.confirm(job, stage, running.session)
+            stage.end_running(running, EndCause.DONE)
+            state.assigned.remove(running, job.submit)
+        else:
+            state.drop_attempt(running, EndCause.SUPERSEDED, f"attempt {item.attempt.attempt} has finished")
+    stage.move(item.attempt.partition, TaskEvent.FINISHED)
+    stage.memory.pop(item.attempt.partition, None)
+    if (losses := job.losses.get(stage.spec.name)) is not None:
+        losses.pop(item.attempt.partition, None)
+        if not losses:
+            del job.losses[stage.spec.name]
+    job.add_attempt_event(item.attempt, state.at_ms, "done")
+    job.version += 1
+    return own
+
+
+def _began_ms(state: MasterState, running: AssignedAttempt | None, ran_ms: int) -> int:
+    """Return when an attempt began that has just ended, as far as the masters' clock can tell."""
+    began_ms = state.at_ms - ran_ms
+    return began_ms if running is None or began_ms > running.at_ms else running.at_ms
+
+
+def _note_run(
+    state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt | None, partition: int,
+    *, ran_ms: int, read: int = 0, written: int = 0,
+) -> None:  # fmt: skip
+    """Note how the attempt went whose output counts now. `running` is None if the attempt had seemed lost."""
+    began_ms = _began_ms(state, running, ran_ms) - job.submitted_ms
+    if running is not None and running.token != stage.last_token[partition]:  # Another one began later, elsewhere.
+        session = state.sessions.live.get(running.session)
+        if session is not None:
+            stage.note_begun(partition, began_ms, session.name)
+    stage.note_run(partition, began_ms, ran_ms, read, written)
+
+
+def _end_if_running(
+    state: MasterState, job: JobRecord, stage: Stage, item: OutputDone | CommitTaskDone | MapDone, cause: EndCause
+) -> None:
+    running = state.assigned.by_token.get(item.token)
+    if running is not None:
+        state.end_running(job, stage, running, cause)

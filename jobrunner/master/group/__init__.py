@@ -1,0 +1,1 @@
+"""The group of masters: membership changes, peer connections, bootstrap, backups and corruption checks."""

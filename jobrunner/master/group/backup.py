@@ -1,0 +1,107 @@
+"""Backups: the masters' state as a file, and how a new group of masters begins with it.
+
+    file  magic 8 "JRBACKUP", version u16, meta length u32, data length u64, sha256 of all the rest, meta, data
+    meta  msgpack of `BackupInfo`            data  as state/snapshot.py writes it
+
+Numbers are little-endian. The digest covers the whole file, so a damaged file is refused.
+"""
+
+import hashlib
+import struct
+
+import msgspec
+
+from jobrunner.errors import CorruptData, LogTooNew, Refused
+from jobrunner.ids import MemberId
+from jobrunner.master.apply.lost_output import worker_lost
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import decode_state
+
+VERSION = 1
+TOKENS_A_SECOND = 1 << 20  # No group gives out tokens faster than this.
+TOKEN_MAX = 1 << 53
+_MAGIC = b"JRBACKUP"
+_HEAD = struct.Struct("<8sHIQ")
+_DIGEST_BYTES = 32
+
+
+class BackupInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The origin of a backup.
+
+    A new group needs the last three fields for workers that go on with the state's jobs.
+    """
+
+    cluster_id: str
+    member: MemberId  # The master whose state it is.
+    index: int  # Last entry that the state contains.
+    epoch: int
+    made_ms: int  # Unix milliseconds.
+    # True: taken from the leader, so it has all that was acknowledged before. False: taken from one directory.
+    complete: bool
+    masters: int
+    hash_seed: int  # PYTHONHASHSEED of the workers. With another seed a task that runs again might make other output.
+    slots: int  # Slots of each worker.
+    settings: str  # Content of cluster.toml.
+
+
+class Backup(msgspec.Struct, frozen=True):
+    about: BackupInfo
+    state: bytes | bytearray
+
+
+def encode_backup(backup: Backup) -> bytes:
+    meta = msgspec.msgpack.encode(backup.about)
+    head = _HEAD.pack(_MAGIC, VERSION, len(meta), len(backup.state))
+    digest = hashlib.sha256(head + meta)
+    digest.update(backup.state)
+    return b"".join((head, digest.digest(), meta, backup.state))
+
+
+def decode_backup(data: bytes, place: str) -> Backup:
+    """Raises CorruptData if the file is damaged, LogTooNew if a newer version wrote it."""
+    start = _HEAD.size + _DIGEST_BYTES
+    if len(data) < start or not data.startswith(_MAGIC):
+        raise CorruptData(f"{place} is no backup of masters' state", path=place)
+    _, version, meta_length, length = _HEAD.unpack_from(data)
+    if version > VERSION:
+        raise LogTooNew(f"{place}: backup version {version}; this program knows {VERSION}", path=place)
+    body = memoryview(data)[start:]
+    digest = hashlib.sha256(data[: _HEAD.size])
+    digest.update(body)
+    if len(body) != meta_length + length or digest.digest() != data[_HEAD.size : start]:
+        raise CorruptData(f"{place}: the backup is damaged or cut off", path=place)
+    try:
+        about = msgspec.msgpack.decode(body[:meta_length], type=BackupInfo)
+    except msgspec.MsgspecError as error:
+        raise LogTooNew(f"{place}: the backup is of a newer form ({error})", path=place) from None
+    return Backup(about, bytes(body[meta_length:]))
+
+
+def state_of(backup: Backup, place: str) -> MasterState:
+    """Restore the state of a backup. Raises CorruptData, LogTooNew."""
+    return decode_state(backup.state, place)
+
+
+def reset_for_new_group(state: MasterState, now_ms: int) -> None:
+    """Prepare `state` for a new group of masters, which may have missed the last entries of the old group.
+
+    No member of the old group may be believed any more. So tokens continue above all that the old group can have given
+    out. All sessions end: workers register again and offer their map output, and clients learn that their locks are
+    lost. These locks stay closed for their delay. Ephemeral keys are deleted. Jobs go on.
+
+    Raises Refused if the clock of this machine is obviously wrong.
+    """
+    floor = now_ms // 1000 * TOKENS_A_SECOND
+    if not 0 < floor < TOKEN_MAX - TOKENS_A_SECOND:
+        raise Refused(f"the clock of this machine cannot be right: it says {now_ms} ms since 1970")
+    state.locks.last_token = max(state.locks.last_token, floor)
+    state.at_ms = now_ms  # Jobs' stories show it as the time of these events.
+    for session in list(state.sessions.live.values()):
+        state.sessions.end(session.id)
+        worker_lost(state, session, "the masters began anew")
+    state.sessions.lost.clear()
+    state.sessions.draining.clear()
+    for client in list(state.service.clients.live):
+        state.service.end(client, now_ms, failed=True)
+    state.service.names.granted.clear()
+    state.at_ms = 0

@@ -1,0 +1,183 @@
+"""Lets a master that starts ask the others whether it may vote. The rules are in raft/core/admission.py.
+
+    GET /testimony/MEMBER    MEMBER asks before it takes part; every master answers, also a new one
+
+A new directory keeps `founding.json` with its own id. When the group begins, the file also gets the ids of the other
+new directories.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import time
+import uuid
+from collections.abc import Mapping
+from pathlib import Path
+from socket import socket
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.errors import CorruptData, JobrunnerError
+from jobrunner.files import RealFiles, write_atomically
+from jobrunner.ids import MemberId
+from jobrunner.master.config import MasterConfig
+from jobrunner.raft.core.admission import Admission, Testimony, admit_new, check_not_outdated
+from jobrunner.raft.driver import Driver
+from jobrunner.raft.storage.store import FOUNDING_FILE, Store
+from jobrunner.rpc.address import split_address
+from jobrunner.rpc.connection import Connection
+from jobrunner.rpc.dialing import HttpSession, fetch, new_session
+from jobrunner.rpc.server import RpcServer
+from jobrunner.rpc.tls import certificates_of
+
+logger = logging.getLogger(__name__)
+
+PATH = "/testimony/"
+_ANSWER_S = 0.5
+_ANSWER_BYTES_MAX = 4096
+_POLL_S = 0.1
+_WAIT_FOR_ALL_S = 10.0  # For so long a new group waits for all its masters. Then a majority begins.
+_REMIND_S = 10.0
+
+
+class Founding(msgspec.Struct, frozen=True):
+    """The content of founding.json."""
+
+    directory: str
+    heard: dict[MemberId, str] = {}
+
+    @classmethod
+    def read(cls, directory: Path) -> "Founding":
+        """Read the file. The id is "" if a launcher has made the directories of all masters together."""
+        path = directory / FOUNDING_FILE
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=cls)
+        except FileNotFoundError:
+            return cls("")
+        except msgspec.MsgspecError as error:
+            raise CorruptData(f"{path} is damaged: {error}", path=str(path)) from None
+
+    def write(self, directory: Path) -> None:
+        """Write the file and sync it."""
+        files = RealFiles()
+        files.make_dir(str(directory))
+        write_atomically(os.path.join(directory, FOUNDING_FILE), msgspec.json.encode(self) + b"\n", files=files)
+        files.sync_dir(str(directory.parent))
+
+
+async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str]) -> dict[MemberId, Testimony]:
+    """Return what each of the `others` says about `member`. Masters that do not answer at once are left out."""
+
+    async def one(address: str) -> Testimony | None:
+        try:
+            body = await fetch(http, address, PATH + member, bytes_max=_ANSWER_BYTES_MAX, timeout_s=_ANSWER_S)
+            return msgspec.json.decode(body, type=Testimony)
+        except (JobrunnerError, msgspec.MsgspecError) as error:
+            logger.debug("%s says nothing: %s", address, error)
+            return None
+
+    answers = await asyncio.gather(*(one(address) for address in others.values()))
+    return {other: answer for other, answer in zip(others, answers, strict=True) if answer is not None}
+
+
+async def check_promises(config: MasterConfig, store: Store) -> None:
+    """Raise CorruptData if this directory has forgotten votes or entries that another master remembers."""
+    named = {one.id: one.address for one in store.log.memberships.current.members.values()}
+    others = {one: address for one, address in named.items() if one != config.member}
+    http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+    try:
+        said = await ask(http, config.member, others)
+    finally:
+        await http.close()
+    check_not_outdated(
+        str(config.directory), config.slot, said.values(), term=store.state.term, last_index=store.log.last_index
+    )
+
+
+class Witness:
+    """Answers for a master that takes part in the group."""
+
+    def __init__(self, config: MasterConfig, driver: Driver) -> None:
+        self._config = config
+        self._driver = driver
+        self._founding = Founding.read(config.directory)
+
+    async def answer(self, request: web.Request) -> web.Response:
+        member = MemberId(request.match_info["member"])
+        term, index = self._driver.acknowledged_by(member)
+        # This master joins, and has no log yet.
+        new = self._config.member if self._driver.status().last_index == 0 else ""
+        said = Testimony(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
+        return web.Response(body=msgspec.json.encode(said))
+
+
+class _Nobody:
+    """Handles the requests of a server that refuses all connections."""
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        raise AssertionError
+
+    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
+        raise AssertionError
+
+    def on_push(self, peer: Connection, message: msgspec.Struct) -> None: ...
+
+    def on_open(self, peer: Connection) -> None: ...
+
+    def on_close(self, peer: Connection) -> None: ...
+
+
+async def wait_admission(config: MasterConfig, sock: socket | None, host: str, port: int) -> Admission:
+    """Run a new directory until it may take part in a group, or the process is to end (WAIT).
+
+    It does not vote meanwhile. If it may begin a new group, founding.json names the other new directories. Raises
+    SpecError if the port is taken.
+    """
+    founding = Founding.read(config.directory)
+    if not founding.directory:
+        founding = Founding(uuid.uuid4().hex)
+        founding.write(config.directory)
+    if founding.heard:  # The process ended before it could write its first record.
+        return Admission.BOOTSTRAP
+    others = {member: address for member, (_, address) in config.members.items() if member != config.member}
+    said: dict[MemberId, Testimony] = {}
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+
+    def waits_for() -> str:
+        missing = [f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in said]
+        waits = f" and waits for {', '.join(missing)}" if missing else ""
+        return f"master {config.slot} is new{waits}: a new group begins when its masters have found each other"
+
+    async def answer(request: web.Request) -> web.Response:
+        heard = founding.heard.get(MemberId(request.match_info["member"]), "")
+        return web.Response(body=msgspec.json.encode(Testimony(new=founding.directory, heard=heard)))
+
+    server = RpcServer(
+        cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=_Nobody(),
+        identity=config.member, name=f"master-{config.slot}", host_names=[split_address(config.address)[0]],
+        admit=lambda _: waits_for(),
+    )  # fmt: skip
+    server.add_get(PATH + "{member}", answer)
+    await server.start(sock, host, port)
+    http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+    try:
+        began = reminded = time.monotonic()
+        while not stop.is_set():
+            said |= await ask(http, config.member, others)
+            wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_S
+            admission = admit_new(founding.directory, said.values(), others=len(others), wait_for_all=wait_for_all)
+            if admission is Admission.BOOTSTRAP:
+                Founding(founding.directory, {one: answer.new for one, answer in said.items()}).write(config.directory)
+            if admission is not Admission.WAIT:
+                return admission
+            if time.monotonic() - reminded >= _REMIND_S:
+                reminded = time.monotonic()
+                logger.warning("%s", waits_for())
+            await asyncio.sleep(_POLL_S)
+        return Admission.WAIT
+    finally:
+        await http.close()
+        await server.stop()

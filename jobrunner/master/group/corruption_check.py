@@ -1,0 +1,310 @@
+"""Finds masters whose state has become different from the others', by comparing hashes.
+
+    leader proposes HashState(part) ──► every master hashes this part right after the entry ──► leader compares
+    the hashes ──if a master differs from a majority──► StopMaster(member), through the log
+
+A state becomes different if memory fails, or by a bug. Such a master would answer wrongly, and spread the damage as
+leader or in a snapshot. Because StopMaster is in the log, the master stops again if it is started on the same
+directory. Hashes never enter the state.
+
+The state is hashed in parts of bounded size, so that no check stops a master for long:
+
+    "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows from a Cursor on
+
+A part covers all that `apply_entry` reads. Blobs are known by their hashes. corruption_monitor.py does the I/O.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from typing import Any, NamedTuple
+
+import msgspec
+
+from jobrunner.big_integers import BigIntegerEncoder
+from jobrunner.errors import CorruptData
+from jobrunner.ids import JobId, MemberId
+from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import Stage
+
+PART_ROWS = 2048  # Encoding them takes about a millisecond.
+_COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
+_BY_PARTITION = ("running", "earlier", "faults", "corruptions")
+# Cost of one item of each kind, where a row of a stage costs 1.
+_REST_COST, _JOB_COST, _RECORD_COST, _ITEM_COST, _EVENT_COST, _LOCK_COST = 256, 64, 64, 16, 4, 4
+
+
+class Cursor(NamedTuple):
+    """A position in the state.
+
+    `source` is a job id, or "" for all but jobs. `row` counts through the items of the source.
+    """
+
+    source: str
+    row: int
+
+
+START = Cursor("", 0)
+
+
+class _Block(NamedTuple):
+    rows: int
+    cost: int  # Cost of each row.
+    values: Callable[[int, int], object]  # Called with first and last: returns rows first to last - 1.
+
+
+_encoder = BigIntegerEncoder(enc_hook=lambda of: [getattr(of, name) for name in type(of).__slots__])
+
+
+def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cursor]:
+    """Encode about `rows` rows from `start` on. Return them, and where the next part begins.
+
+    The next part begins at START after the last row, and also if the job of `start` is gone.
+    """
+    pieces: list[bytes] = []
+    room, row = rows, start.row
+    for source in _sources(state, start.source):
+        done = 0
+        for block in _blocks(state, source):
+            while row < done + block.rows:
+                if room <= 0:
+                    return b"".join(pieces), Cursor(source, row)
+                first = row - done
+                count = min(block.rows - first, max(1, room // block.cost))
+                pieces.append(_encoder.encode(block.values(first, first + count)))
+                room -= count * block.cost
+                row += count
+            done += block.rows
+        row = 0
+    return b"".join(pieces), START
+
+
+def _sources(state: MasterState, first: str) -> Iterator[str]:
+    if not first:
+        yield ""
+        yield from state.jobs
+    elif first in state.jobs:
+        yield from islice(state.jobs, list(state.jobs).index(JobId(first)), None)
+
+
+def _blocks(state: MasterState, source: str) -> Iterator[_Block]:
+    if source:
+        yield from _blocks_of_job(state, state.jobs[JobId(source)])
+        return
+    service = state.service
+    yield _Block(1, _REST_COST, lambda first, last: _rest(state))
+    yield _several(service.clients.live, _ITEM_COST)
+    yield _several(service.names.locks, _LOCK_COST)
+    yield _several(service.names.of_client, _LOCK_COST)
+    yield _several(service.keys.items, _ITEM_COST)
+    history = service.keys.history
+    yield _Block(len(history), _ITEM_COST, lambda first, last: list(islice(history, first, last)))
+
+
+def _several(values: dict[Any, Any], cost: int) -> _Block:
+    """Make a block of the items of a dict.
+
+    Their order counts, because `apply_entry` depends on the order of some dicts.
+    """
+    return _Block(len(values), cost, lambda first, last: [_plain(item) for item in islice(values.items(), first, last)])
+
+
+def _plain(item: tuple[Any, Any]) -> object:
+    """Turn dicts into lists of pairs, because msgpack has no dicts with tuples as keys."""
+    key, value = item
+    if isinstance(value, dict):
+        return key, list(value.items())
+    if hasattr(type(value), "holders"):
+        return key, list(value.holders.items()), list(value.waiters.items()), list(value.delays.items()), value.job
+    return key, value
+
+
+def _rest(state: MasterState) -> object:
+    sessions, locks, service = state.sessions, state.locks, state.service
+    keys, names = service.keys, service.names
+    return (
+        state.level, state.epoch, locks.last_token, list(state.jobs), list(state.active),
+        list(sessions.live.values()), list(sessions.by_directory.items()), list(sessions.lost.items()),
+        list(sessions.draining.items()),
+        [(session, list(tokens)) for session, tokens in state.attempts.items()], list(locks.paths.items()),
+        list(state.ended_counts.items()), state.blobs.names(), service.limits, list(service.clients.by_key.items()),
+        service.clients.version, list(names.delayed.items()), names.forced, keys.revision, keys.bytes,
+        keys.history_bytes, keys.compacted, state.outbox, state.totals, state.guards,
+    )  # fmt: skip
+
+
+def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_Block]:
+    yield _Block(1, _JOB_COST, lambda first, last: _head(job))
+    yield _Block(int(job.has_host_records), _JOB_COST, lambda first, last: (job.exclusions, job.losses))
+    yield _Block(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
+    for events in (job.story.ordinary, job.story.notable):
+        yield _Block(len(events), _EVENT_COST, lambda first, last, e=events: e[first:last])  # type: ignore[misc]
+    for stage in job.all_stages():
+        if stage.started:
+            winners: Mapping[int, Any] = state.locks.winners.get((job.submit.job, stage.spec.name), {})
+            yield _Block(len(stage.state), 1, lambda first, last, t=stage, w=winners: _rows(t, w, first, last))  # type: ignore[misc]
+
+
+def _head(job: JobRecord) -> object:
+    counts = [
+        (
+            stage.spec.name,
+            stage.started,
+            stage.done,
+            stage.digest_sum,
+            stage.recorded,
+            stage.version,
+            list(stage.ends.items()),
+            list(stage.splits.items()),
+            list(stage.outputs.items()),
+            _sums(stage),
+        )
+        for stage in job.all_stages()
+    ]
+    return (
+        job.submit.job, job.submit.output, job.submit.plan, job.submit.code, job.phase, list(job.counters.items()),
+        job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, counts,
+        job.story.count,
+    )  # fmt: skip
+
+
+def _sums(stage: Stage) -> object:
+    sums = stage.sizes
+    return sums and (
+        list(sums.bytes.items()),
+        list(sums.rows.items()),
+        list(sums.keys.items()),
+        sums.total_bytes,
+        sums.usual,
+    )
+
+
+def _rows(stage: Stage, winners: Mapping[int, Any], first: int, last: int) -> object:
+    columns = [bytes(memoryview(getattr(stage, name))[first:last]) for name in _COLUMNS]
+    by_partition = [getattr(stage, name) for name in _BY_PARTITION]
+    found = [[(p, of[p]) for p in range(first, last) if p in of] if of else [] for of in (*by_partition, winners)]
+    reopened = stage.reopened[first:last] if last < len(stage.state) else stage.reopened[first:]
+    return columns, found, reopened
+
+
+KEPT_MAX = 16  # Hashes that a master remembers, so that a slow leader still gets its answer.
+AGAIN_MAX = 64  # Longest pause between repeated checks of an idle cluster, as a multiple of `check_s`.
+
+
+class StateHash(msgspec.Struct, frozen=True):
+    """`version` is that of the program. Different versions may encode the same state differently."""
+
+    index: int
+    version: str
+    hash: str
+
+
+class HashComparison(msgspec.Struct, frozen=True):
+    """`differing` masters have another hash than a majority. If `undecided`, the hashes differ without a majority."""
+
+    differing: tuple[MemberId, ...] = ()
+    undecided: bool = False
+
+
+def compare_hashes(voters: int, answers: Mapping[MemberId, StateHash], own: StateHash) -> HashComparison:
+    """Compare the answers of all masters, including the leader's `own`.
+
+    Answers from another version of the program, or for another entry, are left out.
+    """
+    comparable = {
+        member: answer.hash
+        for member, answer in answers.items()
+        if (answer.index, answer.version) == (own.index, own.version)
+    }
+    counts = Counter(comparable.values())
+    if len(counts) < 2:
+        return HashComparison()
+    hash, most = counts.most_common(1)[0]
+    if most <= voters // 2:
+        return HashComparison(undecided=True)
+    return HashComparison(tuple(member for member, its in comparable.items() if its != hash))
+
+
+class CorruptionCheck:
+    """Hashes the parts that the log names. On the leader, also decides when to check which part."""
+
+    def __init__(self, member: MemberId, *, version: str, check_s: float) -> None:
+        """`check_s` is the time between two parts. With 0 the leader checks nothing."""
+        self._member = member
+        self._version = version
+        self._check_s = check_s
+        self._next = START
+        self._hashes: dict[int, StateHash] = {}
+        self._changed = True  # Another entry was applied since the check last began at START.
+        self._due = 0.0
+        self._inconclusive = False  # In this round a master did not answer, or there was no majority.
+        self._again_at, self._pause_s = 0.0, check_s
+        self.newest: StateHash | None = None
+
+    def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
+        """Do what an applied entry asks for. Raises CorruptData if this master must stop."""
+        if isinstance(command, HashState):
+            self._hash(index, command, state)
+        elif isinstance(command, StopMaster):
+            if command.member == self._member:
+                raise CorruptData(
+                    f"this master's state differs from the other masters' since entry {command.index} or before: "
+                    f"{command.reason}. It must not run on this directory again: check this machine's memory, move "
+                    f"the directory away and give the cluster another master in its place"
+                )
+        else:
+            self._changed = True
+
+    def _hash(self, index: int, command: HashState, state: MasterState) -> None:
+        start = Cursor(command.source, command.row)
+        if start == START:
+            self._changed = False
+        data, self._next = encode_part(state, start, command.rows)
+        self.newest = StateHash(index, self._version, hashlib.sha1(data, usedforsecurity=False).hexdigest())
+        self._hashes[index] = self.newest
+        while len(self._hashes) > KEPT_MAX:
+            del self._hashes[next(iter(self._hashes))]
+
+    def restored(self) -> None:
+        """Forget all hashes, because a snapshot has replaced the state."""
+        self._hashes.clear()
+
+    def at(self, index: int) -> StateHash | None:
+        """Return the hash that this master had after an entry, or None if it is not known."""
+        return self._hashes.get(index)
+
+    def mark_inconclusive(self) -> None:
+        """Note that a part could not be compared.
+
+        So the check is repeated, even if the state does not change any more.
+        """
+        self._inconclusive = True
+
+    def may_be_due(self, now: float) -> bool:
+        return bool(self._check_s) and now >= self._due
+
+    def due(self, state: MasterState, now: float) -> HashState | None:
+        """Return the command to propose, if a part is due. Only the leader asks, at each tick.
+
+        An idle cluster is checked until all masters have answered, with ever longer pauses.
+        """
+        if not self.may_be_due(now):
+            return None
+        if self._next == START and not self._begins(now):
+            return None
+        self._due = now + self._check_s
+        return HashState(self._next.source, self._next.row, PART_ROWS)
+
+    def _begins(self, now: float) -> bool:
+        """Decide whether to begin another round at START."""
+        if self._changed:
+            self._pause_s = self._check_s
+        elif not self._inconclusive or now < self._again_at:
+            return False
+        self._inconclusive = False
+        self._again_at = now + self._pause_s
+        self._pause_s = min(2 * self._pause_s, AGAIN_MAX * self._check_s)
+        return True

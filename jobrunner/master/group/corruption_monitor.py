@@ -1,0 +1,126 @@
+"""Asks the other masters for their hashes and stops those that differ: the I/O around corruption_check.py.
+
+GET /state-hash/INDEX answers the hash that this master had after an entry. The answer is 404 if this master has not
+applied the entry yet, or has forgotten the hash. One part is compared at a time.
+"""
+
+import asyncio
+import importlib
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.errors import JobrunnerError, StorageFailed
+from jobrunner.failpoints import failpoint
+from jobrunner.ids import MemberId
+from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, compare_hashes
+from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import VERSION
+from jobrunner.raft.core.messages import Member
+
+logger = logging.getLogger(__name__)
+
+_PAUSES_S = (0.0, 0.05, 0.2, 0.8)  # Pause before each try, because a follower may be some entries behind.
+_ANSWER_BYTES_MAX = 4096
+
+Fetch = Callable[[str, str, int], Awaitable[bytes]]  # Called with address, path and bytes_max. Raises JobrunnerError.
+
+
+class CorruptionMonitor:
+    """The corruption check of one master. Only the leader calls `tick`."""
+
+    def __init__(
+        self,
+        member: MemberId,
+        *,
+        check_s: float,
+        members: Callable[[], Iterable[Member]],
+        propose: Callable[[AnyCommand], Awaitable[Any]],
+        fetch: Fetch,
+    ) -> None:
+        version = f"{importlib.import_module('jobrunner').__version__}/{VERSION}"
+        self._member = member
+        self._check = CorruptionCheck(member, version=version, check_s=check_s)
+        self._members, self._propose, self._fetch = members, propose, fetch
+        self._running: asyncio.Task[None] | None = None
+        self._undecided = False
+
+    def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
+        """Pass an applied entry on to the check. Raises CorruptData if this master must stop."""
+        if isinstance(command, HashState) and not (
+            command.source or command.row
+        ):  # What it alters is in the first part.
+            _corrupt_if_asked(state)
+        self._check.applied(index, command, state)
+
+    def restored(self) -> None:
+        self._check.restored()
+
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        index = request.match_info["index"]
+        known = self._check.at(int(index)) if index.isascii() and index.isdigit() else None
+        return web.Response(status=404) if known is None else web.Response(body=msgspec.json.encode(known))
+
+    def tick(self, state: MasterState, now: float) -> None:
+        if self._running is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:
+            return
+        command = self._check.due(state, now)
+        if command is not None:
+            self._running = asyncio.get_running_loop().create_task(self._run_part(command))
+
+    async def stop(self) -> None:
+        if self._running is not None:
+            self._running.cancel()
+            await asyncio.gather(self._running, return_exceptions=True)
+
+    async def _run_part(self, command: HashState) -> None:
+        try:
+            await self._propose(command)
+            own = self._check.newest
+            if own is not None:
+                await self._compare(own)
+        except JobrunnerError as error:
+            self._check.mark_inconclusive()
+            logger.info("comparing the masters' states: %s", error)
+        finally:
+            self._running = None
+
+    async def _compare(self, own: StateHash) -> None:
+        members = list(self._members())
+        found = await asyncio.gather(*(self._ask(member, own) for member in members))
+        answers = {member.id: answer for member, answer in zip(members, found, strict=True) if answer is not None}
+        comparison = compare_hashes(len(members), answers, own)
+        if comparison.undecided and not self._undecided:
+            logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, answers)
+        self._undecided = comparison.undecided
+        if comparison.undecided or len(answers) < len(members):
+            self._check.mark_inconclusive()
+        for member in comparison.differing:
+            reason = f"its hash is {answers[member].hash[:12]}, a majority of masters has another"
+            logger.critical("master %s must stop: %s (entry %d)", member, reason, own.index)
+            await self._propose(StopMaster(member, own.index, reason))
+
+    async def _ask(self, member: Member, own: StateHash) -> StateHash | None:
+        if member.id == self._member:
+            return own
+        for pause_s in _PAUSES_S:
+            await asyncio.sleep(pause_s)
+            try:
+                body = await self._fetch(member.address, f"/state-hash/{own.index}", _ANSWER_BYTES_MAX)
+                return msgspec.json.decode(body, type=StateHash)
+            except (JobrunnerError, msgspec.MsgspecError) as error:
+                logger.debug("%s: %s", member.address, error)
+        return None
+
+
+def _corrupt_if_asked(state: MasterState) -> None:
+    """Change this master's state by hand, if a test has set the failpoint."""
+    try:
+        failpoint("master.state.altered")
+    except StorageFailed:
+        state.locks.next_token()
+        logger.warning("a failpoint has altered this master's state")

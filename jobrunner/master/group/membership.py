@@ -1,0 +1,321 @@
+"""Changes the group of masters, as operators ask for it, and replaces lost masters.
+
+Only the leader changes the group, and only by one member at a time. Requests can be repeated: a change that was made
+before is not made again.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.errors import (
+    CorruptData,
+    JobrunnerError,
+    MemberBehind,
+    MemberRefused,
+    QuorumAtRisk,
+    Refused,
+    Unavailable,
+)
+from jobrunner.ids import MemberId
+from jobrunner.master.config import MasterConfig
+from jobrunner.master.group.peers import master_list
+from jobrunner.master.state.commands import RecordEvent
+from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
+from jobrunner.protocol.messages import message_decoder
+from jobrunner.raft.core.interfaces import FollowerStatus
+from jobrunner.raft.core.messages import Member
+from jobrunner.raft.driver import Driver
+from jobrunner.rpc.client import MasterClient
+
+logger = logging.getLogger(__name__)
+
+_LOOK_S = 1.0  # Time between checks for lost masters.
+_SILENT_S = 1.0  # Silent for so long, a member is lost if another one listens at its address.
+_ALONE_S = 3.0  # After this time without a leader, a master asks the others whether it still belongs to the group.
+
+
+def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
+    """Return who has joined the group, votes now, or has left it."""
+    known, found = ({one.member: one for one in group.masters} for group in (before, after))
+    new = [one for id, one in found.items() if known.get(id) != one]
+    came = [(one, "votes" if one.votes else "joined, and learns the log") for one in new]
+    gone = [(one, "removed") for id, one in known.items() if id not in found]
+    return [RecordEvent(f"master {one.id} ({one.address})", what) for one, what in came + gone]
+
+
+class GroupMembership:
+    """`leading` raises NotLeader. `addresses` returns those of the other masters. `on_fatal` ends the process."""
+
+    def __init__(
+        self,
+        config: MasterConfig,
+        driver: Driver,
+        *,
+        leading: Callable[[], object],
+        addresses: Callable[[], list[str]],
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        self._config = config
+        self._driver = driver
+        self._leading = leading
+        self._addresses = addresses
+        self._on_fatal = on_fatal
+        self._replacing: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self._looked_at = 0.0
+        self._group: MasterList | None = None  # As this leader saw it last.
+        self._led_since: float | None = None
+
+    def start(self, *, fresh: bool) -> None:
+        """With `fresh`, this master has an empty directory and joins the group."""
+        self._watching = asyncio.get_running_loop().create_task(self._join() if fresh else self._watch())
+
+    async def stop(self) -> None:
+        tasks = [task for task in (self._replacing, self._watching) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # --- what is asked of the leader ---------------------------------------------------------------------------------
+
+    async def answer(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
+        match message:
+            case AddMaster():
+                return await self.add(message)
+            case PromoteMaster():
+                return await self.promote(MemberId(message.member))
+            case RemoveMaster():
+                return await self.remove(MemberId(message.member))
+        return await self.masters()
+
+    async def masters(self) -> MasterList:
+        self._leading()
+        await self._driver.read_barrier()
+        return master_list(self._driver.status().members)
+
+    async def add(self, wanted: AddMaster) -> MasterList:
+        """Add a learner. Raises Refused if its slot already has a learner, or its address belongs to another master."""
+        self._leading()
+        members = self._driver.status().members
+        for one in (*members.voters, *members.learners):
+            if one.id == wanted.member:
+                return await self.masters()
+            if one.slot == wanted.id and one in members.learners:
+                # That learner was lost before it could vote, and the new one listens in its place.
+                if one.address == wanted.address:
+                    await self._driver.remove(one.id)
+                    continue
+                raise Refused(f"slot {wanted.id} has a learner, member {one.id}: remove that first", member=one.id)
+            if one.address == wanted.address and one.slot != wanted.id:
+                raise Refused(f"{wanted.address} is the address of master {one.slot}", member=one.id)
+        logger.info("master %d (member %s at %s) is to join", wanted.id, wanted.member, wanted.address)
+        return master_list(await self._driver.add_learner(Member(MemberId(wanted.member), wanted.id, wanted.address)))
+
+    async def promote(self, member: MemberId) -> MasterList:
+        """Let a learner vote. Raises Unavailable until the learner has caught up."""
+        self._leading()
+        if self._votes(member):
+            return await self.masters()
+        if any(one.member == member and not one.caught_up for one in self._driver.status().followers):
+            raise Unavailable(f"{member} has not caught up yet")
+        await self._check_answers(lambda voters: voters | {member}, member)
+        try:
+            return master_list(await self._driver.promote(member))
+        except MemberBehind as error:
+            raise Unavailable(str(error)) from None
+        except MemberRefused:
+            if self._votes(member):  # Another request has promoted it meanwhile.
+                return await self.masters()
+            raise
+
+    async def remove(self, member: MemberId) -> MasterList:
+        self._leading()
+        if not self._belongs(member):
+            return await self.masters()
+        await self._check_answers(lambda voters: voters - {member}, member)
+        if not self._belongs(member):  # Another request has removed it meanwhile.
+            return await self.masters()
+        logger.info("member %s is to leave", member)
+        return master_list(await self._driver.remove(member))
+
+    def _votes(self, member: MemberId) -> bool:
+        return any(one.id == member for one in self._driver.status().members.voters)
+
+    def _belongs(self, member: MemberId) -> bool:
+        members = self._driver.status().members
+        return any(one.id == member for one in (*members.voters, *members.learners))
+
+    async def _check_answers(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
+        """Make sure that a majority answers after the change of voters.
+
+        Only answers from now on count, because a master may have died a moment ago. Without a majority the group could
+        never commit anything again, and nobody could repair it. Raises QuorumAtRisk.
+        """
+        section = self._config.settings.raft
+        loop, answering, voters = asyncio.get_running_loop(), 0, set[MemberId]()
+        since = loop.time()
+        while loop.time() - since < section.election_ms / 1000:
+            await asyncio.sleep(section.heartbeat_ms / 1000)
+            status, waited_ms = self._driver.status(), (loop.time() - since) * 1000
+            voters = change({one.id for one in status.members.voters})
+            silent_ms = {one.member: one.answered_ms for one in status.followers if one.answered_ms is not None}
+            late_ms = 2 * section.heartbeat_ms  # For messages on their way and for the driver's coarse clock.
+            heard = {one for one, silent in silent_ms.items() if silent < waited_ms - late_ms}
+            answering = len(voters & (heard | {self._config.member}))
+            if 2 * answering > len(voters):
+                return
+        self._leading()
+        raise QuorumAtRisk(
+            f"of the {len(voters)} masters that would vote then, {answering} answer now: no majority",
+            member=member, voters=len(voters), answering=answering,
+        )  # fmt: skip
+
+    # --- what a leader does by itself --------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> list[RecordEvent]:
+        """Replace a lost master, if the launcher has started another one for its slot.
+
+        Only the leader calls this, often. Return the changes of the group since the last call, for the chronicle.
+        """
+        if self._led_since is None:
+            self._led_since = now
+        if now - self._looked_at < _LOOK_S:
+            return []
+        self._looked_at = now
+        before, members = self._group, self._driver.status().members
+        if members.committed:
+            self._group = master_list(members)
+        self._replace_lost(now)
+        return group_changes(before, self._group) if before is not None and self._group is not None else []
+
+    def _replace_lost(self, now: float) -> None:
+        if self._replacing is not None:
+            return
+        assert self._led_since is not None
+        after_s = self._config.settings.raft.replace_after_ms / 1000
+        lost = replaceable(self._driver, after_s=after_s or math.inf, led_s=now - self._led_since)
+        if lost is not None:
+            self._replacing = asyncio.get_running_loop().create_task(self._replace(*lost))
+
+    def leads_no_longer(self) -> None:
+        self._led_since = self._group = None
+
+    async def _replace(self, old: Member, new: Member) -> None:
+        try:
+            logger.warning("master %d: member %s is lost, %s takes its place", old.slot, old.id, new.id)
+            await self.promote(new.id)
+            await self.remove(old.id)
+        except JobrunnerError as error:
+            logger.info("master %d is not replaced yet: %s", old.slot, error)
+        finally:
+            self._replacing = None
+
+    # --- a master that is not, or perhaps no longer, one of the group -------------------------------------------------
+
+    async def _join(self) -> None:
+        """Join the group as a learner. Vote, unless another member has this slot."""
+        config, others = self._config, self._others()
+        try:
+            while True:
+                try:
+                    await others.call(AddMaster(config.slot, config.member, config.address))
+                    group = await others.call(GetMasters())
+                    assert isinstance(group, MasterList), group
+                    lost = [one for one in group.masters if one.id == config.slot and one.votes]
+                    if not lost:
+                        await others.call(PromoteMaster(config.member))
+                        return
+                    if lost[0].member != config.member:
+                        when = when_replaced(lost[0], config)
+                        logger.warning("takes the place of member %s %s", lost[0].member, when)
+                    return
+                except Unavailable as error:
+                    logger.warning("has not joined yet: %s", error)
+        except JobrunnerError as error:
+            self._on_fatal(error)
+        finally:
+            await others.close()
+
+    async def _watch(self) -> None:
+        """Find out whether this master was removed while it did not run. Nobody else would tell it."""
+        while True:
+            await asyncio.sleep(_ALONE_S)
+            config, status = self._config, self._driver.status()
+            named = any(one.id == config.member for one in status.members.reachable)
+            if named and status.leader is not None:
+                continue
+            group = await self._ask_group()
+            if group is None or group.index < status.members.index:
+                continue
+            if not any(one.member == config.member for one in group.masters):
+                self._on_fatal(
+                    CorruptData(
+                        f"member {config.member} was removed from the group: {config.directory} cannot come back; "
+                        f"a new directory can: jobrunner masters add --slot {config.slot} "
+                        f"--dir {Path(config.directory).parent}"
+                    )
+                )
+                return
+
+    async def _ask_group(self) -> MasterList | None:
+        if not self._addresses():
+            return None
+        others = self._others()
+        try:
+            group = await others.call(GetMasters(), deadline_s=_ALONE_S)
+        except JobrunnerError:
+            return None
+        finally:
+            await others.close()
+        assert isinstance(group, MasterList), group
+        return group
+
+    def _others(self) -> MasterClient:
+        config = self._config
+
+        def pushed(connection: object, message: msgspec.Struct) -> None:
+            if isinstance(message, MasterList):
+                masters.set_masters(message.index, [one.address for one in message.masters])
+
+        masters = MasterClient(
+            self._addresses(), cluster_id=config.cluster_id, cluster_token=config.cluster_token,
+            role="client", decode=message_decoder().decode, on_push=pushed, settings=config.settings,
+        )  # fmt: skip
+        return masters
+
+
+def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member, Member] | None:
+    """Find a lost voter and the member of the same slot that can replace it.
+
+    A voter is lost if it was silent for `after_s`. A shorter time is enough if the other member listens at its address.
+    """
+    status = driver.status()
+    known: dict[MemberId, FollowerStatus] = {one.member: one for one in status.followers}
+    for old in status.members.voters:
+        found = known.get(old.id)
+        if found is None:
+            continue
+        silent_s = led_s if found.answered_ms is None else found.answered_ms / 1000
+        for new in (*status.members.learners, *status.members.voters):
+            if new.slot == old.slot and new.id != old.id and new.id in known:
+                patience_s = min(after_s, _SILENT_S) if new.address == old.address else after_s
+                answered = known[new.id].answered_ms
+                answers = answered is not None and answered / 1000 < patience_s
+                if silent_s >= patience_s and answers and known[new.id].caught_up:
+                    return old, new
+    return None
+
+
+def when_replaced(lost: MasterMember, config: MasterConfig) -> str:
+    """Tell people when the master of `config` will replace the voter `lost`. The rule is that of `replaceable`."""
+    after_ms = config.settings.raft.replace_after_ms
+    if lost.address == config.address:
+        return "when it has caught up"
+    if after_ms:
+        return f"when it has caught up and that one has been silent for {after_ms / 1000:g} s"
+    return f"only if told to: jobrunner masters add --replace {config.slot} --dir {config.directory.parent}"

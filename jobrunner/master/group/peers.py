@@ -1,0 +1,164 @@
+"""Knows the other masters: their addresses, the links to them, and their status.
+
+The log names the members. A master that joins has no log yet, and uses its configuration. If an unknown master
+connects, it may have been added by entries that are not here yet, and may lead or be able to supply those entries. So
+it gets a link too.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable
+
+import msgspec
+
+from jobrunner.errors import JobrunnerError, Refused
+from jobrunner.ids import MemberId
+from jobrunner.master.config import MasterConfig
+from jobrunner.protocol.client import MasterInfo
+from jobrunner.protocol.cluster import MasterList, MasterMember
+from jobrunner.raft.core.interfaces import Members
+from jobrunner.rpc.connection import Peer
+from jobrunner.rpc.dialing import HttpSession, fetch
+from jobrunner.rpc.peers import PeerLinks
+
+logger = logging.getLogger(__name__)
+
+_MEMBER_S = 0.5
+_MEMBER_BYTES_MAX = 65_536
+
+
+class PeerAddress(msgspec.Struct, frozen=True):
+    slot: int
+    address: str
+
+
+def master_list(members: Members) -> MasterList:
+    """Describe the group for clients."""
+    peers = [MasterMember(one.slot, one.id, one.address, votes=True) for one in members.voters]
+    peers += [MasterMember(one.slot, one.id, one.address, votes=False) for one in members.learners]
+    return MasterList(members.index, sorted(peers, key=lambda peer: (peer.id, peer.member)))
+
+
+class Roster:
+    """`on_change` is called with each new group that is committed, `on_removed` when this master has left the group."""
+
+    def __init__(
+        self,
+        config: MasterConfig,
+        links: PeerLinks,
+        http: HttpSession,
+        *,
+        on_change: Callable[[MasterList], None],
+        on_removed: Callable[[], None],
+    ) -> None:
+        self.peers = {member: PeerAddress(*peer) for member, peer in config.members.items()}
+        self.committed = MasterList(0, [])  # Empty until it is known.
+        self._config = config
+        self._links = links
+        self._http = http
+        self._on_change, self._on_removed = on_change, on_removed
+        # Members that were just removed. They stay in `peers` for a while, so that they learn of it.
+        self._leaving: set[MemberId] = set()
+        self._belonged = False  # True if the log has named this master since it started.
+        self._unknown_peers: dict[MemberId, tuple[str, int]] = {}  # Address, and number of connections.
+        self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
+
+    # --- from the log, and from the network ---
+
+    def on_members(self, members: Members) -> None:
+        """Take over the members that the log names."""
+        if members.voters:
+            self.peers = {one.id: PeerAddress(one.slot, one.address) for one in members.reachable}
+            self._leaving = {one.id for one in members.leaving}
+        self.link()
+        if not members.committed or not members.voters:
+            return
+        here = self._config.member in self.peers
+        if self._belonged and not here:
+            self._on_removed()
+        self._belonged |= here
+        found = master_list(members)
+        if found != self.committed:
+            self.committed = found
+            self._on_change(found)
+
+    def opened(self, peer: Peer) -> None:
+        """Note that another master has connected."""
+        member = MemberId(peer.identity)
+        if peer.reached_at:
+            _, count = self._unknown_peers.get(member, ("", 0))
+            self._unknown_peers[member] = (peer.reached_at, count + 1)
+            self.link()
+
+    def closed(self, peer: Peer) -> None:
+        member = MemberId(peer.identity)
+        address, count = self._unknown_peers.pop(member, ("", 0))
+        if count > 1:
+            self._unknown_peers[member] = (address, count - 1)
+        elif address:
+            self.link()
+
+    def link(self) -> None:
+        """Keep links to all members and to unknown masters that have connected."""
+        unknown = {member: address for member, (address, _) in self._unknown_peers.items()}
+        self._links.set_members(unknown | {member: peer.address for member, peer in self.peers.items()})
+
+    # --- who is who ---
+
+    @property
+    def own_address(self) -> str:
+        peer = self.peers.get(self._config.member)
+        return peer.address if peer is not None else self._config.address
+
+    def address_of(self, member: MemberId | None) -> str:
+        """Return the address of a member, or "" if it is not known."""
+        if member is None:
+            return ""
+        peer = self.peers.get(member)
+        return peer.address if peer is not None else self._unknown_peers.get(member, ("", 0))[0]
+
+    def slot_of(self, address: str) -> int | None:
+        return next((peer.slot for peer in self.peers.values() if peer.address == address), None)
+
+    def connected(self) -> dict[int, bool]:
+        """Return by slot whether each other master is connected."""
+        others = [(member, peer) for member, peer in self.peers.items() if member != self._config.member]
+        return {peer.slot: self._links.connected(member) for member, peer in others}
+
+    def other_addresses(self) -> list[str]:
+        return [peer.address for member, peer in self.peers.items() if member != self._config.member]
+
+    def voter_of(self, slot: int) -> MemberId:
+        """Return the member of this slot that can lead. Raises Refused if there is none."""
+        for one in self.committed.masters:
+            if one.id == slot and one.votes:
+                return MemberId(one.member)
+        raise Refused(f"there is no master {slot} that votes")
+
+    # --- what each says of itself ---
+
+    async def infos(self, own: MasterInfo) -> list[MasterInfo]:
+        """Return the status of all members by slot.
+
+        Members that do not answer are "down", with their last known pid.
+        """
+        members = [member for member in self.peers if member not in self._leaving]
+        found = await asyncio.gather(*(self._info_of(member, own) for member in members))
+        return sorted(found, key=lambda info: (info.id, info.member))
+
+    async def _info_of(self, member: MemberId, own: MasterInfo) -> MasterInfo:
+        if member == self._config.member:
+            return own
+        peer = self.peers[member]
+        try:
+            body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=_MEMBER_S)
+            info = msgspec.json.decode(body, type=MasterInfo)
+            if info.member == member:  # Otherwise a new master listens at the address of a lost one.
+                self._infos[member] = info
+                return info
+        except (JobrunnerError, msgspec.MsgspecError, json.JSONDecodeError) as error:
+            logger.debug("master %d: %s", peer.slot, error)
+        known = self._infos.get(member)
+        pid = known.pid if known is not None else None
+        return MasterInfo(peer.slot, member, peer.address, pid, "down", 0, 0, 0)

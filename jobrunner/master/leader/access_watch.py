@@ -1,0 +1,84 @@
+"""Decides, on the leader, when excluded workers try again and when a stranded job is given up (see apply/access.py).
+
+Only this leader knows since when a job is stranded. The next one starts the time again.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from jobrunner.ids import JobId, SessionId
+from jobrunner.master.apply import access
+from jobrunner.master.scheduling.capacity import WorkerRoom
+from jobrunner.master.scheduling.worker_health import WorkerHealth
+from jobrunner.master.state.commands import AnyCommand, GiveUp, Recheck
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+
+_SCAN_S = 0.1  # Between two looks at all jobs.
+_RECHECK_S_MIN, _RECHECK_S_MAX = 1.0, 60.0
+_BACKOFF = 0.25  # A stranded job checks again after this part of the time that it has waited.
+
+
+class _Timer(msgspec.Struct):
+    checked_at: float
+    stranded_at: float | None = None
+    unreachable: set[SessionId] = set()  # Workers that `health` was told about.
+
+
+class AccessWatch:
+    def __init__(self, room: WorkerRoom, health: WorkerHealth) -> None:
+        self._room, self._health = room, health
+        self._timers: dict[JobId, _Timer] = {}
+        self._scan_at = 0.0
+
+    def proposals(self, state: MasterState, now: float) -> Iterator[tuple[str, AnyCommand]]:
+        """Yield the commands that are due. Each has a key that names its subject."""
+        if now < self._scan_at:
+            return
+        self._scan_at = now + _SCAN_S
+        jobs = [job for job in state.active.values() if job.exclusions.has_any]
+        self._timers = {job.submit.job: self._timers.get(job.submit.job) or _Timer(now) for job in jobs}
+        for job in jobs:
+            timer = self._timers[job.submit.job]
+            self._update_health(state, job, timer, now)
+            if command := _next_command(state, job, timer, now):
+                yield f"access {job.submit.job}", command
+
+    def _update_health(self, state: MasterState, job: JobRecord, timer: _Timer, now: float) -> None:
+        """Spare other jobs the timeouts of an unreachable worker, but avoid no worker that a job cannot do without."""
+        for id in job.exclusions.unreachable:
+            if id not in timer.unreachable:
+                timer.unreachable.add(id)
+                self._health.unreachable(id, access.unreachable_row(job, id).reason, now)
+        if self._health.avoids_any:
+            for stage, needed in access.open_requirements(job):
+                if not any(id in self._room.slots_of for id in access.able_workers(state, job, stage, needed)):
+                    self._health.release(access.able_workers(state, job, stage, needed))
+
+
+def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float) -> AnyCommand | None:
+    needed, denied = access.unmet_requirement(state, job), job.exclusions.denied
+    has_news = any(not worker.may_retry for worker in denied.values())
+    if needed is None:
+        timer.stranded_at, pause_s = None, _RECHECK_S_MAX
+    else:
+        if timer.stranded_at is None:
+            timer.stranded_at = timer.checked_at = now
+        waited_s = now - timer.stranded_at
+        pause_s = min(_RECHECK_S_MAX, max(_RECHECK_S_MIN, waited_s * _BACKOFF))
+        if access.has_network_retries(job, needed):
+            has_news, pause_s = True, min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6))
+        elif waited_s * 1000 >= access.patience_ms(state, job, needed):
+            # No more checks: on a hung mount they would overlap, and one would always be running.
+            return None if _is_retrying(job) else GiveUp(job.submit.job, job.phase)
+    if not has_news or now - timer.checked_at < pause_s:
+        return None
+    timer.checked_at = now
+    return Recheck(job.submit.job)
+
+
+def _is_retrying(job: JobRecord) -> bool:
+    """Return whether an attempt runs at a worker that may have its access back."""
+    retrying = {id for id, worker in job.exclusions.denied.items() if worker.may_retry}
+    return bool(retrying) and any(one.session in retrying for stage in job.all_stages() for one in stage.attempts())

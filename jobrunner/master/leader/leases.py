@@ -1,0 +1,150 @@
+"""Leases of workers and clients, and delays of locks: all that ends with time.
+
+Only the leader keeps these deadlines. When one has passed, the leader ends the session or delay through the log.
+
+A new leader does not know the deadlines of the old one, so it starts each of them again. Time counts only while this
+process runs. If the process was stopped for a while, every deadline moves by this time.
+"""
+
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from math import inf
+from typing import Generic, TypeVar
+
+from jobrunner.ids import ClientId, SessionId, Token
+from jobrunner.locks.limits import LockLimits
+from jobrunner.locks.service import LockService
+from jobrunner.master.state.commands import AnyCommand, EndClient, EndDelay, SetLockLimits
+from jobrunner.spec.settings import SessionSection
+
+
+def beat_ms_of(times: SessionSection, workers: int) -> int:
+    """Return the time between two heartbeats of a worker.
+
+    It grows with the number of workers, to limit the leader's load.
+    """
+    return max(times.beat_ms, workers * 1000 // times.beats_per_s_max)
+
+
+class Leases:
+    """Deadlines of workers' sessions, in seconds of the caller's monotonic clock."""
+
+    def __init__(self, ttl_s: float) -> None:
+        self.ttl_s = ttl_s  # For leases that begin or are renewed from now on.
+        self._deadlines: dict[SessionId, float] = {}
+        self._gone: dict[SessionId, str] = {}
+        self._earliest = -inf  # No deadline is earlier. Renewals do not update it, so `lost` may look once in vain.
+
+    def follow(self, sessions: Iterable[SessionId], now: float) -> None:
+        """Watch exactly these sessions. New ones get a full lease."""
+        self._deadlines = {id: self._deadlines.get(id, now + self.ttl_s) for id in sessions}
+        self._earliest = -inf
+        self._gone = {id: reason for id, reason in self._gone.items() if id in self._deadlines}
+
+    def renew(self, session: SessionId, now: float) -> None:
+        if session in self._deadlines:
+            self._deadlines[session] = now + self.ttl_s
+            self._gone.pop(session, None)
+
+    def give_up(self, session: SessionId, reason: str) -> None:
+        """Treat a session as lost before its lease ends, because its process is gone."""
+        if session in self._deadlines:
+            self._gone[session] = reason
+
+    def add_gap(self, seconds: float) -> None:
+        self._deadlines = {id: deadline + seconds for id, deadline in self._deadlines.items()}
+
+    def lost(self, now: float) -> list[tuple[SessionId, str]]:
+        """Return the sessions to end, each with a reason for people."""
+        verdicts = list(self._gone.items())
+        if now < self._earliest:
+            return verdicts
+        self._earliest = min(self._deadlines.values(), default=inf)
+        for id, deadline in self._deadlines.items() if self._earliest <= now else ():
+            if deadline <= now and id not in self._gone:
+                verdicts.append((id, f"no heartbeat for {self.ttl_s:g} s"))
+        return verdicts
+
+    def remaining(self, session: SessionId, now: float) -> float:
+        return self._deadlines.get(session, now) - now
+
+
+K = TypeVar("K", bound=Hashable)
+
+
+class Deadlines(Generic[K]):
+    """Deadlines with different durations, in seconds of the caller's monotonic clock."""
+
+    def __init__(self) -> None:
+        self._at: dict[K, float] = {}
+        self._first = float("inf")  # No deadline is earlier. So most calls of `due` cost nothing.
+
+    def follow(self, durations_ms: Mapping[K, int], now: float) -> None:
+        """Watch exactly these keys. New ones get their full time."""
+        self._at = {key: self._at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
+        self._first = min(self._at.values(), default=float("inf"))
+
+    def renew(self, key: K, duration_ms: int, now: float) -> None:
+        if key in self._at:
+            self._at[key] = now + duration_ms / 1000
+
+    def add_gap(self, seconds: float) -> None:
+        self._at = {key: at + seconds for key, at in self._at.items()}
+        self._first += seconds
+
+    def due(self, now: float) -> list[K]:
+        if now < self._first:
+            return []
+        self._first = min(self._at.values(), default=float("inf"))
+        return [key for key, at in self._at.items() if at <= now]
+
+
+class LockTimers:
+    """Deadlines of clients' sessions and of lock delays.
+
+    `limits` are those of the leader's settings. With None, the limits in the state stay as they are.
+    """
+
+    def __init__(self, limits: LockLimits | None = None) -> None:
+        self._limits = limits
+        self._clients: Deadlines[ClientId] = Deadlines()
+        self._delays: Deadlines[Token] = Deadlines()
+        self._version = -1
+        self._delayed: dict[Token, str] = {}
+        self._ending: set[ClientId] = set()
+
+    def renew(self, service: LockService, client: ClientId, now: float) -> None:
+        """Renew the lease of a client that was heard."""
+        session = service.clients.live.get(client)
+        if session is not None and client not in self._ending:
+            self._clients.renew(client, session.ttl_ms, now)
+
+    def is_ending(self, client: ClientId) -> bool:
+        """Return whether the end of this client is proposed. Then nobody may tell the client that its session lives."""
+        return client in self._ending
+
+    def add_gap(self, seconds: float) -> None:
+        self._clients.add_gap(seconds)
+        self._delays.add_gap(seconds)
+
+    def proposals(self, service: LockService, now: float) -> Iterator[tuple[str, AnyCommand]]:
+        """Yield the commands that are due. Each has a key that names its subject."""
+        self._follow(service, now)
+        for client in self._clients.due(now):
+            self._ending.add(client)
+            ttl_s = service.clients.live[client].ttl_ms / 1000
+            yield f"end client {client}", EndClient(client, True, f"no keepalive for {ttl_s:g} s")
+        for token in self._delays.due(now):
+            yield f"end delay {token}", EndDelay(token)
+        if self._limits is not None and service.limits != self._limits:
+            yield "lock limits", SetLockLimits(self._limits)
+
+    def _follow(self, service: LockService, now: float) -> None:
+        if self._version != service.clients.version:
+            self._version = service.clients.version
+            live = service.clients.live
+            self._clients.follow({id: session.ttl_ms for id, session in live.items()}, now)
+            self._ending = {id for id in self._ending if id in live}
+        if self._delayed != service.names.delayed:
+            self._delayed = dict(service.names.delayed)
+            delays = {token: service.names.locks[name].delays[token].delay_ms for token, name in self._delayed.items()}
+            self._delays.follow(delays, now)

@@ -1,0 +1,338 @@
+"""Knows which workers may get attempts, and finds the least loaded one.
+
+Short attempts are assigned ahead: they wait at a worker, so that its slots need not wait for the masters. `depth` is
+how many of them may wait for each slot. With depth 0, an attempt is only assigned to a free slot.
+"""
+
+from collections.abc import Callable, Container, Iterable, Set
+from heapq import heapify, heappop, heappush, heapreplace
+
+import msgspec
+
+from jobrunner.ids import JobId, SessionId, StageName
+from jobrunner.master.apply.access import barred_workers
+from jobrunner.master.scheduling.fair_share import SlotLimits
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import WorkerShape, slots_for, task_needs
+from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.protocol.values import Needs
+
+AHEAD_MAX = 8_192  # Attempts that wait at one worker. Its heartbeats list all of them, and must fit a frame.
+
+
+def ahead_at(slots: int, depth: int) -> int:
+    """Return how many attempts may wait at a worker, with `depth` for each slot."""
+    return min(slots * depth, AHEAD_MAX)
+
+
+def refill_at(slots: int, depth: int) -> int:
+    """Return how many attempts a worker has at most when it gets more.
+
+    Then half of those that waited have begun. So one entry of the log can assign many.
+    """
+    return slots - 1 + ahead_at(slots, depth) // 2
+
+
+def workers_to_avoid(
+    failed: set[SessionId], *, among: Iterable[SessionId], barred: Set[SessionId] = frozenset()
+) -> set[SessionId]:
+    """Return where a task must not run: at `barred` workers, and where it has `failed` unless no other one is left."""
+    has_other = bool(failed) and any(id not in failed and id not in barred for id in among)
+    return failed | barred if has_other else set(barred)
+
+
+class HeldWorker(msgspec.Struct, frozen=True):
+    """The task that a worker is held for: it gets nothing else until this task fits."""
+
+    job: JobId
+    stage: StageName
+    partition: int
+
+
+class WorkerRoom:
+    """Workers that may get attempts, and how many slots their attempts need. Commit tasks need none.
+
+    A placement counts at once. What the state says replaces this when it has changed.
+    """
+
+    def __init__(self) -> None:
+        self.slots_of: dict[SessionId, int] = {}
+        self.slots = 0  # Of all these workers.
+        self.free: dict[SessionId, int] = {}  # Attempts of workers with a free slot.
+        self.full: dict[SessionId, int] = {}  # Attempts of the others.
+        self.held: dict[SessionId, HeldWorker] = {}  # Workers that wait until a task fits that needs several slots.
+
+    def update(self, id: SessionId, slots: int, attempts: int) -> None:
+        if id not in self.slots_of:
+            self.slots_of[id] = slots
+            self.slots += slots
+        if attempts < slots:
+            self.free[id] = attempts
+            self.full.pop(id, None)
+        else:
+            self.full[id] = attempts
+            self.free.pop(id, None)
+
+    def remove(self, id: SessionId) -> None:
+        """Remove a worker that has ended, or that drains."""
+        self.slots -= self.slots_of.pop(id, 0)
+        self.free.pop(id, None)
+        self.full.pop(id, None)
+        self.held.pop(id, None)
+
+    def free_slots(self) -> dict[SessionId, int]:
+        """Return the number of free slots of each worker that has some and is not held."""
+        return {id: self.slots_of[id] - used for id, used in self.free.items() if id not in self.held}
+
+    def is_held_for(self, job: JobId) -> bool:
+        return any(task.job == job for task in self.held.values())
+
+    def attempts(self, id: SessionId) -> int:
+        used = self.free.get(id)
+        return self.full[id] if used is None else used
+
+
+class LeastLoaded:
+    """Gives out places for attempts: for each one, the least loaded worker with room for it.
+
+    Several of these, with other depths, may look at one WorkerRoom.
+    """
+
+    def __init__(self, room: WorkerRoom, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
+        """Attempts wait only at workers for which `runs_short` is true: elsewhere no slot may be free for hours."""
+        self._room, self._depth, self._runs_short = room, depth, runs_short
+        self.fills = False  # When no slot is free, one worker gets all that may wait there before the next gets any.
+        slots_of = room.slots_of
+        self._heap = [(used - slots_of[id], id) for id, used in room.free.items()]
+        if depth:
+            self._heap += [
+                (used - slots, id) for id, used in room.full.items() if used <= refill_at(slots := slots_of[id], depth)
+            ]
+        if room.held:
+            self._heap = [entry for entry in self._heap if entry[1] not in room.held]
+        heapify(self._heap)
+
+    def __bool__(self) -> bool:
+        """Return whether there may be room."""
+        return bool(self._heap)
+
+    def count(self) -> int:
+        """Return how many attempts there is room for, at most."""
+        return sum(ahead_at(self._room.slots_of[id], self._depth) - over for over, id in self._heap)
+
+    def take(
+        self, refuses: Callable[[SessionId], bool] | None = None, *, first: SessionId | None = None
+    ) -> SessionId | None:
+        """Return the worker for one more attempt, or None. `refuses` tells at which workers it must not run.
+
+        If `first` has a free slot, it comes before all others.
+        """
+        heap, room, passed = self._heap, self._room, []
+        if first in room.free and first not in room.held and not (refuses is not None and refuses(first)):
+            room.update(first, room.slots_of[first], room.free[first] + 1)  # `heap` is corrected when it is looked at.
+            return first
+        chosen = None
+        while heap and chosen is None:
+            over, id = heap[0]
+            if id in room.held:
+                heappop(heap)
+                continue
+            slots, used = room.slots_of[id], room.attempts(id)
+            most = ahead_at(slots, self._depth)
+            if used - slots != over:  # It got an attempt from another one of these.
+                if used - slots < most:
+                    heapreplace(heap, (used - slots, id))
+                else:
+                    heappop(heap)
+            elif over >= 0 and not self._runs_short(id):
+                heappop(heap)
+            elif refuses is not None and refuses(id):
+                passed.append(heappop(heap))
+            else:
+                chosen = id
+                room.update(id, slots, used + 1)
+                if over + 1 >= most:
+                    heappop(heap)
+                elif self.fills and over >= 0:
+                    heap[0] = over + 1, id  # It stays on top until it is popped.
+                else:
+                    heapreplace(heap, (over + 1, id))
+        for entry in passed:
+            heappush(heap, entry)
+        return chosen
+
+
+# --- wide tasks ------------------------------------------------------------------------------------------------------
+# Finds workers for tasks that need more than one slot, or a GPU.
+#
+# - A task goes to the worker with the most free slots, if it fits there.
+# - If it fits nowhere now, one worker is held for it: this worker gets nothing else until the task fits. Otherwise,
+# short
+#   tasks of others would take each slot that becomes free, and the task would wait for ever.
+# - Only a part of the workers is held at once, and one for each job. So the other jobs go on.
+# - An overdue job, which has long had no slot, ignores what is held for jobs that are not overdue. So it does not
+# starve.
+# - No worker is held for a task that would pass the limit of its job or queue.
+# - No worker is held for GPUs that the same job uses: the attempt that ends frees all that the next one needs.
+#
+# Only this leader knows which workers are held. The next one holds others: no harm.
+
+_HELD_PART = 4  # At most every fourth worker is held, and at least one.
+Refuses = Callable[[SessionId], bool]
+
+
+def unfit_workers(state: MasterState, job: JobRecord, stage: Stage, partition: int, room: WorkerRoom) -> set[SessionId]:
+    """Return the workers that are excluded from a task, and those that were lost under it if there are others.
+
+    Otherwise a host that keeps crashing could use up all losses that the task is allowed.
+    """
+    barred = barred_workers(job, stage, partition)
+    if not (job.losses and job.runs_alone(stage, partition)):
+        return barred
+    sessions, needs = state.sessions.by_directory, task_needs(job, stage, partition, state.assigned.shapes)
+    lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
+    fitting = (id for id in room.slots_of if slots_for(needs, state.assigned.shape_of(id)))
+    return workers_to_avoid(lost, among=fitting, barred=barred)
+
+
+class FittingWorkers:
+    """Gives out places for the tasks of one tick. Workers of one shape are in one heap, those with free slots first."""
+
+    def __init__(self, state: MasterState, room: WorkerRoom, is_overdue: Callable[[JobId], bool]) -> None:
+        self._state, self._room, self._is_overdue = state, room, is_overdue
+        self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
+        self._gpus: dict[SessionId, int] = {}  # That were given out in this tick.
+        self.wanted: dict[JobId, int] = {}  # The most slots that a job's waiting task takes at any worker.
+
+    def needs_of(self, job: JobRecord, stage: Stage, partition: int) -> Needs:
+        return task_needs(job, stage, partition, self._state.assigned.shapes)
+
+    def take(self, needs: Needs, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
+        """Return a worker where the task fits now, and the slots that it takes there. Return None if there is none.
+
+        The task may take at most `slots_max` slots. `refuses` tells at which workers it must not run.
+        """
+        for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Large workers are kept for large tasks.
+            slots = slots_for(needs, shape)
+            id = self._take_of(shape, slots, needs.gpus, refuses) if 0 < slots <= slots_max else None
+            if id is not None:
+                self._give(id, slots, needs.gpus)
+                return id, slots
+        return None
+
+    def take_at(self, id: SessionId, needs: Needs, slots_max: float) -> int:
+        """Return the slots that the task takes at this worker, or 0 if it does not fit there now."""
+        room = self._room
+        if id not in room.free or id in room.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
+            return 0
+        slots = slots_for(needs, self._state.assigned.shape_of(id))
+        if not 0 < slots <= min(slots_max, room.slots_of[id] - room.free[id]):
+            return 0
+        self._give(id, slots, needs.gpus)
+        return slots
+
+    def _take_of(self, shape: WorkerShape, slots: int, gpus: int, refuses: Refuses) -> SessionId | None:
+        heap, passed, chosen = self._heap(shape, has_gpus=gpus > 0), [], None
+        while heap and chosen is None:
+            over, id = heap[0]
+            now = self._room.attempts(id) - shape[0]
+            if id in self._room.held or now >= 0 or (gpus and not self._free_gpus(id)):
+                heappop(heap)
+            elif now != over:
+                heapreplace(heap, (now, id))
+            elif -over < slots:
+                break  # The others have even fewer free slots.
+            elif gpus > self._free_gpus(id) or refuses(id):
+                passed.append(heappop(heap))
+            else:
+                chosen = id
+        for entry in passed:
+            heappush(heap, entry)
+        return chosen
+
+    def _heap(self, shape: WorkerShape, *, has_gpus: bool) -> list[tuple[int, SessionId]]:
+        heap = self._heaps.get((shape, has_gpus))
+        if heap is None:
+            free = self._room.free.items()
+            heap = [(used - shape[0], id) for id, used in free if self._state.assigned.shape_of(id) == shape]
+            heapify(heap)
+            self._heaps[shape, has_gpus] = heap
+        return heap
+
+    def _free_gpus(self, id: SessionId) -> int:
+        session = self._state.sessions.live.get(id)
+        if session is None:
+            return 0
+        return session.capacity.gpus - self._state.assigned.gpus.get(id, 0) - self._gpus.get(id, 0)
+
+    def _give(self, id: SessionId, slots: int, gpus: int) -> None:
+        self._room.update(id, self._room.slots_of[id], self._room.attempts(id) + slots)
+        if gpus:
+            self._gpus[id] = self._gpus.get(id, 0) + gpus
+
+    # --- held workers ------------------------------------------------------------------------------------------------
+
+    def hold(self, task: HeldWorker, needs: Needs, slots_max: float, barred: Container[SessionId]) -> None:
+        """Hold the worker where the task will probably fit first, unless its job has one or too many are held."""
+        held, assigned = self._room.held, self._state.assigned
+        widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
+        self.wanted[task.job] = max(widths.values(), default=0)
+        if self._is_overdue(task.job):
+            held = {id: other for id, other in held.items() if self._is_overdue(other.job)}
+        most = max(1, len(self._room.slots_of) // _HELD_PART)
+        if len(held) >= most or self._room.is_held_for(task.job):
+            return
+        fitting = {shape for shape, slots in widths.items() if 0 < slots <= slots_max}
+        if not fitting:
+            return
+        among: Iterable[SessionId] = (id for id in self._room.slots_of if id not in barred)
+        if needs.gpus:
+            among = [id for id in among if needs.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)]
+        candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
+        chosen = min(
+            candidates,
+            key=lambda id: (
+                max(0, needs.gpus - self._free_gpus(id)),
+                self._room.attempts(id) - self._room.slots_of[id],
+                id,
+            ),
+            default=None,
+        )
+        if chosen is not None:
+            self._room.held[chosen] = task
+
+    def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
+        """Return whether a job has GPUs of a worker, or may have got some in this tick."""
+        attempts = self._state.assigned.by_session[id].values() if id in self._state.assigned.gpus else ()
+        return id in self._gpus or any(one.size.gpus and one.attempt.job == job for one in attempts)
+
+    def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
+        """Return the tasks that fit now at the workers that are held for them. Free workers whose task cannot run."""
+        placed = []
+        for id, task in list(self._room.held.items()):
+            needs = self._open_needs(task, id)
+            slots = slots_for(needs, self._state.assigned.shape_of(id)) if needs is not None else 0
+            if needs is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
+                del self._room.held[id]
+            elif slots <= self._room.slots_of[id] - self._room.attempts(id) and needs.gpus <= self._free_gpus(id):
+                del self._room.held[id]
+                self._give(id, slots, needs.gpus)
+                limits.given.add(self._state.jobs[task.job].submit, slots)
+                placed.append((task, id))
+        return placed
+
+    def _open_needs(self, task: HeldWorker, id: SessionId) -> Needs | None:
+        """Return what a task needs, or None if it cannot be assigned to this worker now."""
+        job = self._state.begun.get(task.job)
+        stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None) if job else None
+        if job is None or stage is None or stage.state_of(task.partition) != TaskState.OPEN:
+            return None
+        if task.partition in job.held_back(stage) or id in barred_workers(job, stage, task.partition):
+            return None
+        return self.needs_of(job, stage, task.partition)
+
+
+def _size_of(shape: WorkerShape) -> tuple[int, int, int, int]:
+    slots, capacity = shape
+    return capacity.gpus, capacity.memory_bytes, capacity.milli_cpus, slots

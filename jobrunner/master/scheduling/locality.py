@@ -1,0 +1,272 @@
+"""Locality: finds the worker that has most of a task's input on its disk. If it has a free slot, the task goes there.
+
+- A map of a later step reads the output of one task, which lies at one worker.
+- A reduce reads a part of every map output. Mostly each worker has a similar share, and then any worker will do.
+
+For maps that read the job's own input, see locality.py.
+"""
+
+from collections.abc import Container, Iterator
+from heapq import heapify, heappop, heapreplace
+
+from jobrunner.ids import JobId, SessionId, StageName
+from jobrunner.master.apply.access import allows, others_may_differ, same_requirement_until
+from jobrunner.master.apply.pinning import worker_keys
+from jobrunner.master.scheduling.capacity import (
+    FittingWorkers,
+    HeldWorker,
+    LeastLoaded,
+    WorkerRoom,
+    unfit_workers,
+    workers_to_avoid,
+)
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import slots_for
+from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.protocol.locations import SplitLocations, host_keys
+from jobrunner.spec.plan_values import DataHost
+
+_OUTPUTS_MAX = 10_000  # A stage with more outputs has them on many workers, and counting them takes long.
+
+
+class InputLocator:
+    """Only this leader remembers the answers. The next one counts again."""
+
+    def __init__(self) -> None:
+        self._holders: dict[tuple[JobId, StageName], tuple[int, SessionId]] = {}  # With the version of the outputs.
+        self._hosts: HostDirectory | None = None
+
+    def hosts(self, state: MasterState) -> "HostDirectory":
+        """Return the workers and the open maps of each host."""
+        if self._hosts is None:
+            self._hosts = HostDirectory()
+        self._hosts.follow(state)
+        return self._hosts
+
+    def nearest(self, job: JobRecord, stage: Stage, partition: int) -> SessionId:
+        """Return the worker with more than half of a task's input, or 0. That worker may be lost."""
+        source = job.source(stage, partition)
+        if source is None:
+            return SessionId(0)
+        if stage.reads_same_partition:
+            return SessionId(source.owner[partition] if partition < len(source.owner) else 0)
+        key = job.submit.job, source.spec.name
+        version, holder = self._holders.get(key, (-1, SessionId(0)))
+        if version != source.version:
+            holder = _main_holder(source)
+            self._holders[key] = source.version, holder
+        return holder
+
+    def keep_only(self, jobs: Container[JobId]) -> None:
+        """Forget all other jobs."""
+        self._holders = {key: known for key, known in self._holders.items() if key[0] in jobs}
+        if self._hosts is not None:
+            self._hosts.keep_only(jobs)
+
+
+def _main_holder(source: Stage) -> SessionId:
+    """Return the worker with more than half of the bytes of a stage's output, or 0."""
+    held: dict[int, int] = {}
+    if len(source.owner) <= _OUTPUTS_MAX:
+        for owner, size in zip(source.owner, source.bytes, strict=True):
+            held[owner] = held.get(owner, 0) + size
+    most = max(held, key=lambda owner: (held[owner], owner), default=0)
+    return SessionId(most if most and 2 * held[most] > sum(held.values()) else 0)
+
+
+# --- nearby maps -----------------------------------------------------------------------------------------------------
+# Chooses a map and a worker for a job whose input splits have locations. The scheduler has decided whose turn it is.
+#
+# 1. A map that has failed goes first, so that a job with a bug fails early.
+# 2. A worker with a free slot gets a map whose input lies on its host.
+# 3. Otherwise the least loaded worker gets the next map.
+#
+# No map goes to a worker that cannot access its input (see apply/access.py).
+#
+# Only the next WINDOW open maps are looked at. So neither a tick nor the rows of a stage grow with the size of the job.
+# Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
+
+WINDOW = 4_096
+_REOPENED_PART = 64  # The window is filled again when this part of its size has been reopened.
+_PASSED_MAX = 256  # Maps of a job that are skipped in one tick, because they cannot run at the workers with room.
+Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
+Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
+
+
+class MapWindow:
+    """The next open maps of a stage by host, the next one last. Some may have been assigned since."""
+
+    def __init__(self, stage: Stage, locations: SplitLocations) -> None:
+        self._stage, self._started, self._open = stage, stage.started - stage.extras_started, stage.open_count
+        self.by_host: dict[DataHost, list[int]] = {}
+        self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists. None: workers have changed.
+        for partition in reversed(stage.next_open(WINDOW)):
+            for host in locations.of(partition):
+                self.by_host.setdefault(host, []).append(partition)
+
+    def is_current(self, stage: Stage) -> bool:
+        started = stage.started - stage.extras_started - self._started
+        reopened = stage.open_count - (self._open - started)
+        has_reopened = reopened * _REOPENED_PART >= min(WINDOW, stage.open_count)
+        return stage is self._stage and started < WINDOW // 2 and not has_reopened
+
+
+class HostDirectory:
+    """The workers and the open maps of each host. Only this leader knows them. The next one looks again."""
+
+    def __init__(self) -> None:
+        self._version = -1
+        self._keys: dict[SessionId, list[str]] = {}
+        self._workers: dict[str, list[SessionId]] = {}  # By the key of their host.
+        self._windows: dict[JobId, MapWindow] = {}
+        self.has_several = False  # Not all workers are on one host.
+
+    def follow(self, state: MasterState) -> None:
+        """Take in the sessions that have begun or ended."""
+        if self._version == state.assigned.sessions_version:
+            return
+        self._version, self._workers = state.assigned.sessions_version, {}
+        self._keys = {id: self._keys.get(id) or worker_keys(session) for id, session in state.sessions.live.items()}
+        for id, keys in self._keys.items():
+            for key in keys:
+                self._workers.setdefault(key, []).append(id)
+        self.has_several = len({session.host.hostname for session in state.sessions.live.values()}) > 1
+        for window in self._windows.values():
+            window.by_worker = None
+
+    def workers_on(self, host: DataHost) -> list[SessionId]:
+        return sorted({id for key in host_keys(host.name, host.address) for id in self._workers.get(key, ())})
+
+    def maps_by_worker(self, job: JobRecord, locations: SplitLocations) -> dict[SessionId, list[list[int]]]:
+        """Return the lists of the job's MapWindow for each worker that has any."""
+        window = self._windows.get(job.submit.job)
+        if window is None or not window.is_current(job.first_stage):
+            window = self._windows[job.submit.job] = MapWindow(job.first_stage, locations)
+        if window.by_worker is None:
+            window.by_worker = {}
+            for host, partitions in window.by_host.items():
+                for id in self.workers_on(host):
+                    window.by_worker.setdefault(id, []).append(partitions)
+        return window.by_worker
+
+    def keep_only(self, jobs: Container[JobId]) -> None:
+        """Forget all other jobs."""
+        self._windows = {id: window for id, window in self._windows.items() if id in jobs}
+
+
+class NearbyMaps:
+    """Gives out the maps of one job in one tick."""
+
+    def __init__(
+        self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerRoom, fitting: FittingWorkers,
+        failures: Failures,
+    ) -> None:  # fmt: skip
+        self._state, self._job, self._hosts, self._room, self._fitting = state, job, hosts, room, fitting
+        self._failures = failures
+        self._placed: set[int] = set()
+        stage = self._stage = job.first_stage
+        self._locations = state.blobs.locations(stage.spec.locations)
+        self._local = hosts.maps_by_worker(job, self._locations)
+        self._free = [(room.free[id] - room.slots_of[id], id) for id in self._local.keys() & room.free.keys()]
+        heapify(self._free)
+        self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_PASSED_MAX:]
+        self._rest = self._in_order()
+        self._next = next(self._rest, None)
+        self._passed = 0
+        self._blocked = range(0)  # Maps that are excluded from all workers with room.
+        self._has_held = False
+
+    @property
+    def is_exhausted(self) -> bool:
+        return len(self._placed) >= self._stage.open_count
+
+    def take(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+        """Give a worker to one more map, which may take at most `slots_max` slots. Return None if there is no room.
+
+        `places` is None if the job's tasks may need several slots or GPUs.
+        """
+        taken = None
+        while self._retries and taken is None:
+            taken = self._take_task(self._retries.pop(), places, slots_max)
+        taken = taken or self._take_local(slots_max) or self._take_next(places, slots_max)
+        if taken is not None:
+            self._placed.add(taken[0])
+        return taken
+
+    def _is_open(self, partition: int) -> bool:
+        return partition not in self._placed and self._stage.state_of(partition) == TaskState.OPEN
+
+    def _in_order(self) -> Iterator[int]:
+        count = 0
+        while more := self._stage.next_open(2 * count + 1)[count:]:
+            count += len(more)
+            yield from more
+
+    def _local_map(self, id: SessionId) -> int | None:
+        """Return the next map whose input lies on a worker's host."""
+        for partitions in self._local.get(id, ()):
+            while partitions:
+                if self._is_open(partitions[-1]) and self._is_ordinary(partitions[-1]):
+                    if allows(self._job, self._stage, partitions[-1], id):
+                        return partitions[-1]
+                    break  # Another worker of the same host may have access.
+                partitions.pop()  # If its placement is never applied, `_take_next` still finds the map.
+        return None
+
+    def _take_local(self, slots_max: float) -> Taken | None:
+        """Give a local map to the least loaded worker that has one."""
+        while self._free:
+            over, id = self._free[0]
+            partition = self._local_map(id)
+            if partition is not None:
+                needs = self._fitting.needs_of(self._job, self._stage, partition)
+                if slots := self._fitting.take_at(id, needs, slots_max):
+                    heapreplace(self._free, (over + slots, id))
+                    return partition, id, slots
+            heappop(self._free)
+        return None
+
+    def _take_next(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+        """Place the first open map for which there is room."""
+        while (partition := self._next) is not None and self._passed < _PASSED_MAX:
+            if partition in self._blocked:
+                self._passed += 1
+            elif partition not in self._placed:
+                taken = self._take_task(partition, places, slots_max)
+                is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
+                if taken and places is not None and is_ordinary and (local := self._local_map(taken[1])) is not None:
+                    return local, taken[1], 1  # The map will wait at that worker.
+                if taken or (places is not None and not places):
+                    return taken
+                if is_ordinary:
+                    if not others_may_differ(self._job, self._stage, partition):
+                        return None
+                    self._blocked = range(partition, same_requirement_until(self._job, self._stage, partition))
+                self._passed += 1
+            self._next = next(self._rest, None)
+        return None
+
+    def _is_ordinary(self, partition: int) -> bool:
+        return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
+
+    def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+        """Find a worker for this map, first on its hosts. Avoid workers where it has failed, if there are others."""
+        room, fitting = self._room, self._fitting
+        needs = fitting.needs_of(self._job, self._stage, partition)
+        near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
+        able = (id for id in room.slots_of if slots_for(needs, self._state.assigned.shape_of(id)))
+        barred = unfit_workers(self._state, self._job, self._stage, partition, room)
+        avoided = workers_to_avoid(self._failures.get(partition, set()), among=able, barred=barred)
+        for id in near:
+            if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):
+                return partition, id, slots
+        if places is not None:
+            chosen = places.take(avoided.__contains__)
+            return None if chosen is None else (partition, chosen, 1)
+        if found := fitting.take(needs, slots_max, avoided.__contains__):
+            return partition, *found
+        if not self._has_held:
+            fitting.hold(HeldWorker(self._job.submit.job, self._stage.spec.name, partition), needs, slots_max, barred)
+            self._has_held = True
+        return None

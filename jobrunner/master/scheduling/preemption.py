@@ -1,0 +1,276 @@
+"""Chooses running attempts that must give their slots to jobs below their share. This is off by default.
+
+At the first level where somebody is above their share (queue, user, job), the one furthest above gives its youngest
+attempts: they lose the least work. No attempt should end in vain:
+
+- A slot is only taken if the other side would not take it back at once.
+- A slot is only taken where the waiting task may run. A task of several slots gets all of them at one worker.
+- Attempts that were assigned ahead to this worker are taken back first. Otherwise they would get the slot.
+- A job keeps its oldest attempt if it came first by its age, or has lost all its slots before. So no job starves.
+
+Only this leader knows since when a job is below its share. The next one begins to count anew.
+"""
+
+from collections import Counter
+from collections.abc import Container, Iterator
+from heapq import heapify, heappop, heapreplace
+from math import inf
+
+from jobrunner.ids import JobId, SessionId, Token
+from jobrunner.master.scheduling.capacity import HeldWorker, WorkerRoom, unfit_workers, workers_to_avoid
+from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, ShareMemory, slots_left
+from jobrunner.master.scheduling.scheduler import FailureTracker
+from jobrunner.master.state.commands import DropAttempts
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import needs_more, slots_for, task_needs
+from jobrunner.master.state.tasks import AssignedAttempt
+from jobrunner.protocol.values import EndCause, Needs
+
+_Path = tuple[str, ...]  # A queue, then a user, then a job. The empty path is the cluster.
+_SEARCH_S_MAX = 1.0  # Time between searches. A search reads all jobs, which is too much for every tick.
+_TAKEN_MAX = 256  # A search ends when it has chosen so many attempts.
+
+
+class Preemptor:
+    """Knows since when each job is below its share."""
+
+    def __init__(self, room: WorkerRoom, memory: ShareMemory, failures: FailureTracker) -> None:
+        self._room, self._memory, self._failures = room, memory, failures
+        self._below_since: dict[JobId, float] = {}
+        self._search_at = -inf
+
+    def choose(self, state: MasterState, now: float) -> DropAttempts | None:
+        """Return the command that makes room for all jobs that have waited long enough. May change the held workers."""
+        wait_s = self._memory.rules.preempt_s
+        if not wait_s or now < self._search_at:
+            return None
+        self._search_at = now + min(_SEARCH_S_MAX, wait_s / 4)
+        search = VictimSearch(state, self._room, self._memory, self._failures)
+        self._below_since = {id: self._below_since.get(id, now) for id in search.below_share()}
+        taken = search.serve([id for id, since in self._below_since.items() if now - since >= wait_s])
+        if not taken:
+            return None
+        tokens = dict.fromkeys(token for tokens in taken.values() for token in tokens)
+        others = f", like {len(taken) - 1} more" if len(taken) > 1 else ""
+        return DropAttempts(list(tokens), EndCause.PREEMPTED, f"job {next(iter(taken))} was below its share{others}")
+
+
+def _paths_of(job: JobRecord) -> tuple[_Path, _Path, _Path]:
+    path = job.submit.queue, job.submit.user, job.submit.job
+    return path[:1], path[:2], path
+
+
+class VictimSearch:
+    """One search for attempts to take back. Counts slots as they will be afterwards."""
+
+    def __init__(self, state: MasterState, room: WorkerRoom, memory: ShareMemory, failures: FailureTracker) -> None:
+        self._state, self._room, self._memory, self._failures = state, room, memory, failures
+        self._slots: Counter[_Path] = Counter()
+        self._weights: dict[_Path, float] = {}
+        self._members: dict[_Path, list[_Path]] = {}  # Who shares the slots of the cluster, a queue or a user.
+        self._ranked: set[_Path] = set()  # Their members are sorted.
+        self._open: dict[JobId, int] = {}  # Number of tasks that could be assigned.
+        self._ahead: dict[JobId, list[Token]] = {}  # Attempts that wait at a worker.
+        self._running: dict[JobId, dict[Token, AssignedAttempt]] = {}  # Attempts that may be taken, youngest first.
+        self._spare = sum(room.free_slots().values())
+        self._promised: set[SessionId] = set()  # Workers that this search holds for a task.
+        for job in state.begun.values():
+            if job.phase == JobPhase.RUNNING:
+                self._add(job)
+        for waiting in state.assigned.waiting.values():
+            for token, submit in waiting.items():
+                self._ahead.setdefault(submit.job, []).append(Token(token))
+
+    def _add(self, job: JobRecord) -> None:
+        submit = job.submit
+        weights = self._memory.rules.of(submit.queue).weight, 1.0, PRIORITY_WEIGHTS[submit.priority]
+        for path, weight in zip(_paths_of(job), weights, strict=True):
+            if path not in self._weights:
+                self._weights[path] = weight
+                self._members.setdefault(path[:-1], []).append(path)
+        self._count(job, self._state.assigned.slots.jobs.get(submit.job, 0))
+        self._open[submit.job] = sum(job.assignable(stage) for stage in job.open_stages())
+
+    def below_share(self) -> list[JobId]:
+        """Return the jobs that want a slot, and have a better right to it than somebody who has one."""
+        return [id for id in self._open if self._is_below(self._state.jobs[id])]
+
+    def serve(self, jobs: list[JobId]) -> dict[JobId, list[Token]]:
+        """Make room for tasks of these jobs, by their turn. Return the attempts to take back for each job."""
+        heap = [(self._turn(id), id) for id in jobs]
+        heapify(heap)
+        taken: dict[JobId, list[Token]] = {}
+        count = 0
+        while heap and count < _TAKEN_MAX:
+            turn, id = heap[0]
+            job = self._state.jobs[id]
+            if turn != self._turn(id):
+                heapreplace(heap, (self._turn(id), id))
+            elif self._is_below(job) and (tokens := self._make_room(job)) is not None:
+                taken.setdefault(id, []).extend(tokens)
+                count += max(1, len(tokens))
+            else:
+                heappop(heap)
+        return {id: tokens for id, tokens in taken.items() if tokens}
+
+    # --- shares ------------------------------------------------------------------------------------------------------
+
+    def _count(self, job: JobRecord, slots: int) -> None:
+        for path in _paths_of(job):
+            self._slots[path] += slots
+            self._ranked.discard(path[:-1])
+
+    def _use(self, path: _Path, more: int = 0) -> float:
+        return (self._slots[path] + more) / self._weights[path]
+
+    def _turn(self, id: JobId) -> list[float]:
+        return [self._use(path, 1) for path in _paths_of(self._state.jobs[id])]
+
+    def _is_below(self, job: JobRecord) -> bool:
+        wants = self._open[job.submit.job] > 0 or bool(self._ahead.get(job.submit.job))
+        return wants and self._may_have(job, 1) and any(self._rivals(job))
+
+    def _may_have(self, job: JobRecord, more: int) -> bool:
+        """Return whether a job may have more slots: not those that its queue keeps for wide tasks before it."""
+        queue, reserved = job.submit.queue, self._memory.reserved_before(job.submit)
+        if reserved and self._slots[queue,] + reserved + more > self._queue_slots_max(job):
+            return False
+        return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
+
+    def _queue_slots_max(self, job: JobRecord) -> float:
+        return self._memory.rules.slots_max(job.submit.queue, self._room.slots)
+
+    def _is_queue_full(self, job: JobRecord) -> bool:
+        return self._slots[job.submit.queue,] >= self._queue_slots_max(job)
+
+    def _furthest_first(self, parent: _Path) -> list[_Path]:
+        if parent not in self._ranked:
+            self._members[parent].sort(key=self._use, reverse=True)
+            self._ranked.add(parent)
+        return self._members[parent]
+
+    def _rivals(self, job: JobRecord) -> Iterator[tuple[_Path, _Path]]:
+        """Yield each queue, user and job that owes this job a slot, with the job's own path of the same level."""
+        for mine in _paths_of(job)[1 if self._is_queue_full(job) else 0 :]:
+            for rival in self._furthest_first(mine[:-1]):
+                if self._use(rival) <= self._use(mine, 1):
+                    break
+                yield rival, mine
+
+    # --- attempts ----------------------------------------------------------------------------------------------------
+
+    def _make_room(self, job: JobRecord) -> list[Token] | None:
+        """Return the attempts to take back for the next task of a job, or None if the task can get no room."""
+        id, shapes = job.submit.job, self._state.assigned.shapes
+        if self._open[id] <= 0:  # The task waits at a worker, maybe not at the one that gets a free slot.
+            tokens = None if needs_more(job, shapes) or job.exclusions.has_any else self._free_one_slot(job, set())
+            return None if tokens is None else [self._ahead[id].pop(), *tokens]
+        stage = job.open_stages()[0]
+        (partition,) = job.next_tasks(stage, 1)
+        failed = self._failures.of(id, stage.spec.name, partition)
+        barred = unfit_workers(self._state, job, stage, partition, self._room)
+        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._room.slots_of, barred=barred)
+        if not needs_more(job, shapes):
+            self._open[id] -= 1
+            return self._free_one_slot(job, avoided)
+        self._open[id] = 0  # A job may hold only one worker at a time.
+        task = HeldWorker(id, stage.spec.name, partition)
+        return self._free_worker(job, task, task_needs(job, stage, partition, shapes), avoided)
+
+    def _free_one_slot(self, job: JobRecord, avoided: set[SessionId]) -> list[Token] | None:
+        tokens: list[Token] = []
+        if not self._spare or avoided or self._is_queue_full(job):
+            victims = self._find_victims(job, Needs(), avoided)
+            if not victims:
+                return None
+            tokens = self._take(victims)
+            self._spare += sum(one.size.slots for one in victims)
+        self._spare -= 1
+        self._count(job, 1)
+        return tokens
+
+    def _free_worker(
+        self, job: JobRecord, task: HeldWorker, needs: Needs, avoided: set[SessionId]
+    ) -> list[Token] | None:
+        """Make room for a task of several slots or with GPUs, and hold the worker for the task."""
+        victims = self._find_victims(job, needs, avoided)
+        if not victims:
+            return None
+        tokens, session = self._take(victims), victims[0].session
+        self._room.held = {id: held for id, held in self._room.held.items() if held.job != task.job} | {session: task}
+        self._promised.add(session)
+        self._count(job, slots_for(needs, self._state.assigned.shape_of(session)))
+        return tokens
+
+    def _find_victims(self, job: JobRecord, needs: Needs, avoided: Container[SessionId]) -> list[AssignedAttempt]:
+        """Return attempts of one worker, without which a task fits there. Return [] if there is no such worker."""
+        chosen: dict[SessionId, list[AssignedAttempt]] = {}
+        for rival, mine in self._rivals(job):
+            given: Counter[SessionId] = Counter()
+            for one in self._attempts_of(rival):
+                session = one.session
+                slots = slots_for(needs, self._state.assigned.shape_of(session))
+                if not slots or session in avoided or session in self._promised or not self._may_have(job, slots):
+                    continue
+                if self._use(rival, 1 - given[session] - one.size.slots) <= self._use(mine, slots):
+                    continue  # The rival would take the slots back.
+                given[session] += one.size.slots
+                victims = chosen.setdefault(session, [])
+                victims.append(one)
+                if self._is_enough(job, victims, slots=slots, gpus=needs.gpus):
+                    return self._only_needed(job, victims, slots=slots, gpus=needs.gpus)
+        return []
+
+    def _only_needed(
+        self, job: JobRecord, victims: list[AssignedAttempt], *, slots: int, gpus: int
+    ) -> list[AssignedAttempt]:
+        """Spare the attempts that are not in the way. The last one always is."""
+        for one in reversed(victims[:-1]):
+            others = [other for other in victims if other is not one]
+            if self._is_enough(job, others, slots=slots, gpus=gpus):
+                victims = others
+        return victims
+
+    def _is_enough(self, job: JobRecord, victims: list[AssignedAttempt], *, slots: int, gpus: int) -> bool:
+        """Return whether a task of the job fits its queue's limit and the worker of these attempts without them."""
+        queue = job.submit.queue
+        freed = sum(one.size.slots for one in victims if self._state.jobs[one.attempt.job].submit.queue == queue)
+        if slots > slots_left(used=self._slots[queue,] - freed, limit=self._queue_slots_max(job)):
+            return False
+        assigned, session = self._state.assigned, victims[0].session
+        ending = [*victims, *(assigned.by_token[token] for token in assigned.waiting.get(session, ()))]
+        all_slots, capacity = assigned.shape_of(session)
+        free_slots = all_slots - assigned.tasks[session] + sum(one.size.slots for one in ending)
+        free_gpus = capacity.gpus - assigned.gpus.get(session, 0) + sum(one.size.gpus for one in ending)
+        return free_slots >= slots and free_gpus >= gpus
+
+    def _take(self, victims: list[AssignedAttempt]) -> list[Token]:
+        """Count attempts of one worker as ended. Return their tokens, after those of the attempts that wait there."""
+        session = victims[0].session
+        self._room.held.pop(session, None)
+        for one in victims:
+            del self._running[one.attempt.job][one.token]
+            job = self._state.jobs[one.attempt.job]
+            self._count(job, -one.size.slots)
+            if not self._slots[_paths_of(job)[-1]]:
+                self._memory.spared_jobs.add(one.attempt.job)
+        return [*map(Token, self._state.assigned.waiting.get(session, ())), *(one.token for one in victims)]
+
+    def _attempts_of(self, path: _Path) -> Iterator[AssignedAttempt]:
+        """Yield the attempts that a queue, user or job may lose, in the order in which it loses them."""
+        if path in self._members:
+            for member in self._furthest_first(path):
+                yield from self._attempts_of(member)
+            return
+        id, assigned = JobId(path[-1]), self._state.assigned
+        if id not in self._running:
+            attempts = (one for stage in self._state.jobs[id].stages.values() for one in stage.attempts())
+            begun = (one for one in attempts if not assigned.follows(one))
+            running = [one for one in begun if one.token not in assigned.waiting.get(one.session, ())]
+            running.sort(key=lambda one: -one.token)
+            if id in self._memory.spared_jobs:
+                running = running[:-1]
+            self._running[id] = {one.token: one for one in running if one.session in self._room.slots_of}
+        yield from self._running[id].values()

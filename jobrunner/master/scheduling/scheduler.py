@@ -1,0 +1,521 @@
+"""Assigns tasks to workers.
+
+- The next free slot goes to the job whose turn it is (see fair_share.py). In a job, maps come before the reduces.
+- Short attempts may also wait at a worker that runs short ones, but never while a job whose turn came before needs a
+  free slot.
+- The largest partitions are reduced first, so that none of them is left alone at the end.
+- A job is set up only when workers will soon have room for it, because then they import its modules. Until then it
+  waits at the masters, where it costs nothing.
+- Commit tasks need no slot. So a job can be published while another one fills the cluster.
+- A task goes to the worker that has most of its input, if that worker has a free slot. No slot stays idle for that.
+- A task that has failed on a worker goes to another one, if there is any.
+- No task goes to a worker that cannot access its paths, or the workers that it depends on (see apply/access.py).
+
+Only this leader knows on which workers a task has failed. The next one may try the same worker again: no harm.
+"""
+
+from collections.abc import Callable, Container
+from heapq import heapify, heapreplace
+from itertools import islice
+from math import inf
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.ids import AttemptId, JobId, SessionId, StageName
+from jobrunner.master.apply.access import barred_workers, others_may_differ, same_requirement_until
+from jobrunner.master.scheduling.capacity import (
+    FittingWorkers,
+    HeldWorker,
+    LeastLoaded,
+    Refuses,
+    WorkerRoom,
+    unfit_workers,
+    workers_to_avoid,
+)
+from jobrunner.master.scheduling.fair_share import FairOrder, JobWatch, OpenJob, ShareMemory, SlotLimits, slots_left
+from jobrunner.master.scheduling.locality import InputLocator
+from jobrunner.master.state.commands import TINY_JOBS_LEVEL, Placement
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState, line_of
+from jobrunner.master.state.resources import fits_any, needs_more
+from jobrunner.master.state.tasks import Stage
+from jobrunner.protocol.client import SubmitJob
+from jobrunner.protocol.values import Needs, TaskKind
+from jobrunner.protocol.worker import FOLLOWERS_MAX, OLD_FOLLOWERS_MAX
+
+if TYPE_CHECKING:
+    from jobrunner.master.scheduling.locality import NearbyMaps
+
+# --- chains ----------------------------------------------------------------------------------------------------------
+# Chains: all attempts of a tiny job, assigned at once to one worker.
+#
+#     set-up ──► map ──► reduces          Each one follows the attempt before it.
+#
+# A follower begins when its worker has the result of the attempt before it. So the worker need not wait for the masters
+# in between, and reports several results together. That saves a tiny job most of its rounds of the log.
+#
+# A follower needs no slot until then. If the attempt before it ends without a result, the follower is taken back and
+# not charged (see `MasterState.end_running`). The same happens if that attempt takes long: then the tasks behind it are
+# no longer worth a place at the same worker.
+
+# So many reduces may wait for each other at one worker, and one more if no other worker has a free slot. If there are
+# more, each needs a free slot there.
+_FEW_REDUCES = 3
+
+
+def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: bool) -> bool:
+    """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
+    tasks = [spec.tasks for spec in job.stages]
+    few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
+    reduces_max = min(max(few, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else OLD_FOLLOWERS_MAX
+    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == Needs()
+
+
+def followers_of(set_up: Placement, job: SubmitJob) -> list[Placement]:
+    """Return the rest of the chain that begins with the set-up of a tiny job."""
+    return [
+        Placement(job.job, spec.name, partition, set_up.session, is_chained=True)
+        for spec in job.stages
+        for partition in range(spec.tasks)
+    ]
+
+
+# --- scheduler -------------------------------------------------------------------------------------------------------
+
+TASKS_MAX = 10_000  # Failed tasks that are remembered for each job. A job with more of them will fail anyway.
+_PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0
+
+
+class TaskFailures(msgspec.Struct):
+    sessions: set[SessionId] = msgspec.field(default_factory=set)
+    count: int = 0
+    pause_until: float = 0.0  # A commit task is not tried again before this time.
+
+
+class FailureTracker:
+    def __init__(self) -> None:
+        self._jobs: dict[JobId, dict[tuple[StageName, int], TaskFailures]] = {}
+
+    def add(self, session: SessionId, attempt: AttemptId, now: float) -> None:
+        """Remember that an attempt has failed by its own fault. After a second failure, a commit task also pauses."""
+        tasks = self._jobs.setdefault(attempt.job, {})
+        if len(tasks) >= TASKS_MAX and (attempt.stage, attempt.partition) not in tasks:
+            return
+        failed = tasks.setdefault((attempt.stage, attempt.partition), TaskFailures())
+        failed.sessions.add(session)
+        failed.count += 1
+        if failed.count > 1:
+            failed.pause_until = now + min(_PAUSE_S_MAX, _PAUSE_S * 2.0 ** min(failed.count - 2, 10))
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def count_of(self, job: JobId) -> int:
+        return len(self._jobs.get(job, ()))
+
+    def of(self, job: JobId, stage: StageName, partition: int) -> TaskFailures | None:
+        tasks = self._jobs.get(job)
+        return tasks.get((stage, partition)) if tasks else None
+
+    def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
+        """Return the workers on which each task has failed."""
+        return {key[1]: failed.sessions for key, failed in self._jobs.get(job, {}).items() if key[0] == stage}
+
+    def keep_only(self, jobs: Container[JobId]) -> None:
+        """Forget all other jobs."""
+        for job in [job for job in self._jobs if job not in jobs]:
+            del self._jobs[job]
+
+
+_PASSED_MAX = 1_000  # Tasks of a job that are skipped in one tick, because they must not run at the workers with room.
+JOBS_AHEAD = 4  # Jobs for each worker that are being set up, or have not had a task assigned since.
+JOBS_BEGUN = 32  # Jobs for each worker that have begun. Each has a process at every worker that runs its tasks.
+_SETUP = StageName(TaskKind.SETUP.value)
+AttemptsAhead = Callable[[JobRecord, Stage], int]
+
+
+class OpenTasks:
+    """The tasks of a job that can be assigned now, in their order."""
+
+    def __init__(self, job: JobRecord, stages: list[Stage]) -> None:
+        self._job, self._stages = job, iter(stages)
+        self.stage: Stage | None = next(self._stages, None)
+        self._tasks: list[int] = []
+        self._position = self._asked = 0
+        self.passed = 0  # Tasks that must not run at the workers with room.
+        self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with room.
+
+    def next(self, wanted: int = 1) -> int | None:
+        """Return the next task of `stage`, or None if no stage has another one. `wanted` are as many as may follow."""
+        while self._position == len(self._tasks):
+            if self.stage is None:
+                return None
+            if len(self._tasks) < self._asked:  # The stage has no more.
+                self.leave_stage()
+                continue
+            self._asked = max(2 * self._asked, self._asked + wanted)
+            self._tasks = self._job.next_tasks(self.stage, self._asked)
+        self._position += 1
+        return self._tasks[self._position - 1]
+
+    def leave_stage(self) -> None:
+        self.stage, self._tasks, self.blocked = next(self._stages, None), [], range(0)
+        self._position = self._asked = 0
+
+    def put_back(self) -> None:
+        """Let `next` return the last task again."""
+        self._position -= 1
+
+
+class Placer:
+    """Places tasks of one tick.
+
+    `attempts_ahead` returns how many attempts of a stage may wait at a worker for each slot.
+    """
+
+    def __init__(
+        self,
+        state: MasterState,
+        room: WorkerRoom,
+        watch: JobWatch,
+        memory: ShareMemory,
+        failures: FailureTracker,
+        locator: InputLocator,
+        attempts_ahead: AttemptsAhead,
+        *,
+        now: float,
+        placements_max: int,
+    ) -> None:
+        self._state, self._room, self._watch, self._memory = state, room, watch, memory
+        self._failures, self._locator = failures, locator
+        self._attempts_ahead, self._now = attempts_ahead, now
+        self._max = placements_max
+        self._places: dict[int, LeastLoaded] = {}  # By depth.
+        self._fitting = FittingWorkers(state, room, lambda job: memory.is_overdue(job, now))
+        self._sized: dict[JobId, bool] = {}  # Answers of `_needs_more`.
+        self._tasks: dict[JobId, OpenTasks] = {}
+        self._nearby: dict[JobId, NearbyMaps] = {}
+        self._opened: dict[JobId, OpenJob] = {}
+        self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by their number of attempts.
+        self._with_short: set[SessionId] = set()  # Workers for which `_runs_short` is known to be true.
+        self._placements_seen = 0  # By `_runs_short`.
+        self.placements: list[Placement] = []
+        self.waiting: JobRecord | None = None  # It is the turn of this job, and there is no free slot.
+
+    def place_all(self) -> list[Placement]:
+        if not self._room.slots_of:
+            return []
+        for job, stage in self._watch.commit_tasks.values():
+            if len(self.placements) < self._max and not self._is_paused(job, stage.spec.name):
+                self._place_commit_task(job, stage)
+        if self._watch.open or self._opened:
+            self._place_tasks()
+        self._begin_jobs()
+        return self.placements
+
+    # --- tasks that need a slot --------------------------------------------------------------------------------------
+
+    def open_stages(self, job: JobRecord, stages: list[Stage], slots: int) -> None:
+        """Count on stages that will be open when the command before this one is applied.
+
+        The job keeps the `slots` that become free with that command: a short job need not wait twice.
+        """
+        id = job.submit.job
+        known = self._watch.open.get(id)
+        number = known.number if known else self._watch.newest + 1 + len(self._opened)
+        self._opened[id] = OpenJob(number, job, stages)
+        tasks = self._tasks[id] = OpenTasks(job, stages)
+        while slots > 0 and not self._needs_more(job) and self._place(job, tasks, 0, slots):
+            slots -= 1
+
+    def _place_tasks(self) -> None:
+        """Give free slots to jobs by their turn. Then let short attempts wait at workers, also by turn."""
+        if self._room.held and self._serve_held():
+            return  # The next tick goes on, when these slots count for turns and limits.
+        jobs = [*{**self._watch.open, **self._opened}.values()]
+        full = not (self._room.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
+        if full and not any(self._attempts_ahead(one.job, one.stages[0]) for one in jobs):
+            return  # All slots run long attempts.
+        # A job that fits no worker would always have waited longest. Then no other one would come first by its age.
+        jobs = [one for one in jobs if fits_any(one.job.submit.needs, self._state.assigned.shapes)]
+        order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._room.slots, now=self._now)
+        may_wait = True  # Attempts may wait at a worker.
+        while (first := order.first()) is not None and len(self.placements) < self._max:
+            assert first.job is not None
+            job = first.job.job
+            tasks = self._tasks.get(job.submit.job) or OpenTasks(job, first.job.stages)
+            self._tasks[job.submit.job] = tasks
+            if tasks.stage is None:
+                order.dismiss()
+                continue
+            if self._needs_more(job):
+                self._serve_sized(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
+                continue
+            depth = 0 if order.is_capped else self._attempts_ahead(job, tasks.stage)
+            if order.is_decided and may_wait and not order.is_capped:
+                self._place_rest(job, tasks, depth)
+                return
+            if self._place(job, tasks, 0):
+                order.give()
+            elif tasks.stage is None:
+                order.dismiss()
+            elif self._places_of(0):
+                may_wait = False  # The free slots are at workers where its tasks failed. Another worker must get free.
+                order.dismiss()
+            elif not (depth and may_wait):
+                self.waiting = job  # Nobody may get ahead of this job: else no slot would ever be free.
+                return
+            elif self._place_many(job, tasks, depth, depth):
+                order.give()
+            else:
+                order.dismiss()
+
+    def _serve_held(self) -> bool:
+        """Place the tasks that fit now at the workers that are held for them. Return whether there were any."""
+        served = self._fitting.serve_held(SlotLimits(self._state.assigned.slots, self._memory.rules, self._room.slots))
+        self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
+        return bool(served)
+
+    def _serve_sized(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
+        """Give the turn to a job whose tasks need several slots or GPUs.
+
+        A task that waits for its queue's limit, or for a held worker, keeps its part of this limit. Otherwise narrower
+        tasks of the queue would take each slot that the limit allows.
+        """
+        if slots := self._place_sized(job, tasks, min(job_slots_left, order.queue_slots_left)):
+            order.give(slots)
+        elif order.is_capped:
+            width = self._fitting.wanted.get(job.submit.job, 0)
+            waits = order.queue_slots_left < width <= job_slots_left or self._room.is_held_for(job.submit.job)
+            order.dismiss(reserved=width if waits else 0)
+        else:
+            order.dismiss()
+
+    def _needs_more(self, job: JobRecord) -> bool:
+        """Return whether the job's tasks may need several slots or GPUs."""
+        known = self._sized.get(job.submit.job)
+        if known is None:
+            known = self._sized[job.submit.job] = needs_more(job, self._state.assigned.shapes)
+        return known
+
+    def _place_sized(self, job: JobRecord, tasks: OpenTasks, most: float) -> int:
+        """Place the next task of a job whose tasks need several slots or GPUs. Return its slots, or 0 if none fits now.
+
+        The task may take at most `most` slots. A worker is held for the first task that does not fit.
+        """
+        if tasks.stage is not None and tasks.stage.spec.locations:
+            return self._place_map(job, tasks, None, most)
+        id, holds = job.submit.job, False
+        while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
+            assert tasks.stage is not None
+            name = tasks.stage.spec.name
+            needs, failed = self._fitting.needs_of(job, tasks.stage, partition), self._failures.of(id, name, partition)
+            barred = unfit_workers(self._state, job, tasks.stage, partition, self._room)
+            taken = self._fitting.take(needs, most, self._refuses(failed, barred))
+            if taken is None and failed is not None:  # No other worker may be large enough.
+                taken = self._fitting.take(needs, most, barred.__contains__)
+            if taken is not None:
+                self.placements.append(Placement(id, name, partition, taken[0]))
+                return taken[1]
+            if not holds:
+                self._fitting.hold(HeldWorker(id, name, partition), needs, most, barred)
+                holds = True
+            if needs == job.submit.needs and not others_may_differ(job, tasks.stage, partition):
+                return 0  # No other task needs less.
+            tasks.passed += 1
+        return 0
+
+    def _place_rest(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
+        """Give all room that is left to one job.
+
+        If this takes several entries of the log, each entry fills a few workers. Otherwise every worker would need a
+        message after every entry. Tasks that are too few to fill all workers are spread evenly.
+        """
+        assert tasks.stage is not None
+        places = self._places_of(depth)
+        count = places.count()
+        places.fills = self._max < count <= tasks.stage.open_count
+        self._place_many(job, tasks, depth, count)
+
+    def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
+        """Place tasks as long as there is room for them. Return their number."""
+        count_max = min(count_max, self._max - len(self.placements))
+        placed = 0
+        while placed < count_max and self._place(job, tasks, depth, count_max - placed):
+            placed += 1
+        return placed
+
+    def _places_of(self, depth: int) -> LeastLoaded:
+        places = self._places.get(depth)
+        if places is None:
+            places = self._places[depth] = LeastLoaded(self._room, depth, self._runs_short)
+        return places
+
+    def _runs_short(self, id: SessionId) -> bool:
+        """Return whether a short attempt has a slot of a worker, or got one in this tick."""
+        if id in self._with_short:
+            return True
+        new, self._placements_seen = self.placements[self._placements_seen :], len(self.placements)
+        self._with_short.update(
+            one.session for one in new if one.session not in self._with_short and self._is_short(one)
+        )
+        waiting, assigned = self._state.assigned.waiting.get(id, ()), self._state.assigned.by_session[id]
+        if any(token not in waiting and self._is_short(one.attempt) for token, one in assigned.items()):
+            self._with_short.add(id)
+        return id in self._with_short
+
+    def _is_short(self, task: AttemptId | Placement) -> bool:
+        job = self._state.jobs[task.job]
+        stage = job.stage(task.stage)
+        return stage is not None and self._attempts_ahead(job, stage) > 0
+
+    def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
+        """Place the next task of a job. Return False if it has none, or if there is no room for it."""
+        places, id = self._places_of(depth), job.submit.job
+        if tasks.stage is not None and tasks.stage.spec.locations:
+            return bool(places and self._place_map(job, tasks, places, inf))
+        failing = self._failures.count_of(id)
+        while places and (partition := tasks.next(wanted)) is not None:
+            assert tasks.stage is not None
+            if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
+                tasks.passed += 1
+                continue
+            failed = self._failures.of(id, tasks.stage.spec.name, partition) if failing else None
+            refuses = None
+            if failed is not None or job.exclusions.has_any:
+                refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
+            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.reads else None
+            session = places.take(refuses, first=nearest)
+            if session is not None:
+                self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
+                return True
+            may_pass = failed is not None or others_may_differ(job, tasks.stage, partition)
+            if not may_pass or not places or tasks.passed >= _PASSED_MAX:
+                tasks.put_back()
+                return False
+            if failed is None:
+                tasks.blocked = range(partition, same_requirement_until(job, tasks.stage, partition))
+            tasks.passed += 1
+        return False
+
+    def _place_map(self, job: JobRecord, tasks: OpenTasks, places: LeastLoaded | None, most: float) -> int:
+        """Place a map of a stage with locations. Return its slots, or 0. Arguments: see `NearbyMaps.take`."""
+        id, name = job.submit.job, job.first_stage.spec.name
+        maps = self._nearby.get(id)
+        if maps is None:
+            from jobrunner.master.scheduling.locality import NearbyMaps  # A cluster on one host never needs it.
+
+            hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
+            maps = self._nearby[id] = NearbyMaps(self._state, job, hosts, self._room, self._fitting, failures)
+        taken = maps.take(places, most)
+        if maps.is_exhausted:
+            tasks.leave_stage()
+        if taken is None:
+            return 0
+        partition, session, slots = taken
+        self.placements.append(Placement(id, name, partition, session))
+        return slots
+
+    def _refuses(self, failed: TaskFailures | None, barred: set[SessionId]) -> Refuses:
+        sessions = failed.sessions if failed is not None else set()
+        return workers_to_avoid(sessions, among=self._room.slots_of, barred=barred).__contains__
+
+    # --- commit tasks, which need no slot ----------------------------------------------------------------------------
+
+    def _begin_jobs(self) -> None:
+        """Set up the next jobs, in the order of their turn."""
+        state, set_ups = self._state, self._state.assigned.set_ups
+        if len(state.queued) == len(set_ups):
+            return
+        room, lines = self._room_for_jobs(), list(state.lines.items())
+        if room <= 0:  # A line without any job that has begun still gets one, up to a limit.
+            begun = {line_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
+            lines = [(name, line) for name, line in lines if name not in begun]
+            ready = len(self._watch.fresh) + len(set_ups)
+            room = min(len(lines), 2 * JOBS_AHEAD * len(self._room.slots_of) - ready)
+        room = min(room, self._max - len(self.placements))
+        waiting = [
+            OpenJob(position * len(lines) + number, job, [job.commit_stages[_SETUP]])
+            for number, (_, line) in enumerate(lines)
+            for position, job in enumerate(islice(filter(self._may_set_up, line.values()), max(0, room)))
+        ]
+        counts, slots = state.assigned.slots, self._room.slots
+        order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)
+        while room > 0 and (first := order.first()) is not None:
+            assert first.job is not None
+            job = first.job.job
+            # Followers report late, so the masters could not tell which task runs when a worker is lost.
+            if self._place_commit_task(job, first.job.stages[0]) and not job.losses:
+                self._place_followers(job.submit)
+            room -= 1
+            order.give()
+
+    def place_set_up(self, job: SubmitJob, session: SessionId) -> None:
+        """Place the set-up of a job that may not be in the state yet."""
+        self.placements.append(Placement(job.job, _SETUP, 0, session))
+        self._place_followers(job)
+
+    def _place_followers(self, job: SubmitJob) -> None:
+        """Let the tasks of a tiny job follow its set-up, which was placed last, if nobody else wants the slot.
+
+        A job or queue that may soon have too many slots gets each one by its turn.
+        """
+        if job.stages and job.stages[0].locations and self._locator.hosts(self._state).has_several:
+            return  # The map goes to the host of its input.
+        set_up, room = self.placements[-1], self._room
+        is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
+        is_free = set_up.session in room.free and set_up.session not in room.held
+        if not is_free or is_capped or self._watch.open:
+            return
+        slots, used = room.slots_of[set_up.session], room.free[set_up.session]
+        if is_tiny(job, slots - used, self._state.level, others_are_free=len(room.free) > 1):
+            self.placements += followers_of(set_up, job)
+            room.update(set_up.session, slots, used + 1)
+
+    def _may_set_up(self, job: JobRecord) -> bool:
+        is_begun = job.submit.job in self._state.assigned.set_ups
+        if is_begun or job.lacks_lock or self._is_paused(job, _SETUP):
+            return False
+        return not self._room.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
+
+    def may_begin(self, proposed: int) -> bool:
+        """Return whether a new job may be set up at once. `proposed` set-ups may not be in the state yet."""
+        waiting = len(self._state.queued) - len(self._state.assigned.set_ups)
+        return waiting + proposed < self._room_for_jobs()
+
+    def _room_for_jobs(self) -> int:
+        """Return how many more jobs may be set up now."""
+        workers, set_ups = len(self._room.slots_of), len(self._state.assigned.set_ups)
+        ready = len(self._watch.fresh) + set_ups
+        return min(JOBS_AHEAD * workers - ready, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
+
+    def _is_paused(self, job: JobRecord, stage: StageName) -> bool:
+        """Return whether a commit task has failed so often that it has to wait."""
+        failed = self._failures.of(job.submit.job, stage, 0)
+        return failed is not None and failed.pause_until > self._now
+
+    def _place_commit_task(self, job: JobRecord, stage: Stage) -> bool:
+        """Place a commit task at the least loaded worker that may run it. Return False if there is none."""
+        failed, by_session = self._failures.of(job.submit.job, stage.spec.name, 0), self._state.assigned.by_session
+        if not self._commit_places:
+            self._commit_places = [(len(by_session[id]), id) for id in self._room.slots_of]
+            heapify(self._commit_places)
+        load, chosen = self._commit_places[0]
+        refuses = self._refuses(failed, unfit_workers(self._state, job, stage, 0, self._room))
+        if job.exclusions.denied or refuses(chosen):
+            near = self._workers_near_input(job)
+            others = [(id not in near, load, id) for load, id in self._commit_places if not refuses(id)]
+            if not others:
+                return False
+            chosen = min(others)[-1]
+        else:
+            heapreplace(self._commit_places, (load + 1, chosen))
+        self.placements.append(Placement(job.submit.job, stage.spec.name, 0, chosen))
+        return True
+
+    def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
+        """Return the workers on the hosts of the job's first split. If others lack access, these may have it."""
+        blob = job.first_stage.spec.locations
+        hosts = self._state.blobs.locations(blob).of(0) if blob else []
+        return {id for host in hosts for id in self._locator.hosts(self._state).workers_on(host)}

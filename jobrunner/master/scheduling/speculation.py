@@ -1,0 +1,173 @@
+"""Speculation: finds slow attempts, and starts a second attempt of their tasks at another worker.
+
+An attempt is slow if it has run SLOW_FACTOR times as long as its stage usually takes. Where attempts usually take long,
+it counts as slow sooner. The usual time is the median of the latest run times. It is trusted when DONE_MIN tasks of the
+stage are done, or half of a smaller stage. The first result counts, whichever attempt it comes from (see
+state/tasks.py). Commit tasks take part too, such as the publication of many files: any number of workers may do them at
+once.
+
+Second attempts only get idle slots, and a job may start `extras_max` of them.
+
+All this is known to this leader only. The next one learns it again from heartbeats and reports.
+"""
+
+from collections import deque
+from collections.abc import Container, Iterable, Iterator
+from statistics import median
+
+from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.master.apply.access import barred_workers
+from jobrunner.master.scheduling.capacity import WorkerRoom
+from jobrunner.master.scheduling.fair_share import SharingRules, SlotLimits
+from jobrunner.master.scheduling.scheduler import FailureTracker
+from jobrunner.master.state.commands import Placement
+from jobrunner.master.state.job_lifecycle import NEEDS_LOCK
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import slots_for, task_needs
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskState
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import HeldAttempt
+
+SLOW_FACTOR = 2.0
+SLOW_MS_MIN = 1_000.0  # An attempt that has run for less is not slow. A second one would hardly save time.
+COMMIT_FACTOR = 2.5  # A commit task usually takes less than this many times SLOW_MS_MIN.
+DONE_MIN = 10
+_RUN_TIMES_MAX = 31  # Latest run times that are kept for each stage.
+
+
+class StragglerFinder:
+    """Knows the long attempts of all workers, and which of them are slow."""
+
+    def __init__(self, slow_ms_min: float = SLOW_MS_MIN) -> None:
+        self._slow_ms_min = slow_ms_min
+        self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
+        self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of attempts that may be slow.
+        self._slow: dict[Token, float] = {}  # How many times the usual time each slow attempt has run.
+        # First attempts of tasks that got a second one, by worker.
+        self._raced: dict[SessionId, dict[Token, AssignedAttempt]] = {}
+
+    def __bool__(self) -> bool:
+        """Return whether there are slow attempts."""
+        return bool(self._slow)
+
+    def record(self, job: JobId, stage: StageName, run_ms: float) -> None:
+        """Learn from the run time of an attempt that has finished."""
+        run_times = self._run_ms.get((job, stage))
+        if run_times is None:
+            run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
+        run_times.append(run_ms)
+
+    def hear(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
+        """Take in a heartbeat. `judge` must follow."""
+        for token in self._long.pop(session, ()):
+            self._slow.pop(token, None)
+        long = {one.token: one.run_ms for one in held if one.run_ms >= self._slow_ms_min}
+        if long:
+            self._long[session] = long
+
+    def judge(self, state: MasterState, session: SessionId, pace: float) -> None:
+        """Find the slow attempts of a worker. Attempts there usually take `pace` times as long as elsewhere."""
+        for token, run_ms in self._long.get(session, {}).items():
+            running = state.assigned.by_token.get(token)
+            times = self._times_usual(state, running, run_ms) * max(1.0, pace) if running is not None else 0.0
+            if times >= SLOW_FACTOR:
+                self._slow[token] = times
+            else:
+                self._slow.pop(token, None)
+
+    def _times_usual(self, state: MasterState, running: AssignedAttempt, run_ms: int) -> float:
+        """Return how many times the usual time an attempt has run, or 0.0 if its task cannot have a second attempt."""
+        job, partition = state.jobs[running.attempt.job], running.attempt.partition
+        stage = job.stage(running.attempt.stage)
+        assert stage is not None
+        if partition in stage.extra:
+            return 0.0
+        if running.kind in COMMIT_KINDS:
+            return run_ms / (COMMIT_FACTOR * self._slow_ms_min)
+        run_times = self._run_ms.get((job.submit.job, stage.spec.name))
+        if run_times is None or stage.done < min(DONE_MIN, -(-stage.spec.tasks // 2)):
+            return 0.0
+        return run_ms / max(1.0, median(run_times) * _relative_size(job, stage, partition))
+
+    def place(
+        self, state: MasterState, room: WorkerRoom, rules: SharingRules, failures: FailureTracker, placements_max: int
+    ) -> list[Placement]:
+        """Place second attempts of the slowest tasks, as far as there are idle slots."""
+        free = dict(sorted(room.free_slots().items(), key=lambda item: (-item[1], item[0])))
+        limits = SlotLimits(state.assigned.slots, rules, room.slots)
+        budgets: dict[JobId, int] = {}
+        placements: list[Placement] = []
+        for token in sorted(self._slow, key=lambda token: (-self._slow[token], token)):
+            if not free or len(placements) >= placements_max:
+                break
+            del self._slow[token]  # The next heartbeat of its worker finds it again if it gets no second attempt now.
+            running = state.assigned.by_token.get(token)
+            if running is None or running.size.gpus:
+                continue
+            task = running.attempt
+            job = state.jobs[task.job]
+            stage = job.stage(task.stage)
+            if stage is None or (running.kind not in COMMIT_KINDS and job.runs_alone(stage, task.partition)):
+                continue
+            if job.lacks_lock and running.kind in NEEDS_LOCK:
+                continue
+            budget = budgets.setdefault(task.job, _budget_left(job))
+            failed = failures.of(task.job, task.stage, task.partition)
+            excluded = {running.session, *(failed.sessions if failed is not None else ())}
+            excluded |= barred_workers(job, stage, task.partition)
+            chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
+            if chosen is None or budget <= 0:
+                continue
+            if running.kind not in COMMIT_KINDS:
+                needs = task_needs(job, stage, task.partition, state.assigned.shapes)
+                slots = slots_for(needs, state.assigned.shape_of(chosen))
+                if not limits.allows(job, slots):
+                    continue
+                limits.given.add(job.submit, slots)
+            budgets[task.job] -= 1
+            free[chosen] -= running.size.slots
+            if not free[chosen]:
+                del free[chosen]
+            placements.append(Placement(task.job, task.stage, task.partition, chosen))
+            self._raced.setdefault(running.session, {})[token] = running
+        return placements
+
+    def overtaken(self, state: MasterState, session: SessionId) -> Iterator[AttemptId]:
+        """Yield attempts of this worker that have ended because a second attempt was faster. Yield each only once."""
+        raced = self._raced.get(session)
+        if raced is None:
+            return
+        for token in [token for token in raced if token not in state.assigned.by_token]:
+            attempt = raced.pop(token).attempt
+            job = state.jobs.get(attempt.job)
+            stage = job.stage(attempt.stage) if job is not None else None
+            if stage is not None and stage.state_of(attempt.partition) == TaskState.DONE:
+                winner = state.locks.winner(attempt.job, attempt.stage, attempt.partition)
+                if (winner.token if winner is not None else stage.done_token[attempt.partition]) != token:
+                    yield attempt
+        if not raced:
+            self._raced.pop(session, None)
+
+    def keep_only(self, jobs: Container[JobId]) -> None:
+        """Forget the run times of all other jobs."""
+        self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
+
+    def follow(self, sessions: Container[SessionId]) -> None:
+        """Forget all other workers."""
+        for id in [id for id in self._long if id not in sessions]:
+            self.hear(id, ())
+        self._raced = {id: raced for id, raced in self._raced.items() if id in sessions}
+
+
+def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
+    """Return how many times the average a partition is, if it is known as a large one, else 1.0."""
+    maps = job.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
+    if maps is None or maps.sizes is None or partition in stage.splits:
+        return 1.0
+    return max(1.0, maps.sizes.bytes.get(partition, 0) * stage.spec.tasks / max(1, maps.sizes.total_bytes))
+
+
+def _budget_left(job: JobRecord) -> int:
+    """Return how many more second attempts a job may start."""
+    return job.submit.extras_max - sum(stage.extras_started for stage in job.stages.values())

@@ -1,0 +1,614 @@
+"""Answers requests of workers and clients, with one method for each request.
+
+A leader that was stopped or cut off may have been replaced without knowing it. So reads wait for the barrier, in which
+a majority confirms the leader. Reads with `stale` do not wait, and any master answers them.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+import msgspec
+
+from jobrunner import big_integers
+from jobrunner.errors import JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
+from jobrunner.ids import AttemptId, Hash, JobId, SessionId, Token
+from jobrunner.master.group.membership import GroupMembership
+from jobrunner.master.leader.controller import Controller, Proposal
+from jobrunner.master.leader.leases import beat_ms_of
+from jobrunner.master.leader.reconciler import WorkerReconciler
+from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
+from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
+from jobrunner.master.state.commands import (
+    HOSTS_LEVEL,
+    TINY_JOBS_LEVEL,
+    AnyCommand,
+    DrainWorkers,
+    EndAttempts,
+    ForgetWorkers,
+    Kill,
+    LeaveSession,
+    LoseOutput,
+    Offer,
+    Prioritize,
+    PutAndSubmit,
+    PutPiece,
+    RegisterSession,
+    Submit,
+    job_at_level,
+)
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.views import jobs, tasks
+from jobrunner.master.views import jobs as views
+from jobrunner.master.views.jobs import ChangeLog
+from jobrunner.master.views.wait_reasons import without_majority
+from jobrunner.protocol.client import (
+    AttemptList,
+    BlobsHeld,
+    Chronicle,
+    FindJobs,
+    GetAttempts,
+    GetChronicle,
+    GetCluster,
+    GetColumns,
+    GetJob,
+    GetMember,
+    GetStory,
+    HaveBlobs,
+    JobList,
+    JobsFound,
+    JobStatus,
+    KillJob,
+    ListJobs,
+    MemberInfo,
+    PrioritizeJob,
+    PutBlob,
+    Story,
+    SubmitJob,
+    Submitted,
+    SubmitWithBlobs,
+    TaskColumns,
+    TransferLeadership,
+    Transferred,
+    WaitJob,
+)
+from jobrunner.protocol.cluster import (
+    AddMaster,
+    Draining,
+    DrainWorker,
+    ForgetWorker,
+    GetMasters,
+    GetSlots,
+    MasterList,
+    PromoteMaster,
+    RemoveMaster,
+    Slots,
+)
+from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
+from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
+from jobrunner.protocol.views import Changes, GetChanges
+from jobrunner.protocol.worker import (
+    Ended,
+    GetMapOutputs,
+    GetWinners,
+    Instruct,
+    LeaveCluster,
+    LossKind,
+    MapDone,
+    MapOutputs,
+    OfferBlocks,
+    Offered,
+    OutputDone,
+    Registered,
+    RegisterWorker,
+    Report,
+    Reported,
+    ReportLostOutput,
+    Start,
+    Winners,
+    WorkerHeartbeat,
+    WorkerHeartbeatAck,
+)
+from jobrunner.rpc.connection import Connection
+from jobrunner.spec import file_counts
+
+_ENVELOPE_BYTES = 1_024  # Of an answer, around the status of a job.
+
+
+class Master(StateAccess, Protocol):
+    """The master process, as requests use it."""
+
+    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
+        """Propose `command`, and `then` right behind it in the same round of the log. Wait only for `command`."""
+        ...
+
+    @property
+    def membership(self) -> GroupMembership: ...
+
+    async def transfer(self, slot: int) -> int:
+        """Make the master of this slot lead. Return the slot that leads. Raises NotLeader, Refused, Unavailable."""
+        ...
+
+    def wake(self) -> None:
+        """Run the controller's tick soon."""
+        ...
+
+    def wall_ms(self) -> int: ...
+    async def member_info(self) -> MemberInfo: ...
+    async def cluster_info(self) -> msgspec.Struct: ...
+
+
+class _Waiter(msgspec.Struct, eq=False):
+    job: JobId
+    version: int
+    cleaned_up: bool
+    future: asyncio.Future[None]
+
+
+class Requests:
+    """Calls the method that belongs to a request."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._waiters: set[_Waiter] = set()
+        self._locks = LockRequests(master)
+        self._changes = ChangeLog()
+        self._page_bytes = master.settings.limits.frame_bytes_max // 2
+        self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
+            RegisterWorker: self._register,
+            WorkerHeartbeat: self._beat,
+            LeaveCluster: self._leave,
+            Report: self._report,
+            OfferBlocks: self._offer,
+            ReportLostOutput: self._lost_output,
+            GetMapOutputs: self._map_outputs,
+            GetWinners: self._winners,
+            HaveBlobs: self._have_blobs,
+            PutBlob: self._put_blob,
+            SubmitJob: lambda message: self._submit(message, {}),
+            SubmitWithBlobs: lambda message: self._submit(message.job, message.blobs),
+            KillJob: self._kill,
+            PrioritizeJob: self._prioritize,
+            GetJob: self._get_job,
+            WaitJob: self._wait_job,
+            ListJobs: self._list_jobs,
+            FindJobs: self._find_jobs,
+            GetChanges: self._get_changes,
+            GetAttempts: self._get_attempts,
+            GetStory: self._get_story,
+            GetColumns: self._get_columns,
+            GetChronicle: self._get_chronicle,
+            GetSlots: self._get_slots,
+            DrainWorker: self._drain_worker,
+            ForgetWorker: self._forget_worker,
+            GetCluster: self._get_cluster,
+            GetMember: self._get_member,
+            TransferLeadership: self._transfer,
+            **dict.fromkeys((GetMasters, AddMaster, PromoteMaster, RemoveMaster), self._group),
+            **self._locks.handlers,
+        }
+
+    async def answer(self, message: msgspec.Struct) -> msgspec.Struct:
+        handler = self._handlers.get(type(message))
+        if handler is None:
+            raise Refused(f"{type(message).__name__} is not a request to a master")
+        return await handler(validate(message))
+
+    # --- workers -----------------------------------------------------------------------------------------------------
+
+    async def _register(self, message: RegisterWorker) -> Registered:
+        controller = self._master.leading()
+        known = self._master.state.sessions.find_process(message.directory, message.process)
+        if known is not None:  # The worker asks again. Its lease must not end before this answer.
+            controller.leases.renew(known.id, self._master.now())
+        session: SessionId = await self._master.propose(
+            RegisterSession(message.directory, message.process, message.name, message.address, message.pid,
+                            message.host, message.slots, message.capacity)
+        )  # fmt: skip
+        # A process that registers again because a reply was lost has not sent a heartbeat yet.
+        controller.leases.renew(session, self._master.now())
+        times = self._master.settings.session
+        beat_ms = beat_ms_of(times, len(self._master.state.sessions.live))
+        return Registered(session, controller.epoch, times.ttl_ms, beat_ms)
+
+    async def _beat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
+        controller = self._master.leading()
+        await self._check_session(message.session)
+        controller.beat(message, self._master.now())
+        self._master.wake()
+        # If this master was replaced, the worker must look for the new leader. So it gets no answer.
+        await self._master.barrier()
+        return WorkerHeartbeatAck(
+            controller.epoch, beat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
+        )
+
+    async def _leave(self, message: LeaveCluster) -> Ack:
+        self._master.leading()
+        if self._master.state.level >= HOSTS_LEVEL:
+            await self._master.propose(LeaveSession(message.session, "it was told to stop"))
+        return Ack()
+
+    async def _check_session(self, session: SessionId) -> None:
+        """Raise SessionEnded if the session has ended.
+
+        The worker then stops all its attempts. So the barrier makes sure that this master is not just behind.
+        """
+        if session not in self._master.state.sessions.live:
+            await self._master.barrier()
+        if session not in self._master.state.sessions.live:
+            raise SessionEnded(f"session {session} has ended")
+
+    async def _report(self, message: Report) -> Reported:
+        controller = self._master.leading()
+        jobs = self._master.state.jobs
+        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one)) for one in message.items]
+        verdicts = await self._propose_with_follow_ups(controller, EndAttempts(message.session, items))
+        controller.reported(message.session, message.items, message.run_us, self._master.now())
+        return Reported(verdicts)
+
+    def _without_surplus(self, item: Ended) -> Ended:
+        """Drop counters of bad records per file, beyond the number of files that a job counts."""
+        job = self._master.state.jobs.get(item.attempt.job)
+        if job is None or not isinstance(item, MapDone | OutputDone):
+            return item
+        surplus = file_counts.surplus(job.counters, item.counters)
+        if not surplus:
+            return item
+        kept = {name: count for name, count in item.counters.items() if name not in surplus}
+        return msgspec.structs.replace(item, counters=kept)
+
+    async def _offer(self, message: OfferBlocks) -> Offered:
+        self._master.leading()
+        jobs = self._master.state.jobs
+        blocks = [without_invalid_weights(jobs.get(one.attempt.job), one) for one in message.blocks]
+        return Offered(await self._master.propose(Offer(message.session, blocks)))
+
+    async def _lost_output(self, message: ReportLostOutput) -> Ack:
+        """Have lost map output made again.
+
+        Missing or damaged output is believed at once. An unreachable worker may be alive. Below log level 3, which
+        tracks broken links in the state, that needs a second report.
+        """
+        controller = self._master.leading()
+        await self._check_session(message.session)
+        lost = message.lost
+        if message.kind == LossKind.UNREACHABLE and self._master.state.level < HOSTS_LEVEL:
+            sources = self._sources(message)
+            believed = {source for source in {*sources.values()} if controller.unreachable(source, message.session)}
+            lost = [attempt for attempt, source in sources.items() if source in believed]
+        await self._master.propose(LoseOutput(message.reader, lost, message.kind))
+        return Ack()
+
+    def _sources(self, message: ReportLostOutput) -> dict[AttemptId, SessionId]:
+        """Return the worker that has each of the outputs that could not be read."""
+        job = self._master.state.job(message.reader.job)
+        sources = {}
+        for attempt in message.lost:
+            stage = job.stages.get(attempt.stage)
+            if stage is not None and attempt.partition < len(stage.owner):
+                sources[attempt] = SessionId(stage.owner[attempt.partition])
+        return sources
+
+    async def _map_outputs(self, message: GetMapOutputs) -> MapOutputs:
+        await self._master.barrier()
+        return views.map_outputs(
+            self._master.state, message.job, message.stage, message.version, message.offset, bytes_max=self._page_bytes
+        )
+
+    async def _winners(self, message: GetWinners) -> Winners:
+        if not message.stale:
+            await self._master.barrier()
+        return views.winners(self._master.state, message.job, message.offset, bytes_max=self._page_bytes)
+
+    async def _get_slots(self, message: GetSlots) -> Slots:
+        self._master.leading()
+        sessions = self._master.state.sessions
+        return Slots(sum(one.slots for one in sessions.live.values() if not sessions.is_draining(one)))
+
+    async def _drain_worker(self, message: DrainWorker) -> Draining:
+        self._master.leading()
+        await self._master.barrier()
+        state = self._master.state
+        sessions = [session for session in state.sessions.live.values() if session.name == message.worker]
+        if not sessions:
+            known = ", ".join(str(name) for name in sorted({one.name for one in state.sessions.live.values()})[:50])
+            raise Refused(f"worker: found {message.worker}, allowed: {known or 'none is alive'}")
+        if any(state.sessions.is_draining(session) != message.on for session in sessions):
+            await self._master.propose(DrainWorkers([one.id for one in sessions], message.on, message.reason))
+            self._master.wake()
+        return views.draining(state, [session.id for session in sessions])
+
+    async def _forget_worker(self, message: ForgetWorker) -> Ack:
+        await self._master.barrier()
+        sessions = self._master.state.sessions
+        lost = [directory for directory, session in sessions.lost.items() if session.name == message.worker]
+        if lost:
+            await self._master.propose(ForgetWorkers(lost))
+        elif any(session.name == message.worker for session in sessions.live.values()):
+            raise Refused(f"worker {message.worker} is live: drain it and stop it first")
+        return Ack()
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+
+    async def _have_blobs(self, message: HaveBlobs) -> BlobsHeld:
+        self._master.leading().blobs_asked(message.hashes, self._master.now())
+        return BlobsHeld([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
+
+    async def _put_blob(self, message: PutBlob) -> Ack:
+        self._master.leading()
+        self._check_blob(message.total, message.data)
+        await self._master.propose(PutPiece(message.hash, message.offset, message.total, message.data))
+        return Ack()
+
+    def _check_blob(self, total_bytes: int, piece: bytes) -> None:
+        limits = self._master.settings.limits
+        if total_bytes > limits.job_bytes_max or len(piece) > limits.frame_bytes_max:
+            raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
+
+    async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
+        if self._master.state.level < TINY_JOBS_LEVEL:
+            for name, data in blobs.items():
+                await self._put_blob(PutBlob(name, 0, len(data), data))
+            blobs = {}
+        controller = self._master.leading()
+        limits = self._master.settings.limits
+        for data in blobs.values():
+            self._check_blob(len(data), data)
+        for spec in message.stages:
+            if spec.tasks > limits.tasks_max:
+                raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
+        if message.job not in self._master.state.jobs:
+            self._check_new(message)
+        if name := message.stages[0].locations:
+            from jobrunner.protocol.locations import check_locations  # A cluster on one host never needs it.
+
+            for data in filter(None, (blobs.get(name), self._master.state.blobs.get(name))):
+                check_locations(data, splits=message.stages[0].tasks)
+        if guard := message.guard or self._master.settings.output.guard:
+            from jobrunner.external_locks.address import check_guard  # Most clusters have none.
+
+            check_guard(guard, message.output)
+            message = msgspec.structs.replace(message, guard=guard)
+        message = job_at_level(message, self._master.state.level)
+        command = PutAndSubmit(message, blobs) if blobs else Submit(message)
+        existing: bool = await self._propose_with_follow_ups(controller, command)
+        return Submitted(message.job, existing)
+
+    def _check_new(self, message: SubmitJob) -> None:
+        """Raise Refused for a job that this cluster cannot take."""
+        state, settings = self._master.state, self._master.settings
+        queues = {DEFAULT_QUEUE: None} | settings.queues
+        if message.queue not in queues:
+            raise Refused(f"queue: found {message.queue}, allowed: {', '.join(queues)}")
+        if text := views.misfit(state, message.needs):
+            raise Refused(f"job {message.job}: {text}")
+        if len(state.active) >= settings.limits.jobs_running_max:
+            raise Refused(f"{len(state.active)} jobs run already: limits.jobs_running_max")
+        # An older client makes no sentinel, so a worker could commit the job to its own disk.
+        is_unproved = not message.hosts and state.level >= HOSTS_LEVEL and "://" not in message.output
+        if is_unproved and len({session.host for session in state.sessions.live.values()}) > 1:
+            raise Refused(f"this client is too old to prove that all hosts share {message.output}: update it")
+
+    async def _propose_with_follow_ups(self, controller: Controller, command: AnyCommand) -> Any:
+        """Propose `command` together with the commands that will probably be due right after it."""
+        then = controller.follow_ups(self._master.state, command, self._master.now())
+        return await self._master.propose(command, then)
+
+    async def _kill(self, message: KillJob) -> JobStatus:
+        self._master.leading()
+        await self._master.propose(Kill(message.job, message.reason))
+        return self._status(message.job)
+
+    async def _prioritize(self, message: PrioritizeJob) -> JobStatus:
+        self._master.leading()
+        await self._master.propose(Prioritize(message.job, message.priority))
+        return self._status(message.job)
+
+    async def _get_job(self, message: GetJob) -> JobStatus:
+        if not message.stale:
+            await self._master.barrier()
+        return self._status(message.job)
+
+    def _status(self, job: JobId) -> JobStatus:
+        try:
+            workers: Mapping[SessionId, WorkerReconciler] | None = self._master.leading().workers
+        except NotLeader:
+            workers = None
+        return self._for_reader(views.job_status(self._master.state, self._master.state.job(job), workers=workers))
+
+    def _for_reader(self, status: JobStatus) -> JobStatus:
+        """Make a status fit a frame. Let the job wait for a majority of the masters if none of them leads."""
+        status = views.fit_status(status, self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES)
+        try:
+            self._master.leading()
+        except NotLeader as error:
+            return status if error.fields["leader"] else without_majority(status)
+        return status
+
+    async def _wait_job(self, message: WaitJob) -> JobStatus:
+        self._master.leading()
+        if message.job not in self._master.state.jobs:
+            await self._master.barrier()  # The job may be unknown here only because this master was replaced as leader.
+        waiter = _Waiter(message.job, message.version, message.cleaned_up, asyncio.get_running_loop().create_future())
+        if not self._is_due(waiter):
+            self._waiters.add(waiter)
+            try:
+                async with asyncio.timeout(message.timeout_ms / 1000):
+                    await waiter.future
+            except TimeoutError:
+                self._master.leading()
+            finally:
+                self._waiters.discard(waiter)
+        return self._status(message.job)
+
+    def _is_due(self, waiter: _Waiter) -> bool:
+        job = self._master.state.jobs.get(waiter.job)
+        if job is None:
+            return True
+        return job.version > waiter.version or (job.cleaned_up if waiter.cleaned_up else job.ended)
+
+    def applied(self) -> None:
+        """Wake requests that wait for an entry."""
+        self._locks.applied()
+
+    def changed(self) -> None:
+        """Answer the requests that wait for a job."""
+        for waiter in list(self._waiters):
+            if not waiter.future.done() and self._is_due(waiter):
+                waiter.future.set_result(None)
+
+    def not_leading(self, leader: str) -> None:
+        """Raise NotLeader in all requests that wait, so that they ask the new leader."""
+        self._locks.not_leading(leader)
+        for waiter in list(self._waiters):
+            if not waiter.future.done():
+                waiter.future.set_exception(NotLeader("this master no longer leads", leader=leader))
+
+    async def _list_jobs(self, message: ListJobs) -> JobList:
+        if not message.stale:
+            await self._master.barrier()
+        page = views.job_list(self._master.state, message, bytes_max=self._page_bytes)
+        return msgspec.structs.replace(page, jobs=[self._for_reader(status) for status in page.jobs])
+
+    async def _find_jobs(self, message: FindJobs) -> JobsFound:
+        if not message.stale:
+            await self._master.barrier()
+        return views.jobs_found(self._master.state, message.prefix)
+
+    async def _get_changes(self, message: GetChanges) -> Changes:
+        index = (await self._master.member_info()).info.applied_index
+        return self._changes.since(self._master.state, index, message.after)
+
+    async def _get_attempts(self, message: GetAttempts) -> AttemptList:
+        if not message.stale:
+            await self._master.barrier()
+        return tasks.attempt_list(self._master.state, message, bytes_max=self._page_bytes)
+
+    async def _get_columns(self, message: GetColumns) -> TaskColumns:
+        if not message.stale:
+            await self._master.barrier()
+        return tasks.task_columns(self._master.state, message)
+
+    async def _get_story(self, message: GetStory) -> Story:
+        if not message.stale:
+            await self._master.barrier()
+        return views.story(self._master.state, message, bytes_max=self._page_bytes)
+
+    async def _get_chronicle(self, message: GetChronicle) -> Chronicle:
+        if not message.stale:
+            await self._master.barrier()
+        return views.chronicle(self._master.state, message, bytes_max=self._page_bytes)
+
+    async def _get_cluster(self, message: GetCluster) -> msgspec.Struct:
+        if not message.stale:
+            await self._master.barrier()
+        return await self._master.cluster_info()
+
+    async def _get_member(self, message: GetMember) -> MemberInfo:
+        return await self._master.member_info()
+
+    async def _group(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
+        return await self._master.membership.answer(message)
+
+    async def _transfer(self, message: TransferLeadership) -> Transferred:
+        return Transferred(await self._master.transfer(message.master))
+
+
+# --- piggyback -------------------------------------------------------------------------------------------------------
+# Sends small data along with an instruction: what the worker would ask for next.
+#
+# This is the plan and code of a new job, the map outputs of a reduce, or the winners to publish. Small jobs save
+# several round trips. Workers do not rely on it: they ask for all that is missing. The data may be outdated, like an
+# answer to a request. A result from outdated input is refused by its digest.
+
+_ITEMS_MAX = 16  # Longer instructions take so much time that round trips do not matter.
+_ANSWER_BYTES = 4_096
+
+
+def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int) -> Instruct:
+    """Return `instruct` with up to `bytes_max` of data that its attempts need."""
+    if len(instruct.items) > _ITEMS_MAX:
+        return instruct
+    blobs: list[bytes] = []
+    answers: dict[Token, MapOutputs | Winners] = {}
+    asked = set()
+    room = bytes_max - sum(len(item.schema.encode()) for item in instruct.items if isinstance(item, Start))
+    for start in instruct.items:
+        if not isinstance(start, Start):
+            continue
+        if start.kind is TaskKind.SETUP:
+            submit = state.jobs[start.attempt.job].submit
+            found = [blob for blob in map(state.blobs.get, (submit.plan, submit.code)) if blob is not None]
+            size = sum(map(len, found))
+            if size <= room:
+                blobs += found
+                room -= size
+            continue
+        question = (start.attempt.job, start.kind is TaskKind.PUBLISH, start.reads, start.version)
+        if question not in asked and room >= _ANSWER_BYTES:
+            asked.add(question)
+            answer = _answer(state, start)
+            if answer is not None:
+                answers[start.token] = answer
+                room -= _ANSWER_BYTES
+    return msgspec.structs.replace(instruct, blobs=tuple(blobs), answers=answers) if blobs or answers else instruct
+
+
+def _answer(state: MasterState, start: Start) -> MapOutputs | Winners | None:
+    """Return the answer that the worker would get, if it is short."""
+    job = start.attempt.job
+    try:
+        if start.reads:
+            outputs = jobs.map_outputs(state, job, start.reads, start.version, bytes_max=_ANSWER_BYTES)
+            return None if outputs.more else outputs
+        if start.kind is TaskKind.PUBLISH:
+            winners = jobs.winners(state, job, bytes_max=_ANSWER_BYTES)
+            return None if winners.more or len(big_integers.encode(winners)) > 2 * _ANSWER_BYTES else winners
+    except (Refused, Unavailable):  # The worker gets the same error when it asks.
+        pass
+    return None
+
+
+# --- doctor ----------------------------------------------------------------------------------------------------------
+# Relays the checks of `jobrunner doctor` to workers, whose ports the client may not reach.
+
+_POLL_S = 0.1
+
+
+async def relay_check(master: Master, workers: Mapping[str, Connection], message: RelayCheck) -> RelayedCheck:
+    """Run a check on a worker. `workers` has their connections by directory. Raises NotLeader.
+
+    A worker that does not answer is an outcome, not an error: the client would retry an error.
+    """
+    timeout_s = message.timeout_ms / 1000
+    outcome: object = CheckFailed("silent", f"no answer within {timeout_s:g} s")
+    sent_ms = master.wall_ms()
+    try:
+        async with asyncio.timeout(timeout_s):
+            connection = await _wait_for_connection(master, workers, message)
+            sent_ms = master.wall_ms()
+            outcome = await connection.call(message.check, timeout_s + 1) if connection else None
+    except TimeoutError:
+        pass
+    except JobrunnerError as error:
+        outcome = CheckFailed("silent", str(error))
+    master.leading()
+    if not isinstance(outcome, CheckOutcome):
+        outcome = CheckFailed("silent", "its session has ended")
+    return RelayedCheck(outcome, sent_ms, master.wall_ms())
+
+
+async def _wait_for_connection(
+    master: Master, workers: Mapping[str, Connection], message: RelayCheck
+) -> Connection | None:
+    """Return None if the worker is lost. A new leader knows a connection only after the next heartbeat."""
+    while True:
+        master.leading()
+        live = master.state.sessions.live.values()
+        session = next((one for one in live if (one.name, one.address) == (message.worker, message.address)), None)
+        if session is None:
+            return None
+        if session.directory in workers:
+            return workers[session.directory]
+        await asyncio.sleep(_POLL_S)

@@ -1,0 +1,302 @@
+"""Answers requests about clients' sessions, locks and keys.
+
+Changes go through the log. Reads and keepalives wait for the barrier, because this master may have been replaced as
+leader without knowing it. Requests that wait for a lock or for a change of a key are woken by `applied`.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+import msgspec
+
+from jobrunner.errors import JobrunnerError, NotLeader, Refused, Unavailable
+from jobrunner.ids import ClientId
+from jobrunner.locks.service import LockService
+from jobrunner.master.leader.controller import Controller
+from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
+from jobrunner.master.state.model import MasterState
+from jobrunner.protocol.locks import (
+    Answered,
+    AnyOutcome,
+    Ask,
+    AwaitGrant,
+    ClientOpened,
+    CloseClient,
+    ForceRelease,
+    Granted,
+    KeepAlive,
+    KeptAlive,
+    KeyChanges,
+    Keys,
+    ListLocks,
+    LockInfo,
+    LockList,
+    OpenClient,
+    OperationRefused,
+    Queued,
+    ReadKeys,
+    Released,
+    Transact,
+    WatchKeys,
+)
+from jobrunner.protocol.messages import Ack
+from jobrunner.spec.settings import Settings
+
+_PAGE_BYTES_MAX = 262_144
+_OWNERS_SHOWN_MAX = 200  # Holders and waiters in one page of the list of locks.
+_FOUND_BYTES = 80  # Largest size of an item in an answer, without its key and value.
+_ENVELOPE_BYTES = 256  # Largest size of an answer without its items.
+
+Ticket = tuple[ClientId, int]
+Handler = Callable[[Any], Awaitable[msgspec.Struct]]
+Answer = Callable[[msgspec.Struct | JobrunnerError], None]
+Submit = Callable[[RunOperation, Callable[[object], None]], None]
+
+
+class StateAccess(Protocol):
+    """The replicated state, as requests read and change it."""
+
+    state: MasterState
+    settings: Settings
+
+    def now(self) -> float: ...
+    def wall_ms(self) -> int:
+        """Return unix milliseconds, which only people read."""
+        ...
+
+    def leading(self) -> Controller:
+        """Return the controller if this master leads. Raises NotLeader, with the leader's address if it is known."""
+        ...
+
+    async def propose(self, command: AnyCommand) -> Any:
+        """Return the result of the command when it is applied. Raises its refusal, NotLeader or Unknown."""
+        ...
+
+    async def barrier(self) -> None:
+        """Wait until this master has applied all that was committed before the call, and still leads.
+
+        Raises NotLeader.
+        """
+        ...
+
+
+class LockRequests:
+    """Answers requests about clients' sessions, locks and keys."""
+
+    def __init__(self, master: StateAccess) -> None:
+        self._master = master
+        self._grants: dict[Ticket, set[asyncio.Future[None]]] = {}  # Requests that wait for a lock.
+        self._watchers: set[asyncio.Future[None]] = set()  # Requests that wait for changes of keys.
+        self._seen = (0, 0)  # Revision of the keys and version of the sessions, when `applied` last woke anyone.
+        self.handlers: dict[type, Handler] = {
+            OpenClient: self._open,
+            KeepAlive: self._keep_alive,
+            CloseClient: self._close,
+            Ask: self._ask,
+            AwaitGrant: self._await_grant,
+            ListLocks: self._list,
+            ForceRelease: self._force,
+            ReadKeys: self._read,
+            WatchKeys: self._watch,
+        }
+
+    @property
+    def _service(self) -> LockService:
+        return self._master.state.service
+
+    @property
+    def _page_bytes(self) -> int:
+        return min(_PAGE_BYTES_MAX, self._master.settings.limits.frame_bytes_max // 2)
+
+    # --- sessions ----------------------------------------------------------------------------------------------------
+
+    async def _open(self, message: OpenClient) -> ClientOpened:
+        controller = self._master.leading()
+        known = self._service.clients.by_key.get(message.key)
+        if known is not None:  # The client asks again. Its lease must not end before this answer.
+            controller.lock_timers.renew(self._service, known, self._master.now())
+        client: ClientId = await self._master.propose(BeginClient(message.key, message.owner, message.ttl_ms))
+        controller.lock_timers.renew(self._service, client, self._master.now())
+        return ClientOpened(client)
+
+    async def _keep_alive(self, message: KeepAlive) -> KeptAlive:
+        controller = self._master.leading()
+        controller.lock_timers.renew(self._service, message.client, self._master.now())
+        await self._master.barrier()
+        if self._master.leading() is not controller:
+            raise NotLeader("the lease was renewed in an earlier leadership", leader="")
+        self._service.clients.session(message.client)
+        if controller.lock_timers.is_ending(message.client):
+            raise Unavailable(f"the end of client {message.client} is being decided")
+        held = self._service.names.tokens(message.client)
+        return KeptAlive([token for token in message.held if token not in held])
+
+    async def _close(self, message: CloseClient) -> Ack:
+        self._master.leading()
+        await self._master.propose(EndClient(message.client, False, "closed by its client"))
+        return Ack()
+
+    async def _ask(self, message: Ask) -> Answered:
+        self._master.leading()
+        if isinstance(message.operation, Transact):
+            self._check_answer(message, message.operation)
+        return _answered(await self._master.propose(_operation(message)))
+
+    def _check_answer(self, message: Ask, request: Transact) -> None:
+        """Raise Refused if the answer to a transaction would not fit a frame.
+
+        After the transaction it would be too late.
+        """
+        session = self._service.clients.live.get(message.client)
+        if session is not None and message.sequence in session.answers:
+            return
+        most = self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES
+        for steps in (request.then, request.otherwise):
+            size = sum(_FOUND_BYTES + self._service.keys.result_bytes(step) for step in steps)
+            if size > most:
+                raise Refused(f"what these {len(steps)} steps find has {size} bytes; a message holds {most}")
+
+    # --- locks -------------------------------------------------------------------------------------------------------
+
+    async def _await_grant(self, message: AwaitGrant) -> Answered:
+        self._master.leading()
+        ticket = (message.client, message.ticket)
+        if isinstance(self._outcome(message), Queued):
+            try:
+                await self._wait(self._grants.setdefault(ticket, set()), message.timeout_ms)
+            finally:
+                if not self._grants[ticket]:
+                    del self._grants[ticket]
+        outcome = self._outcome(message)
+        if outcome is None:  # This leader may only be behind.
+            await self._master.barrier()
+            self._service.clients.session(message.client)
+            outcome = self._outcome(message)
+        self._master.leading()
+        return Answered(outcome or Released(False))
+
+    def _outcome(self, message: AwaitGrant) -> Granted | Queued | None:
+        return self._service.names.outcome(message.client, message.name, message.ticket)
+
+    async def _list(self, message: ListLocks) -> LockList:
+        await self._master.barrier()
+        found: list[LockInfo] = []
+        shown = 0
+        for info in self._service.names.infos(message.prefix, message.after):
+            if shown >= _OWNERS_SHOWN_MAX:
+                return self._page(found, more=True)
+            found.append(info)
+            shown += 1 + len(info.holders) + len(info.waiters) + len(info.delays)
+        return self._page(found, more=False)
+
+    def _page(self, found: list[LockInfo], *, more: bool) -> LockList:
+        return LockList(found, more, list(self._service.names.forced), self._master.wall_ms())
+
+    async def _force(self, message: ForceRelease) -> Ack:
+        self._master.leading()
+        if not message.reason.strip() or len(message.reason.encode()) > self._service.limits.name_bytes_max:
+            raise Refused(f"a reason has 1 to {self._service.limits.name_bytes_max} bytes")
+        try:
+            await self._master.propose(TakeLock(message.name, message.token, message.reason))
+        except Refused:
+            wanted = (message.name, message.token, message.reason)
+            if wanted not in [(one.name, one.token, one.reason) for one in self._service.names.forced]:
+                raise  # Otherwise the lock was taken by an earlier try, whose reply was lost.
+        return Ack()
+
+    # --- small values ------------------------------------------------------------------------------------------------
+
+    async def _read(self, message: ReadKeys) -> Keys:
+        await self._master.barrier()
+        keys = self._service.keys
+        return keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=self._page_bytes)
+
+    async def _watch(self, message: WatchKeys) -> KeyChanges:
+        self._master.leading()
+        deadline = self._master.now() + message.timeout_ms / 1000
+        while True:
+            changes, after = self._service.keys.changes(message.prefix, message.revision, bytes_max=self._page_bytes)
+            left_s = deadline - self._master.now()
+            if changes or left_s <= 0:
+                return KeyChanges(changes, after)
+            await self._wait(self._watchers, int(left_s * 1000) + 1)
+
+    # --- who waits ---------------------------------------------------------------------------------------------------
+
+    async def _wait(self, waiters: set[asyncio.Future[None]], timeout_ms: int) -> None:
+        """Wait until `applied` wakes this request, or the time is over. Raises NotLeader."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiters.add(future)
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await future
+        except TimeoutError:
+            pass
+        finally:
+            waiters.discard(future)
+
+    def applied(self) -> None:
+        """Wake the requests that wait for what an entry has done."""
+        service = self._service
+        for ticket in service.names.granted:
+            _tell(self._grants.get(ticket, ()))
+        seen = (service.keys.revision, service.clients.version)
+        if seen == self._seen:
+            return
+        before, self._seen = self._seen, seen
+        if seen[0] != before[0]:
+            _tell(self._watchers)
+        if seen[1] != before[1]:
+            for (client, _), futures in self._grants.items():
+                if client not in service.clients.live:
+                    _tell(futures)
+
+    def not_leading(self, leader: str) -> None:
+        """Raise NotLeader in all requests that wait, so that they ask the new leader."""
+        for futures in [*self._grants.values(), self._watchers]:
+            for future in list(futures):
+                if not future.done():
+                    future.set_exception(NotLeader("this master no longer leads", leader=leader))
+
+
+def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
+    """Answer a client's operation without starting a task, which would cost time.
+
+    Return False, and do nothing, for any other request and for transactions of several operations. `submit(command,
+    done)` proposes a command. It raises NotLeader, or calls `done` with the result or the error.
+    """
+    if not isinstance(message, Ask):
+        return False
+    operation = message.operation
+    if isinstance(operation, Transact) and len(operation.then) + len(operation.otherwise) > 1:
+        return False
+
+    def done(outcome: Any) -> None:
+        try:
+            answer(outcome if isinstance(outcome, JobrunnerError) else _answered(outcome))
+        except Refused as refusal:
+            answer(refusal)
+
+    try:
+        submit(_operation(message), done)
+    except NotLeader as error:
+        answer(error)
+    return True
+
+
+def _operation(message: Ask) -> RunOperation:
+    return RunOperation(message.client, message.sequence, message.lowest, message.operation)
+
+
+def _answered(outcome: AnyOutcome) -> Answered:
+    """Turn the outcome of an operation into an answer. Raises Refused."""
+    if isinstance(outcome, OperationRefused):
+        raise Refused(outcome.reason)
+    return Answered(outcome)
+
+
+def _tell(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:
+    for future in futures:
+        if not future.done():
+            future.set_result(None)

@@ -1,0 +1,631 @@
+"""The master process: a Raft member, the replicated state, and the port for workers and clients.
+
+On the leader, a tick runs the controller after each change, and every TICK_S for deadlines.
+"""
+
+import asyncio
+import logging
+import math
+import os
+import random
+import signal
+from collections.abc import Sequence
+from socket import socket
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.clock import SystemClock
+from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, SpecError
+from jobrunner.failpoints import failpoint
+from jobrunner.host import same_pid_space
+from jobrunner.ids import Epoch, Hash, MemberId, SessionId
+from jobrunner.locks.limits import limits_of
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.config import MasterConfig, raft_settings
+from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
+from jobrunner.master.group.bootstrap import PATH as TESTIMONY_PATH
+from jobrunner.master.group.bootstrap import Witness, check_promises
+from jobrunner.master.group.corruption_monitor import CorruptionMonitor
+from jobrunner.master.group.membership import GroupMembership
+from jobrunner.master.group.peers import Roster
+from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, Proposal
+from jobrunner.master.leader.leases import beat_ms_of
+from jobrunner.master.scheduling.fair_share import sharing_rules
+from jobrunner.master.service.clones import CloneWatch
+from jobrunner.master.service.handlers import Requests, attach_small_data, relay_check
+from jobrunner.master.service.integrations import send_notices
+from jobrunner.master.service.lock_handlers import begin
+from jobrunner.master.service.validation import kills_of_invalid_jobs
+from jobrunner.master.state.commands import (
+    LEVEL,
+    AnyCommand,
+    Assign,
+    CommandEntry,
+    CommitJob,
+    EndAttempts,
+    RecordEvent,
+    RunOperation,
+    Submit,
+    decode_entry,
+    encode_entry,
+)
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
+from jobrunner.master.views import jobs as views
+from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.doctor import RelayCheck
+from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import (
+    CommitTaskDone,
+    Failed,
+    Instruct,
+    OfferBlocks,
+    RegisterWorker,
+    Start,
+    WorkerHeartbeat,
+)
+from jobrunner.raft.core.messages import Member
+from jobrunner.raft.driver import Driver, complete_future
+from jobrunner.raft.storage.store import Store
+from jobrunner.rpc.address import split_address
+from jobrunner.rpc.connection import Answer, Connection
+from jobrunner.rpc.dialing import HttpSession, fetch, new_session
+from jobrunner.rpc.peers import PeerLinks
+from jobrunner.rpc.server import LazyHandler, RpcServer
+from jobrunner.rpc.tls import certificates_of
+from jobrunner.spec.named_sections import events_of
+from jobrunner.spec.settings_file import dump_toml
+from jobrunner.system import process_alive
+
+# --- failpoints ------------------------------------------------------------------------------------------------------
+# Failpoints where a test can kill or pause a leader: right after commands that matter to a job.
+
+
+def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> None:
+    """Pass the failpoints that belong to a command. The command was applied and not refused."""
+    if isinstance(command, Submit):
+        failpoint("master.submit.applied")
+    elif isinstance(command, Assign):
+        failpoint("master.assign.applied")
+    elif isinstance(command, CommitJob) and result is True:  # It does nothing if it was proposed too early.
+        failpoint("master.commit.applied")
+    elif isinstance(command, EndAttempts):
+        for item in command.items:
+            job = state.jobs.get(item.attempt.job)  # None: the job was forgotten before the worker has reported.
+            stage = job.stage(item.attempt.stage) if job is not None else None
+            if stage is None:
+                continue
+            if stage.spec.final:
+                failpoint("master.seal.applied")
+            elif isinstance(item, CommitTaskDone) and stage.spec.kind == TaskKind.PUBLISH:
+                failpoint("master.committed.applied")
+            elif isinstance(item, CommitTaskDone) and stage.spec.kind == TaskKind.CLEANUP:
+                failpoint("master.cleaned.applied")
+
+
+# --- server ----------------------------------------------------------------------------------------------------------
+
+logger = logging.getLogger(__name__)
+
+TICK_S = 0.05
+# The process of a killed worker may still be visible for a moment after its sockets are closed.
+_PROBES_S = (0.0, 0.02, 0.1, 0.5)
+_LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
+_MEMBER_S = 0.5
+_FAILING_S = 10.0  # Time between reports of failing ticks. At the second report in a row, the leader hands over.
+_INSTRUCTION_BYTES = 512  # Twice the size of a Start.
+
+
+class RaftFrame(msgspec.Struct, frozen=True):
+    """A Raft message from another master."""
+
+    data: bytes
+
+
+class _Machine:
+    """Gives the server's methods the names that the Raft driver calls."""
+
+    def __init__(self, server: "MasterServer") -> None:
+        self.apply = server.apply
+        self.snapshot = server.snapshot
+        self.restore = server.restore
+        self.leading = server.leading_from
+        self.following = server.following
+
+
+class MasterParts(msgspec.Struct, frozen=True):
+    """A master, as pages, REST and metrics see it."""
+
+    master: "MasterServer"
+    config: MasterConfig
+    requests: Requests
+    driver: Driver
+    roster: Roster
+    server: RpcServer
+    http: HttpSession
+
+
+class MasterServer:
+    """Connects Raft, state, controller and network. Must be created in a running event loop."""
+
+    def __init__(self, config: MasterConfig, store: Store) -> None:
+        self.settings = config.settings
+        self.state = MasterState()
+        self._snapshots = SnapshotEncoder()
+        self.stopped: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        self._config = config
+        self._clock = SystemClock()
+        self._loop = asyncio.get_running_loop()
+        self._decoder = message_decoder(strict=True)
+        self._requests = Requests(self)
+        self._fresh = store.log.last_index == 1
+        self._joins = store.log.last_index == 0  # The directory is empty, so this master joins the group.
+        self._controller: Controller | None = None
+        self._leader_address = ""
+        self._epoch, self._awake = 0, False
+        self._ticked_at = self._clock.now()
+        self._timer: asyncio.TimerHandle | None = None
+        self._guards: Any = None  # GuardKeepers, while this master leads and a job has a guard.
+        self._beacon_at = 0.0
+        self._failure_logged_at = -math.inf  # Of a tick that has raised.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
+        self._clones = CloneWatch()
+        self._links = self._make_links()
+        self._server = RpcServer(
+            cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=self,
+            role="master", identity=config.member, name=f"master-{config.slot}",
+            host_names=[split_address(config.address)[0]], fast_path=self._begin,
+        )  # fmt: skip
+        self._server.add_get("/blobs/{hash}", self._get_blob)
+        self._server.add_get("/member", self._get_member)
+        self._server.add_get("/backup", self._get_backup)
+        self._http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+        self._roster = Roster(config, self._links, self._http, on_change=self._tell_clients, on_removed=self._removed)
+        self._corruption = CorruptionMonitor(
+            config.member, check_s=self.settings.raft.check_ms / 1000, propose=self.propose,
+            members=self._voters,
+            fetch=lambda address, path, most: fetch(self._http, address, path, bytes_max=most, timeout_s=_MEMBER_S),
+        )  # fmt: skip
+        self._server.add_get("/state-hash/{index}", self._corruption.answer)
+        self._driver = Driver(
+            store=store, machine=_Machine(self), transport=self._links, settings=raft_settings(config.settings),
+            clock=self._clock, rng=random.Random(), on_fatal=self._fatal, on_members=self._roster.on_members,
+            on_answered=self._server.outbox.flush,
+        )  # fmt: skip
+        self._server.add_get(TESTIMONY_PATH + "{member}", Witness(config, self._driver).answer)
+        self.membership = GroupMembership(
+            config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
+        )
+        parts = MasterParts(self, config, self._requests, self._driver, self._roster, self._server, self._http)
+        self._people = self._server.people = LazyHandler("jobrunner.web.on_master", parts)
+
+    def _make_links(self) -> PeerLinks:
+        return PeerLinks(
+            member=self._config.member, name=f"master-{self._config.slot}", address=self._config.address,
+            cluster_id=self._config.cluster_id, cluster_token=self._config.cluster_token, settings=self.settings,
+            on_unreachable=lambda member: self._driver.report_unreachable(member),  # noqa: PLW0108 - made after the links
+            on_lost=lambda member: self._driver.peer_disconnected(member),  # noqa: PLW0108
+            on_up=lambda member: self._driver.peer_connected(member),  # noqa: PLW0108
+        )  # fmt: skip
+
+    async def start(self, sock: socket | None, host: str, port: int) -> str:
+        try:
+            address = await self._server.start(sock, host, port)
+        except SpecError:  # The port is taken. Nothing else has been started yet.
+            await self._links.close()
+            await self._http.close()
+            raise
+        self._roster.link()
+        if self.settings.web.listen:
+            self._people.begin()
+        # In a new group all masters are equal. So one starts an election at once, and nobody waits for a timeout.
+        await self._driver.start(campaign=self._fresh and self._config.slot == 0)
+        self.membership.start(fresh=self._joins)
+        self._timer = self._loop.call_later(TICK_S, self._on_timer)
+        return address
+
+    def _tell_clients(self, message: msgspec.Struct) -> None:
+        """Push a message to all workers and clients."""
+        for connection in list(self._server.connections):
+            if connection.peer.role in ("worker", "client"):
+                connection.push(message)
+
+    def _voters(self) -> tuple[Member, ...]:
+        return self._driver.status().members.voters
+
+    def _removed(self) -> None:
+        logger.warning("this master was removed from the group: it stops")
+        self.ask_to_stop()
+
+    async def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._stop_leading()
+        for task in list(self._tasks):
+            task.cancel()
+        await self._corruption.stop()
+        await self.membership.stop()
+        await self._driver.stop()
+        await self._links.close()
+        await self._people.close()
+        await self._server.stop()
+        await self._http.close()
+
+    async def hand_over(self) -> None:
+        """Let another master lead before this one stops, so that nobody waits for an election.
+
+        This takes no longer than the timeout of a transfer. If all masters stop at once, it ends when the others are
+        gone.
+        """
+        if self._controller is not None and any(self._links.connected(one.id) for one in self._voters()):
+            try:
+                await self._driver.transfer()
+            except JobrunnerError as error:
+                logger.info("stops while it leads: %s", error)
+
+    def ask_to_stop(self) -> None:
+        """Let `serve_master` return 0."""
+        if not self.stopped.done():
+            self.stopped.set_result(None)
+
+    def _fatal(self, error: BaseException) -> None:
+        if not self.stopped.done():
+            self.stopped.set_result(error)
+
+    # --- the log's machine -------------------------------------------------------------------------------------------
+
+    def apply(self, index: int, epoch: int, data: bytes) -> object:
+        entry = decode_entry(data)
+        result = apply_entry(self.state, entry)
+        if not isinstance(result, JobrunnerError):
+            self._corruption.applied(index, entry.command, self.state)
+        self._requests.applied()
+        if self._controller is not None:
+            if not isinstance(result, JobrunnerError):
+                pass_failpoints(entry.command, result, self.state)
+            if not isinstance(entry.command, RunOperation):  # These commands concern neither jobs nor workers.
+                self.wake()
+        return result
+
+    def snapshot(self) -> bytes | bytearray:
+        return self._snapshots.encode(self.state)
+
+    def restore(self, data: bytes | bytearray) -> None:
+        self.state = decode_state(data)
+        self._snapshots = SnapshotEncoder()
+        self._corruption.restored()
+
+    def leading_from(self, epoch: int) -> None:
+        limits = self.settings.limits
+        self._controller = Controller(
+            Epoch(epoch),
+            self.now(),
+            LeaderLimits(self.settings.session.ttl_ms / 1000, self.settings.worker.queue_max, limits.jobs_kept_max,
+                         instructions_max=limits.frame_bytes_max // _INSTRUCTION_BYTES,
+                         locks=limits_of(self.settings.locks), times=self.settings.session,
+                         avoid_s=self.settings.worker.avoid_ms / 1000, sharing=sharing_rules(self.settings),
+                         master=f"master {self._config.slot} ({self._roster.own_address})",
+                         sinks={name: events_of(sink) for name, sink in self.settings.notify.items()}),
+        )  # fmt: skip
+        logger.info("leads from epoch %d", epoch)
+        if self.state.level < LEVEL:
+            self._start_task(self._agree_on_level(self._controller))
+        self._announce(epoch, self._roster.own_address)
+        if self.settings.notify:
+            self._start_task(send_notices(self, self._requests, self._controller))
+        for kill in kills_of_invalid_jobs(self.state):
+            self._propose_for(self._controller, Proposal(f"kill {kill.job}", kill))
+        for session in self.state.sessions.live.values():
+            self._start_task(self._probe(session))
+        self.wake()
+
+    async def _agree_on_level(self, controller: Controller) -> None:
+        """Wait until every master understands our log level, and then use it.
+
+        A new group has masters of one version only.
+        """
+        fresh = self.state.epoch == 0
+        while not fresh and self._controller is controller:
+            infos = await self._roster.infos(self._own_info())
+            if all(info.role != "down" and info.level >= LEVEL for info in infos):
+                break
+            await asyncio.sleep(_LEVEL_S)
+        controller.level = LEVEL
+        self.wake()
+
+    def following(self, epoch: int, leader: MemberId | None) -> None:
+        self._stop_leading()
+        self._announce(epoch, self._roster.address_of(leader))
+
+    def _stop_leading(self) -> None:
+        if self._controller is not None:
+            logger.info("leads no longer")
+            self._controller = None
+            if self._guards is not None:
+                self._guards.stop()
+                self._guards = None
+            self.membership.leads_no_longer()
+            self._requests.not_leading("")
+
+    def _announce(self, epoch: int, address: str) -> None:
+        """Tell all workers and clients who leads."""
+        self._epoch, self._leader_address = epoch, address
+        self._tell_clients(LeaderChanged(Epoch(epoch), address))
+
+    # --- the leader's tick -------------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        return self._clock.now()
+
+    def wall_ms(self) -> int:
+        return int(self._clock.wall() * 1000)
+
+    def leading(self) -> Controller:
+        if self._controller is None:
+            raise NotLeader("this master does not lead", leader=self._leader_address)
+        return self._controller
+
+    def wake(self) -> None:
+        if not self._awake:
+            self._awake = True
+            self._loop.call_soon(self._tick)
+
+    def _on_timer(self) -> None:
+        now = self.now()
+        elapsed = now - self._ticked_at
+        self._ticked_at = now
+        if elapsed > GAP_S and self._controller is not None:
+            logger.warning("did not run for %.1f s: leases are prolonged by that", elapsed)
+        if self._controller is not None and now - self._beacon_at >= self.settings.session.beacon_ms / 1000:
+            self._beacon_at = now
+            self._announce(self._controller.epoch, self._leader_address)
+        self._timer = self._loop.call_later(TICK_S, self._on_timer)
+        self.wake()
+
+    def _tick(self) -> None:
+        self._awake = False
+        self._requests.changed()
+        controller = self._controller
+        if controller is None:
+            return
+        try:
+            self._corruption.tick(self.state, self.now())
+            if self._guards is not None or self.state.guards.locks:
+                from jobrunner.master.service.integrations import GuardKeepers  # Few jobs have a guard.
+
+                self._guards = self._guards or GuardKeepers(self)
+                self._guards.update(self.state.guards)
+            for event in self.membership.tick(self.now()):
+                self._propose_for(controller, Proposal(event.who, event))
+            proposals, instructs = controller.tick(self.state, self.now())
+            for proposal in proposals:
+                self._propose_for(controller, proposal)
+            for instruct in instructs:
+                self._instruct(controller, instruct)
+        except Exception as error:
+            self._tick_failed(controller, error)
+
+    def _tick_failed(self, controller: Controller, error: Exception) -> None:
+        """Go on after a bug in a tick, and hand over leadership if it persists: another master may do better.
+
+        A tick does not change the state, and later ticks make up for what it has left undone. If this master ended
+        instead, a job that triggers the bug would end every leader in turn, and nobody could kill that job.
+        """
+        since_s = self.now() - self._failure_logged_at
+        if since_s < _FAILING_S:
+            return
+        self._failure_logged_at = self.now()
+        logger.error("the leader's tick failed", exc_info=error)
+        who = f"master {self._config.slot} ({self._roster.own_address})"
+        event = RecordEvent(who, "cannot schedule", f"{type(error).__name__}: a bug; its log has the traceback")
+        self._propose_for(controller, Proposal("tick failed", event))
+        if since_s < 2 * _FAILING_S:
+            self._start_task(self.hand_over())
+
+    def _instruct(self, controller: Controller, instruct: Instruct) -> None:
+        """Push an instruction. If it is lost, the worker's heartbeats show it, and it is sent again."""
+        session = self.state.sessions.live[instruct.session]
+        connection = self._workers.get(session.directory)
+        if connection is None:
+            return
+        try:
+            connection.push(
+                attach_small_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8)
+            )
+        except SpecError as error:  # It does not fit a frame. Only a schema has no bound of its own.
+            start = max((item for item in instruct.items if isinstance(item, Start)), key=lambda item: len(item.schema))
+            message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
+            failed = Failed(start.attempt, start.token, EndCause.FATAL, message)
+            self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
+
+    def _propose_for(self, controller: Controller, proposal: Proposal) -> None:
+        def done(result: object) -> None:
+            if isinstance(result, JobrunnerError):
+                logger.info("%s: %s", proposal.key, result)
+            controller.settled(proposal.key)
+            self.wake()
+
+        self._driver.submit(self._entry(proposal.command), done)
+
+    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
+        controller, future = self.leading(), self._loop.create_future()
+        self._driver.submit(self._entry(command), complete_future(future))
+        for proposal in then:
+            self._propose_for(controller, proposal)
+        return await future
+
+    def _entry(self, command: AnyCommand) -> bytes:
+        controller = self.leading()
+        return encode_entry(CommandEntry(min(LEVEL, self.state.level), self.wall_ms(), controller.epoch, command))
+
+    def _begin(self, peer: Connection, message: msgspec.Struct, answer: Answer) -> bool:
+        return begin(message, lambda command, done: self._driver.submit(self._entry(command), done), answer)
+
+    async def barrier(self) -> None:
+        self.leading()
+        await self._driver.read_barrier()
+        self.leading()
+
+    async def transfer(self, slot: int) -> int:
+        self.leading()
+        return self._roster.peers[await self._driver.transfer(self._roster.voter_of(slot))].slot
+
+    def _start_task(self, work: Any) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # --- connections -------------------------------------------------------------------------------------------------
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        return RaftFrame(body) if role in ("master", "bulk") else self._decoder.decode(body)
+
+    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
+        if peer.peer.role == "worker":
+            if isinstance(message, RegisterWorker):
+                await self._refuse_clone(message, peer)
+            elif isinstance(message, WorkerHeartbeat | OfferBlocks):
+                self._clones.heard(message.session, peer)
+            self._workers[peer.peer.identity] = peer
+        if isinstance(message, RelayCheck):
+            return await relay_check(self, self._workers, message)
+        return await self._requests.answer(message)
+
+    async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
+        """Raise DirectoryCopied if another live process has the directory that a worker registers."""
+        self.leading()
+        sessions = self.state.sessions
+        session = sessions.live.get(sessions.by_directory.get(message.directory, SessionId(-1)))
+        if session is None or session.process == message.process:
+            return
+        # After an ordinary restart the old connection is closed, and the new process need not wait.
+        if any(other is not peer and other.peer.identity == message.directory for other in self._server.connections):
+            beat_ms = beat_ms_of(self.settings.session, len(sessions.live))
+            wait_ms = min(2 * beat_ms, self.settings.limits.call_timeout_ms // 2)
+            await self._clones.refuse_if_alive(sessions, session, wait_s=wait_ms / 1000)
+
+    def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
+        if isinstance(message, RaftFrame):
+            self._driver.receive(MemberId(peer.peer.identity), message.data)
+
+    def on_open(self, peer: Connection) -> None:
+        if peer.peer.role in ("worker", "client"):
+            if self._roster.committed.masters:
+                peer.push(self._roster.committed)
+            peer.push(LeaderChanged(Epoch(self._epoch), self._leader_address))
+        elif peer.peer.role == "master":
+            self._roster.opened(peer.peer)
+
+    def on_close(self, peer: Connection) -> None:
+        if peer.peer.role == "master":
+            self._roster.closed(peer.peer)
+            self._driver.peer_disconnected(MemberId(peer.peer.identity))
+        elif peer.peer.role == "worker" and self._workers.get(peer.peer.identity) is peer:
+            del self._workers[peer.peer.identity]
+            id = self.state.sessions.by_directory.get(peer.peer.identity)
+            if id is not None and self._controller is not None:
+                self._start_task(self._probe(self.state.sessions.live[id]))
+
+    async def _probe(self, session: WorkerSession) -> None:
+        """Give up a worker at once if it runs on this host and its process is gone."""
+        if not same_pid_space(session.host):
+            return
+        for pause_s in _PROBES_S:
+            await asyncio.sleep(pause_s)
+            if not process_alive(session.pid) and self._controller is not None:
+                self._controller.leases.follow(self.state.sessions.live, self.now())
+                self._controller.leases.give_up(session.id, "its process has ended")
+                self.wake()
+                return
+
+    # --- HTTP, and what is shown -------------------------------------------------------------------------------------
+
+    async def _get_blob(self, request: web.Request) -> web.StreamResponse:
+        blob = self.state.blobs.get(Hash(request.match_info["hash"]))
+        return web.Response(status=404) if blob is None else web.Response(body=blob)
+
+    async def _get_member(self, request: web.Request) -> web.StreamResponse:
+        return web.Response(body=msgspec.json.encode((await self.member_info()).info))
+
+    async def _get_backup(self, request: web.Request) -> web.StreamResponse:
+        """Answer with a backup that has all that was acknowledged before the request. Only the leader can do this."""
+        try:
+            await self.barrier()
+        except JobrunnerError as error:
+            return web.Response(status=503, text=f"{error}\n")
+        config, status = self._config, self._driver.status()
+        about = BackupInfo(
+            cluster_id=config.cluster_id, member=config.member, index=status.applied_index, epoch=status.epoch,
+            made_ms=self.wall_ms(), complete=True, masters=len(status.members.voters), hash_seed=config.hash_seed,
+            slots=config.slots, settings=dump_toml(self.settings),
+        )  # fmt: skip
+        backup = Backup(about, self.snapshot())
+        return web.Response(body=await self._loop.run_in_executor(None, encode_backup, backup))
+
+    def _own_info(self) -> MasterInfo:
+        status, roster = self._driver.status(), self._roster
+        return MasterInfo(
+            self._config.slot, self._config.member, roster.own_address, os.getpid(), str(status.role), status.epoch,
+            status.commit_index, status.applied_index, LEVEL, self._driver.usage().sync_times.quantile_ms(0.99),
+        )  # fmt: skip
+
+    async def member_info(self) -> MemberInfo:
+        return MemberInfo(self._own_info())
+
+    def suspects(self) -> set[SessionId]:
+        """Return the workers that were silent for a while. Only the leader knows."""
+        if self._controller is None:
+            return set()
+        worried_s = (self.settings.session.ttl_ms - 2 * self.settings.session.beat_ms) / 1000
+        leases, now = self._controller.leases, self.now()
+        return {id for id in self.state.sessions.live if leases.remaining(id, now) < worried_s}
+
+    async def cluster_info(self) -> ClusterInfo:
+        infos = await self._roster.infos(self._own_info())
+        jobs: dict[str, int] = dict(self.state.ended_counts)
+        for job in self.state.active.values():
+            if not job.ended:
+                jobs[job.state] = jobs.get(job.state, 0) + 1
+        avoided, loads = {}, {}
+        if self._controller is not None:
+            avoided, loads = self._controller.health.reasons(self.now()), self._controller.loads
+        workers = views.worker_infos(self.state, self.suspects(), avoided, loads)
+        epoch = self._controller.epoch if self._controller is not None else self._epoch
+        leads = self._roster.slot_of(self._leader_address)
+        return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs)
+
+
+# --- daemon ----------------------------------------------------------------------------------------------------------
+# Runs a master until it is told to stop, or cannot go on.
+
+
+async def serve_master(config: MasterConfig, sock: socket | None, host: str, port: int, *, handle_sigint: bool) -> int:
+    """Run a master until SIGTERM or a fatal error. Return the exit status.
+
+    Raises SpecError, CorruptData, LogTooNew or StorageFailed if the master cannot start.
+    """
+    store = Store.open(str(config.directory), raft_settings(config.settings))
+    try:
+        await check_promises(config, store)
+    except CorruptData:
+        store.close()
+        raise
+    server = MasterServer(config, store)
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, *((signal.SIGINT,) if handle_sigint else ())):
+        loop.add_signal_handler(number, server.ask_to_stop)
+    address = await server.start(sock, host, port)
+    logger.info("master %d (member %s) listens on %s, pid %d", config.slot, config.member, address, os.getpid())
+    error = await server.stopped
+    if error is None:
+        await server.hand_over()
+        await server.stop()
+        logger.info("stopped")
+        return 0
+    logger.critical("%s: %s", type(error).__name__, error)
+    return error.exit_status if isinstance(error, JobrunnerError) else 1

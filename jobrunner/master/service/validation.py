@@ -1,0 +1,244 @@
+"""Checks what clients and workers send, before the leader proposes it.
+
+A decoded message has the right types, and its integers fit 64 bits. This module checks the rest: ranges, lengths, and
+how the stages of a job fit together.
+
+    request                     if a value is invalid
+    --------------------------  --------------------------------------------------------------------------------------
+    of a client, a registration The request is refused with a SpecError that names the field.
+    a worker's report           The attempt fails its job. A refusal would make the worker repeat the report for ever.
+    text that is only shown     The text is truncated.
+
+These checks are not part of the replicated state machine, so they can change without a new log level. For the same
+reason, `apply_entry` cannot rely on them: the log may have entries of older versions. See apply/state_machine.py.
+"""
+
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.errors import SpecError
+from jobrunner.master.state.commands import Kill
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import COMMIT_KINDS, merges_name
+from jobrunner.protocol.client import GetAttempts, KillJob, ListJobs, PutBlob, StageSpec, SubmitJob, SubmitWithBlobs
+from jobrunner.protocol.cluster import AddMaster, DrainWorker
+from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, TaskKind, Weights
+from jobrunner.protocol.worker import (
+    BlockOffer,
+    CommitTaskDone,
+    Ended,
+    Failed,
+    GetMapOutputs,
+    GetWinners,
+    MapDone,
+    OutputDone,
+    RegisterWorker,
+    Report,
+    WorkerHeartbeat,
+)
+from jobrunner.rpc.address import parse_host_port
+from jobrunner.spec.column_types import is_schema
+
+NAME_CHARS_MAX = 1_024  # Of a job, a user, a host, an address or a key.
+URL_CHARS_MAX = 8_192
+MESSAGE_CHARS_MAX = 4_000
+TRACEBACK_CHARS_MAX = 32_000
+STAGES_MAX = 1_000
+SLOTS_MAX = 65_536
+_ID_CHARS_MAX = 64
+_INT32_MAX, _INT64_MAX = (1 << 31) - 1, (1 << 63) - 1
+_JOB_ID = re.compile(r"j-[0-7][0-9a-hjkmnp-tv-z]{25}")
+_STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
+_MEMBER_ID = re.compile(r"[0-9a-f]{32}")
+
+_Output = TypeVar("_Output", MapDone, BlockOffer)
+
+
+def validate(message: msgspec.Struct) -> msgspec.Struct:
+    """Return the request as the leader may use it. Raises SpecError."""
+    check = _CHECKS.get(type(message))
+    return (check and check(message)) or message
+
+
+def _check_range(field: str, value: int, low: int, high: int) -> None:
+    if not low <= value <= high:
+        raise SpecError(f"{field}: found {value}, allowed: {low} to {high}")
+
+
+def _check_lengths(chars_max: int, texts: Mapping[str, str]) -> None:
+    for field, text in texts.items():
+        if len(text) > chars_max:
+            raise SpecError(f"{field}: found {len(text)} characters, allowed: at most {chars_max}")
+
+
+def _check_form(field: str, text: str, pattern: re.Pattern[str], allowed: str) -> None:
+    if not pattern.fullmatch(text):
+        raise SpecError(f"{field}: found {text[:100]!r}, allowed: {allowed}")
+
+
+def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
+    for name, amount in msgspec.structs.asdict(amounts).items():
+        _check_range(f"{field}.{name}", amount, 0, _INT64_MAX)
+
+
+# --- clients ---------------------------------------------------------------------------------------------------------
+
+
+def _check_job(job: SubmitJob) -> None:
+    _check_form("job", job.job, _JOB_ID, "j- and 26 characters")
+    _check_lengths(NAME_CHARS_MAX, {"name": job.name, "user": job.user, "queue": job.queue})
+    _check_lengths(URL_CHARS_MAX, {"output": job.output, "output.guard": job.guard})
+    _check_lengths(_ID_CHARS_MAX, {"plan": job.plan, "code": job.code})
+    _check_amounts("needs", job.needs)
+    _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
+    _check_stages(job)
+    for path in job.rules.inputs:
+        _check_lengths(URL_CHARS_MAX, {"input": path.url})
+
+
+def kills_of_invalid_jobs(state: MasterState) -> Iterator[Kill]:
+    """Yield a Kill for each job that an older version has accepted, although its stages cannot be scheduled."""
+    for id, job in state.active.items():
+        try:
+            _check_stages(job.submit)
+        except SpecError as error:
+            yield Kill(id, f"the job is invalid: {error}")
+
+
+def _check_stages(job: SubmitJob) -> None:
+    reserved = {*COMMIT_KINDS, *(merges_name(spec.name) for spec in job.stages)}
+    for position, spec in enumerate(job.stages):
+        _check_form("stage", spec.name, _STAGE_NAME, "up to 32 letters, digits, and _ . -")
+        if spec.name in reserved:
+            raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
+        _check_stage(spec, job.stages[position - 1] if position else None, is_last=spec is job.stages[-1])
+
+
+def _check_stage(spec: StageSpec, before: StageSpec | None, *, is_last: bool) -> None:
+    """Check that a stage continues a pipeline of maps and reduces, whose last stage writes the output."""
+    if spec.kind != TaskKind.MAP and (spec.kind != TaskKind.REDUCE or before is None):
+        raise SpecError(f"stage {spec.name}: found kind {spec.kind}, allowed: map, or reduce after another stage")
+    if spec.reads != (before.name if before else "") or spec.final != is_last:
+        raise SpecError(f"stage {spec.name}: each stage must read the one before it, and only the last one is final")
+    if before is not None and spec.kind == TaskKind.MAP and spec.tasks != before.tasks:
+        raise SpecError(f"stage {spec.name}: found {spec.tasks} tasks, allowed: {before.tasks}, as in {before.name}")
+    _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
+
+
+def _check_job_with_blobs(message: SubmitWithBlobs) -> None:
+    _check_job(message.job)
+    for name in message.blobs:
+        _check_lengths(_ID_CHARS_MAX, {"hash": name})
+
+
+def _check_piece(piece: PutBlob) -> None:
+    _check_lengths(_ID_CHARS_MAX, {"hash": piece.hash})
+    _check_range("offset", piece.offset, 0, piece.total - len(piece.data))
+
+
+def _check_master(master: AddMaster) -> None:
+    _check_range("master", master.id, 0, _INT32_MAX)
+    _check_form("member", master.member, _MEMBER_ID, "32 hexadecimal digits")
+    _check_lengths(NAME_CHARS_MAX, {"address": master.address})
+    _check_range("port of the address", parse_host_port(master.address, "address")[1], 1, 65_535)
+
+
+def _truncate_reason(message: KillJob | DrainWorker) -> KillJob | DrainWorker:
+    return replace(message, reason=message.reason[:MESSAGE_CHARS_MAX])
+
+
+# --- workers ---------------------------------------------------------------------------------------------------------
+
+
+def _check_worker(worker: RegisterWorker) -> None:
+    _check_range("worker", worker.name, 0, _INT32_MAX)
+    _check_range("pid", worker.pid, 0, _INT32_MAX)
+    _check_range("worker.slots", worker.slots, 1, SLOTS_MAX)
+    _check_amounts("capacity", worker.capacity)
+    _check_lengths(_ID_CHARS_MAX, {"directory": worker.directory, "process": worker.process})
+    _check_lengths(NAME_CHARS_MAX, {"address": worker.address, **msgspec.structs.asdict(worker.host)})
+
+
+def _without_invalid_load(beat: WorkerHeartbeat) -> WorkerHeartbeat | None:
+    """A heartbeat is never refused, because the worker would lose its session."""
+    if beat.load is None or all(0 <= number < math.inf for number in msgspec.structs.astuple(beat.load)):
+        return None
+    return replace(beat, load=None)
+
+
+def _check_report(report: Report) -> Report | None:
+    _check_range("session", report.session, 1, _INT64_MAX)
+    return replace(report, run_us=0) if report.run_us < 0 else None
+
+
+def validate_result(job: JobRecord | None, item: Ended) -> Ended:
+    """Return the end of an attempt as it may enter the log.
+
+    A repeated report must get the same verdict. So this depends only on the item and on what was submitted.
+    """
+    if isinstance(item, MapDone):
+        return without_invalid_weights(job, item)
+    if isinstance(item, CommitTaskDone):
+        return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
+    if isinstance(item, Failed):
+        place = item.place and replace(item.place, url=item.place.url[:URL_CHARS_MAX])
+        denials = tuple(replace(one, reason=one.reason[:NAME_CHARS_MAX]) for one in item.denials[: INPUT_PATHS_MAX + 1])
+        return replace(item, message=item.message[:MESSAGE_CHARS_MAX], traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
+                       record=item.record[:MESSAGE_CHARS_MAX], place=place, denials=denials)  # fmt: skip
+    try:
+        _check_files(item)
+    except SpecError as error:
+        return Failed(item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}")
+    return item
+
+
+def _check_files(item: OutputDone) -> None:
+    for file in item.files:
+        _check_range("records", file.records, 0, _INT64_MAX)
+        _check_range("bytes", file.bytes, 0, _INT64_MAX)
+        _check_lengths(NAME_CHARS_MAX, {"file": file.file, "output": file.output, "checksum": file.checksum})
+        if file.schema and not is_schema(file.schema):
+            raise SpecError(f"schema: found {file.schema[:100]!r}, allowed: the column types of keys and values")
+
+
+def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
+    """Drop the weights of a map output if they are invalid. They only help to balance the reduces."""
+    if item.weights is None:
+        return item
+    readers = [spec for spec in job.submit.stages if spec.reads == item.attempt.stage] if job is not None else []
+    # One more partition holds the bad records of a job that keeps them. Such a job is never split.
+    partitions = readers[0].tasks + (job.submit.split is None) if job is not None and readers else 0
+    return item if _are_valid(item.weights, partitions) else replace(item, weights=None)
+
+
+def _are_valid(weights: Weights, partitions: int) -> bool:
+    return (
+        len(weights.partitions) <= PARTITIONS_MAX
+        and len(weights.keys) <= KEYS_MAX
+        and all(0 <= one.partition < partitions and one.bytes >= 0 and one.rows >= 0 for one in weights.partitions)
+        and all(len(one.key) <= NAME_CHARS_MAX and one.rows >= 0 for one in weights.keys)
+    )
+
+
+# A check raises SpecError, or returns a replacement for the request, or None.
+_CHECKS: dict[type, Callable[[Any], msgspec.Struct | None]] = {
+    SubmitJob: _check_job,
+    SubmitWithBlobs: _check_job_with_blobs,
+    PutBlob: _check_piece,
+    KillJob: _truncate_reason,
+    DrainWorker: _truncate_reason,
+    AddMaster: _check_master,
+    ListJobs: lambda request: _check_lengths(NAME_CHARS_MAX, {"name": request.name}),
+    GetAttempts: lambda request: _check_lengths(NAME_CHARS_MAX, {"after": request.after}),
+    RegisterWorker: _check_worker,
+    WorkerHeartbeat: _without_invalid_load,
+    Report: _check_report,
+    GetMapOutputs: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
+    GetWinners: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
+}

@@ -1,0 +1,457 @@
+"""One job in the masters' state: its stages, counters and errors, and which tasks may run now."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice
+
+import msgspec
+
+from jobrunner.ids import AttemptId, SessionId, StageName
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.state.job_lifecycle import (
+    NEEDS_LOCK,
+    JobEvent,
+    JobPhase,
+    commit_task_due,
+    is_cleaned_up,
+    is_ended,
+    next_phase,
+    public_state,
+)
+from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState, merges_name, reduces_name
+from jobrunner.protocol.client import (
+    NO_TASK,
+    AttemptInfo,
+    JobError,
+    JobState,
+    OutputTotals,
+    StageSpec,
+    StoryEvent,
+    SubmitJob,
+)
+from jobrunner.protocol.values import OutputFile, Share, TaskKind
+from jobrunner.protocol.worker import Denial
+from jobrunner.spec.file_counts import too_many_bad_records
+
+# --- exclusions ------------------------------------------------------------------------------------------------------
+# The workers that must not run some tasks of one job. This is data: apply/access.py has the rules that change it.
+#
+# A task needs paths, and may need the network:
+#
+#     task                            paths                       network
+#     map that reads the job's input  the inputs of its split
+#     task that reads map output                                  reaches all workers that store map output
+#     task that stores map output                                 is reachable
+#     final task, commit task         the output
+#
+# A path that no worker has confirmed counts as needed by every task. So no work starts on a job that cannot finish.
+
+LISTED_MAX = 100  # Workers in a status, and workers that a job remembers after its end or after their loss.
+SOURCES_MAX = 16  # A worker that cannot reach more workers than this is cut off, whichever they are.
+
+
+class Requirement(msgspec.Struct, frozen=True):
+    """What a task needs of its worker. `paths` is a bit mask (see OUTPUT_PATH)."""
+
+    paths: int
+    fetches: bool = False
+    serves: bool = False
+
+
+class DeniedWorker(msgspec.Struct, array_like=True):
+    """A worker with the paths that it cannot access, and the attempt that has last reported one."""
+
+    session: WorkerSession
+    attempt: AttemptId
+    denials: dict[int, Denial] = {}
+    paths: int = 0  # The keys of `denials` as a bit mask.
+    may_retry: bool = False  # The worker gets tasks again, and checks the paths before them.
+
+
+class CutOffWorker(msgspec.Struct, array_like=True):
+    """A worker with the workers whose map output it could not fetch."""
+
+    session: WorkerSession
+    sources: list[WorkerSession] = []
+
+
+class Exclusions(msgspec.Struct, array_like=True):
+    """While the job is active, `denied`, `cut_off` and `unreachable` have only live sessions."""
+
+    denied: dict[SessionId, DeniedWorker] = {}
+    confirmed: int = 0  # Paths that a worker in `denied` could access.
+    # Directories of workers that the job has lost, with the paths that they could not access. They may come back.
+    absent: dict[str, int] = {}
+    cut_off: dict[SessionId, CutOffWorker] = {}
+    unreachable: list[SessionId] = []  # Sources in `cut_off` that store no map output, so their readers can go on.
+    network_retries: int = 0
+
+    @property
+    def has_any(self) -> bool:
+        return bool(self.denied or self.cut_off)
+
+    def allows(self, session: SessionId, needed: Requirement, *, with_retries: bool = True) -> bool:
+        """Return whether a worker may run a task. `with_retries`: also if it has to check its paths again first."""
+        worker = self.denied.get(session)
+        if worker is not None and worker.paths & needed.paths and not (with_retries and worker.may_retry):
+            return False
+        if needed.serves and session in self.unreachable:
+            return False
+        reader = self.cut_off.get(session) if needed.fetches else None
+        if reader is None:
+            return True
+        return len(reader.sources) <= SOURCES_MAX and all(source.id in self.unreachable for source in reader.sources)
+
+    def barred(self, needed: Requirement) -> set[SessionId]:
+        """Return the workers that must not get a task now."""
+        return {id for id in (*self.denied, *self.cut_off, *self.unreachable) if not self.allows(id, needed)}
+
+    def trimmed(self) -> "Exclusions":
+        """Return what the status of an ended job shows."""
+        denied, cut_off = dict(islice(self.denied.items(), LISTED_MAX)), dict(islice(self.cut_off.items(), LISTED_MAX))
+        sources = {source.id for reader in cut_off.values() for source in reader.sources}
+        return Exclusions(denied, cut_off=cut_off, unreachable=[id for id in self.unreachable if id in sources])
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+CAUSE_CHARS_MAX = 500
+ALONE_AFTER_LOSSES = 2
+KILL_ERROR = "killed"  # The kind of the JobError that tells why a job was killed.
+
+
+class SavedStoryLog(msgspec.Struct, frozen=True, array_like=True):
+    """A StoryLog in a snapshot."""
+
+    ordinary: list[StoryEvent]
+    notable: list[StoryEvent]
+    count: int
+
+
+class StoryLog(msgspec.Struct):
+    ordinary: list[StoryEvent] = msgspec.field(default_factory=list)
+    notable: list[StoryEvent] = msgspec.field(default_factory=list)
+    count: int = 0  # Events ever added.
+
+    def add(self, at_ms: int, what: str, *, cause: str = "", worker: str = "", kept_max: int) -> None:
+        """Add an event of the job."""
+        event = StoryEvent(self._next_number(), at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
+        _append(self.notable, event, kept_max)
+
+    def add_of_attempt(
+        self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = "", kept_max: int
+    ) -> None:
+        """Add an event of an attempt. An event with a cause is notable."""
+        event = StoryEvent(
+            self._next_number(), at_ms, what, attempt.stage, attempt.partition, attempt.attempt, worker,
+            cause[:CAUSE_CHARS_MAX],
+        )  # fmt: skip
+        _append(self.notable if cause else self.ordinary, event, kept_max)
+
+    def add_of_task(self, stage: StageName, partition: int, at_ms: int, what: str, *, kept_max: int) -> None:
+        """Add an event of a task that no attempt has caused."""
+        event = StoryEvent(self._next_number(), at_ms, what, stage, partition, NO_TASK)
+        _append(self.ordinary, event, kept_max)
+
+    def events(self) -> list[StoryEvent]:
+        """Return the events that are left, in order."""
+        return sorted((*self.ordinary, *self.notable), key=lambda event: event.number)
+
+    @property
+    def dropped(self) -> int:
+        """Number of events that the lists have lost."""
+        return self.count - len(self.ordinary) - len(self.notable)
+
+    @property
+    def latest_ms(self) -> int:
+        """Time of the latest event that has changed what runs."""
+        events = (next((event for event in reversed(events) if not event.what.startswith("priority")), None)
+                  for events in (self.ordinary, self.notable))  # fmt: skip
+        return max((event.at_ms for event in events if event is not None), default=0)
+
+    def _next_number(self) -> int:
+        self.count += 1
+        return self.count
+
+
+def _append(events: list[StoryEvent], event: StoryEvent, kept_max: int) -> None:
+    if len(events) >= kept_max:
+        del events[kept_max // 2]
+    events.append(event)
+
+
+_COMMIT_SPECS = [StageSpec(StageName(kind.value), kind, 1, final=False) for kind in TaskKind if kind in COMMIT_KINDS]
+
+
+def _commit_stages() -> dict[StageName, Stage]:
+    return {spec.name: Stage(spec) for spec in _COMMIT_SPECS}
+
+
+class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
+    """A worker that was lost without notice while it ran a task."""
+
+    directory: str
+    worker: str  # Its name for people.
+
+
+TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
+
+
+class JobRecord(msgspec.Struct):
+    """`stages` run the user's functions. Each of `commit_stages` has one task, which works on the output directory."""
+
+    submit: SubmitJob
+    phase: JobPhase = JobPhase.QUEUED
+    stages: dict[StageName, Stage] = msgspec.field(default_factory=dict)  # A stage comes after the one that it reads.
+    commit_stages: dict[StageName, Stage] = msgspec.field(default_factory=_commit_stages)
+    counters: dict[str, int] = msgspec.field(default_factory=dict)
+    error: JobError | None = None
+    finished_ms: int | None = None
+    cleanup_error: str = ""  # Why clean-up was given up.
+    unsuccessful: list[AttemptInfo] = msgspec.field(default_factory=list)  # Attempts that ended without a result.
+    workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
+    version: int = 0
+    story: StoryLog = msgspec.field(default_factory=StoryLog)
+    schema: str = ""  # The narrowest schema that holds the values of all sealed tables. "" without tables.
+    has_mixed_schemas: bool = False  # Some sealed table has another schema than `schema`.
+    is_counted: bool = False  # Every partition was sealed once: counters of rewritten partitions do not count.
+    submitted_ms: int = 0  # By the masters' clock. `submit` has the time of the client's.
+    unsuccessful_count: int = 0  # Attempts ever added to `unsuccessful`.
+    written: OutputTotals = OutputTotals()  # Of all sealed partitions.
+    lacks_lock: bool = False  # The job has a guard, and no lock there now. See apply/external_locks.py.
+    exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
+    # Unfinished tasks that were assigned to a worker when it was lost. The list is empty if they only waited there.
+    losses: TaskLosses = msgspec.field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if not self.stages:
+            self.stages = {spec.name: Stage(spec) for spec in self.submit.stages}
+
+    @property
+    def state(self) -> JobState:
+        """The state that `status` shows."""
+        return public_state(self.phase)
+
+    @property
+    def ended(self) -> bool:
+        return is_ended(self.phase)
+
+    @property
+    def cleaned_up(self) -> bool:
+        return is_cleaned_up(self.phase)
+
+    @property
+    def first_stage(self) -> Stage:
+        """The maps that read the job's input."""
+        return next(iter(self.stages.values()))
+
+    @property
+    def awaits_first_task(self) -> bool:
+        """Return whether the job is set up and none of its tasks was ever assigned."""
+        return self.phase == JobPhase.RUNNING and not self.first_stage.started
+
+    @property
+    def running_count(self) -> int:
+        """Number of attempts that run or wait at a worker, without commit tasks."""
+        return sum(len(stage.running) + len(stage.extra) for stage in self.stages.values())
+
+    @property
+    def has_host_records(self) -> bool:
+        return bool(self.losses) or self.exclusions != Exclusions()
+
+    def losses_of(self, stage: Stage, partition: int) -> Sequence[WorkerLoss]:
+        return self.losses.get(stage.spec.name, {}).get(partition, ())
+
+    def runs_alone(self, stage: Stage, partition: int) -> bool:
+        """Return whether a task gets a whole worker, so that the next loss shows whether the task causes it."""
+        losses = len(self.losses_of(stage, partition)) if self.losses else 0
+        return losses > 0 and losses >= min(ALONE_AFTER_LOSSES, self.submit.rules.losses_max - 1)
+
+    def move(self, event: JobEvent) -> bool:
+        """Change the phase. Return whether it is another one now. Raises Refused, ImpossibleEvent."""
+        before, self.phase = self.phase, next_phase(self.phase, event)
+        return self.phase != before
+
+    # --- stages and who reads whose output ---------------------------------------------------------------------------
+
+    def stage(self, name: StageName) -> Stage | None:
+        return self.stages.get(name) or self.commit_stages.get(name)
+
+    def all_stages(self) -> Iterator[Stage]:
+        yield from self.stages.values()
+        yield from self.commit_stages.values()
+
+    def final_stages(self) -> list[Stage]:
+        return [stage for stage in self.stages.values() if stage.spec.final]
+
+    def all_sealed(self) -> bool:
+        return all(stage.complete for stage in self.final_stages())
+
+    @property
+    def may_commit(self) -> bool:
+        return self.all_sealed() and not self.lacks_lock
+
+    def readers(self, name: StageName) -> list[Stage]:
+        """Return the stages that read this stage's output. Merges and reduces both read the map output."""
+        reduces = self.reduces_of(name)
+        return [reduces] if reduces else [stage for stage in self.stages.values() if stage.spec.reads == name]
+
+    def dependents(self, name: StageName) -> list[Stage]:
+        """Return the stages whose output depends on this stage's output: its readers, their readers, and so on."""
+        depends = {name: None}
+        for other, stage in self.stages.items():
+            if stage.spec.reads in depends:
+                depends[other] = None
+        return [self.stages[other] for other in depends if other != name]
+
+    def reduces_of(self, merges: StageName) -> Stage | None:
+        """Return the reduce stage that reads a merge stage, or None if the stage is no merge stage."""
+        stage = self.stages.get(merges)
+        return self.stages[reduces_name(merges)] if stage and stage.spec.kind == TaskKind.MERGE else None
+
+    def output_needed(self, name: StageName) -> bool:
+        """Return whether a task that is not done may still read this stage's output."""
+        reduces = self.reduces_of(name)
+        if reduces is not None:
+            return any(reduces.state_of(partition) != TaskState.DONE for partition in reduces.splits)
+        return any(not stage.complete for stage in self.readers(name) if stage.spec.kind != TaskKind.MERGE)
+
+    def needed_outputs(self, name: StageName, partitions: Iterable[int]) -> list[int]:
+        """Select, from these partitions of a stage, those whose output a task that is not done may still read."""
+        if not self.output_needed(name):
+            return []
+        readers = [stage for stage in self.readers(name) if stage.reads_same_partition]
+        return [p for p in partitions if all(stage.state_of(p) != TaskState.DONE for stage in readers)]
+
+    def input_lost(self, stage: Stage, partition: int) -> bool:
+        """Return whether output that this task reads is lost and being made again."""
+        source = self.source(stage, partition)
+        if source is None:
+            return False
+        return source.state_of(partition) != TaskState.DONE if stage.reads_same_partition else not source.complete
+
+    def source(self, stage: Stage, partition: int) -> Stage | None:
+        """Return the stage whose output a task reads, or None if the task reads the job's input."""
+        if partition in stage.splits:
+            return self.stages[merges_name(stage.spec.name)]
+        return self.stages[stage.spec.reads] if stage.spec.reads else None
+
+    def share(self, stage: Stage, partition: int) -> Share | None:
+        """Return what a task reads of its source, or None for the usual share: its own partition of every output."""
+        if partition in stage.splits:
+            first, merges = stage.splits[partition]
+            return Share(0, first, first + merges)
+        if stage.reads_same_partition:
+            return Share(0, partition, partition + 1)
+        reduces = self.reduces_of(stage.spec.name)
+        if reduces is None:
+            return None
+        split, position, merges = reduces.split_of(partition)
+        maps = self.stages[stage.spec.reads].spec.tasks
+        return Share(split, maps * position // merges, maps * (position + 1) // merges)
+
+    def split_skewed(self, maps: Stage) -> None:
+        """Add merge stages for the skewed partitions of a complete map stage.
+
+        Reduces that have begun are not split, because they read the map output.
+        """
+        rule, sizes = self.submit.split, maps.sizes
+        if rule is None or sizes is None:
+            return
+        for reduces in list(self.stages.values()):
+            if reduces.spec.reads != maps.spec.name or reduces.spec.kind != TaskKind.REDUCE or reduces.started:
+                continue
+            name = merges_name(reduces.spec.name)
+            splits = sizes.splits(rule, partitions=reduces.spec.tasks, maps=maps.spec.tasks)
+            if not splits or name in self.stages:
+                continue
+            reduces.splits = splits
+            count = sum(merges for _, merges in splits.values())
+            merges = Stage(StageSpec(name, TaskKind.MERGE, count, final=False, reads=maps.spec.name))
+            before = list(self.stages.items())
+            self.stages.clear()
+            for other, stage in before:
+                if stage is reduces:  # Merges come first, because the reduces wait for them.
+                    self.stages[name] = merges
+                self.stages[other] = stage
+
+    # --- tasks to assign ---------------------------------------------------------------------------------------------
+
+    def inputs_complete(self, stage: Stage) -> bool:
+        """Return whether all output that a stage reads is there. Before that, none of its tasks is assigned."""
+        return not stage.spec.reads or self.stages[stage.spec.reads].complete
+
+    def held_back(self, stage: Stage) -> Collection[int]:
+        """Return the partitions of a stage that are split and still wait for their merges."""
+        return stage.splits if stage.splits and not self.stages[merges_name(stage.spec.name)].complete else ()
+
+    def open_stages(self) -> list[Stage]:
+        """Return the stages with tasks to assign now, maps before reduces. A commit task that is due comes alone."""
+        due = commit_task_due(self.phase)
+        if due is not None:
+            if self.lacks_lock and due in NEEDS_LOCK:
+                return []
+            stage = self.commit_stages[StageName(due.value)]
+            return [stage] if stage.open_count else []
+        if self.phase != JobPhase.RUNNING:
+            return []
+        return [stage for stage in self.stages.values() if self.inputs_complete(stage) and self.assignable(stage) > 0]
+
+    def assignable(self, stage: Stage) -> int:
+        """Count the tasks that could be assigned now, in a stage whose inputs are complete."""
+        held = self.held_back(stage)
+        return stage.open_count - sum(stage.state_of(partition) == TaskState.OPEN for partition in held)
+
+    def next_tasks(self, stage: Stage, count: int) -> list[int]:
+        """Return up to `count` tasks to start next. The largest partitions come first, as far as sizes are known."""
+        held = self.held_back(stage)
+        maps = self.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
+        if maps is None or maps.sizes is None or count <= 0:
+            return stage.next_open(count, held)
+        known = (p for p in maps.sizes.largest() if 0 <= p < stage.spec.tasks and p not in held)
+        large = [p for p in known if stage.state_of(p) == TaskState.OPEN][:count]
+        return large + stage.next_open(count - len(large), {*held, *large})
+
+    # --- counters, errors and history --------------------------------------------------------------------------------
+
+    def add_counters(self, counters: dict[str, int]) -> None:
+        for name, amount in counters.items():
+            self.counters[name] = self.counters.get(name, 0) + amount
+
+    def add_written(self, files: Iterable[OutputFile], sign: int = 1) -> None:
+        """Count the files of a sealed partition. `sign` -1: it is sealed no longer."""
+        total = self.written
+        for file in files:
+            total = OutputTotals(
+                total.files + sign, total.records + sign * file.records, total.bytes + sign * file.bytes
+            )
+        self.written = total
+
+    def bad_records_error(self) -> str:
+        """Return the error message if the job has left out more records than it may, else ""."""
+        return too_many_bad_records(self.counters, self.submit.bad_records_max)
+
+    def reason(self) -> str:
+        """Explain the phase that the job has just reached, or return "" if the phase explains itself."""
+        if self.error is None or self.cleaned_up:
+            return self.cleanup_error
+        source = self.error.attempt or self.error.task
+        return f"{source}: {self.error.message}" if self.error.task else self.error.message
+
+    def add_unsuccessful(self, info: AttemptInfo) -> None:
+        """Remember an attempt. Too many lose their middle, because the first and the latest tell most."""
+        self.unsuccessful_count += 1
+        kept_max = self.submit.attempts_kept_max
+        if len(self.unsuccessful) >= kept_max:
+            del self.unsuccessful[kept_max // 2]
+        self.unsuccessful.append(info)
+
+    def add_event(self, at_ms: int, what: str, *, cause: str = "", worker: str = "") -> None:
+        """Add what happened to the job to its story."""
+        self.story.add(at_ms, what, cause=cause, worker=worker, kept_max=self.submit.attempts_kept_max)
+
+    def add_attempt_event(
+        self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = ""
+    ) -> None:
+        """Add what happened to an attempt to the job's story."""
+        kept_max = self.submit.attempts_kept_max
+        self.story.add_of_attempt(attempt, at_ms, what, worker=worker, cause=cause, kept_max=kept_max)

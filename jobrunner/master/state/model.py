@@ -1,0 +1,556 @@
+"""The replicated state: all that every master knows about jobs, workers, locks and blobs.
+
+Only `state_machine.apply_entry` changes it. The state must follow from the log alone, so nothing here depends on a
+clock, random numbers or the order of a set. What only the leader knows, such as leases, is in leader/controller.py.
+"""
+
+import hashlib
+from collections import OrderedDict
+from collections.abc import Hashable, Iterable, Mapping
+from heapq import nlargest
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from jobrunner.errors import Refused, UnknownJob
+from jobrunner.external_locks.table import GuardTable
+from jobrunner.ids import Epoch, Hash, JobId, SessionId
+from jobrunner.locks.service import LockService
+from jobrunner.locks.sessions import SessionTable
+from jobrunner.locks.table import LockTable
+from jobrunner.master.state.commands import HOSTS_LEVEL
+from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.resources import WorkerShape
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent
+from jobrunner.notifications.outbox import NoticeOutbox
+from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
+from jobrunner.protocol.locks import OUTPUT_PREFIX
+from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
+from jobrunner.protocol.worker import FOLLOWERS_MAX
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.locations import SplitLocations
+
+# --- chronicle -------------------------------------------------------------------------------------------------------
+# What happened to workers and masters: who came, who was lost and why, and who led.
+#
+# It is a part of the replicated state, so any master can tell it, and a new leader knows what the old one saw.
+
+KEPT_MAX = 1_000
+_CAUSE_CHARS_MAX = 500
+
+
+class EventLog(msgspec.Struct):
+    """The latest events of the cluster."""
+
+    events: list[ClusterEvent] = msgspec.field(default_factory=list)
+    count: int = 0  # Events ever added.
+
+    def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
+        self.count += 1
+        if len(self.events) >= KEPT_MAX:
+            del self.events[0]
+        self.events.append(ClusterEvent(self.count, at_ms, who, what, cause[:_CAUSE_CHARS_MAX]))
+
+    def losses(self) -> dict[str, str]:
+        """Return why each worker was lost the last time, by its name for people."""
+        return {event.who: event.cause for event in self.events if event.what == "lost"}
+
+
+# --- totals ----------------------------------------------------------------------------------------------------------
+# Totals of jobs and attempts, for metrics. A part of the replicated state.
+#
+# Jobs are forgotten, but a counter must never fall, also when another master leads. So the attempts of a job are added
+# here when it is cleaned up. Before that, they are in the job.
+
+NAMES_MAX = 1_000  # Names of jobs. Those that have not ended for longest are forgotten.
+
+
+class AttemptTotals(msgspec.Struct, array_like=True):
+    """Attempts of one kind."""
+
+    ends: dict[str, int] = {}  # Number by EndCause.
+    run_times: list[int] = []  # Number of successful attempts by run time, as in StageStatus.
+    run_ms: int = 0  # Sum of these run times.
+
+
+class NameTotals(msgspec.Struct, array_like=True):
+    """Jobs of one name that ended in one state."""
+
+    count: int = 0
+    ended_ms: int = 0  # When the last one ended.
+    ran_ms: int = 0  # How long it took from its submission.
+
+
+class EndedTotals(msgspec.Struct, array_like=True):
+    attempts: dict[str, AttemptTotals] = {}  # By TaskKind.
+    names: dict[str, dict[JobState, NameTotals]] = {}  # The name that ended last comes last.
+
+    def add_end(self, job: JobRecord, at_ms: int) -> None:
+        """Count a job that has just ended."""
+        states = self.names.pop(job.submit.name, {})
+        before = states.get(job.state, NameTotals())
+        states[job.state] = NameTotals(before.count + 1, at_ms, max(0, at_ms - job.submitted_ms))
+        self.names[job.submit.name] = states
+        if len(self.names) > NAMES_MAX:
+            del self.names[next(iter(self.names))]
+
+    def add_attempts(self, job: JobRecord) -> None:
+        """Count the attempts of a job that does not change any more, or add them to a copy that is shown."""
+        for stage in job.all_stages():
+            if not stage.started:
+                continue
+            total = self.attempts.setdefault(stage.spec.kind, AttemptTotals())
+            for cause, count in stage.ends.items():
+                total.ends[cause] = total.ends.get(cause, 0) + count
+            if stage.run_times:
+                total.run_times = total.run_times or [0] * len(stage.run_times)
+                total.run_times = [a + b for a, b in zip(total.run_times, stage.run_times, strict=True)]
+                total.run_ms += stage.run_ms
+
+    def copy(self) -> "EndedTotals":
+        """Return totals that can be added to and read in another thread."""
+        attempts = {
+            kind: AttemptTotals(dict(one.ends), list(one.run_times), one.run_ms) for kind, one in self.attempts.items()
+        }
+        return EndedTotals(attempts, {name: dict(states) for name, states in self.names.items()})
+
+
+# --- state -----------------------------------------------------------------------------------------------------------
+
+_Key = TypeVar("_Key", bound=Hashable)
+LARGEST_MAX = 3
+Line = tuple[str, str, Priority]  # Queue, user and priority of jobs that wait for their set-up.
+
+
+class SlotCounts:
+    """Number of slots that each queue, user and job has now. Who has none is not listed."""
+
+    def __init__(self) -> None:
+        self.queues: dict[str, int] = {}
+        self.users: dict[tuple[str, str], int] = {}  # By queue and user.
+        self.jobs: dict[JobId, int] = {}
+        self._largest: dict[str, list[JobId]] = {}
+
+    def largest(self, records: Mapping[JobId, JobRecord], queue: str = "") -> list[JobId]:
+        """Return up to LARGEST_MAX jobs of one queue or of all queues, those with the most slots first."""
+        if queue not in self._largest:  # Many jobs may wait behind them, and each answer about one of those names them.
+            jobs = (id for id in self.jobs if not queue or records[id].submit.queue == queue)
+            self._largest[queue] = nlargest(LARGEST_MAX, jobs, key=lambda id: (self.jobs[id], id))
+        return self._largest[queue]
+
+    def add(self, submit: SubmitJob, slots: int) -> None:
+        queue, user = submit.queue, (submit.queue, submit.user)
+        self.queues[queue] = self.queues.get(queue, 0) + slots
+        self.users[user] = self.users.get(user, 0) + slots
+        self.jobs[submit.job] = self.jobs.get(submit.job, 0) + slots
+        self._largest.clear()
+
+    def remove(self, submit: SubmitJob, slots: int) -> None:
+        _decrease(self.queues, submit.queue, slots)
+        _decrease(self.users, (submit.queue, submit.user), slots)
+        _decrease(self.jobs, submit.job, slots)
+        self._largest.clear()
+
+
+def _decrease(counts: dict[_Key, int], key: _Key, slots: int) -> None:
+    if counts[key] == slots:
+        del counts[key]
+    else:
+        counts[key] -= slots
+
+
+class AssignmentIndex:
+    """`by_session` has every live session. The other indexes have only sessions with something to list.
+
+    A worker starts attempts in the order of their assignment. So the first of them have its slots, and the others wait:
+    also those that would fit, so that an attempt that needs several slots gets them. Commit tasks need no slot.
+    """
+
+    def __init__(self) -> None:
+        self.slots = SlotCounts()
+        self._shape_of: dict[SessionId, WorkerShape] = {}
+        self._free: dict[SessionId, int] = {}  # Slots that no attempt has.
+        self.slots_total = 0  # Of all live workers.
+        self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape.
+        self.gpus: dict[SessionId, int] = {}  # GPUs of all attempts.
+        self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Attempts without a slot, by token.
+        self.set_ups: dict[JobId, None] = {}  # Jobs whose set-up is assigned.
+        self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in the order of assignment.
+        self.by_token: dict[int, AssignedAttempt] = {}
+        self.tasks: dict[SessionId, int] = {}  # Slots that all attempts need, also those that wait, but no followers.
+        # Cleaned-up jobs whose data the worker may still have.
+        self.forgettable: dict[SessionId, dict[JobId, None]] = {}
+        # Sessions that the controller must look at in its next tick. The tick clears them.
+        self.changed: dict[SessionId, None] = {}
+        self.sessions_version = 0  # Changes whenever a session begins or ends.
+
+    def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
+        self.by_session[session] = {}
+        shape = self._shape_of[session] = slots, capacity
+        self.shapes[shape] = self.shapes.get(shape, 0) + 1
+        self._free[session] = slots
+        self.slots_total += slots
+        self.tasks[session] = 0
+        self.changed[session] = None
+        self.sessions_version += 1
+
+    def end_session(self, session: SessionId) -> None:
+        """Remove a session. Its attempts must have been removed before."""
+        self.by_session.pop(session, None)
+        self.tasks.pop(session, None)
+        self._free.pop(session, None)
+        self.gpus.pop(session, None)
+        if shape := self._shape_of.pop(session, None):
+            self.slots_total -= shape[0]
+            _decrease(self.shapes, shape, 1)
+        self.waiting.pop(session, None)
+        self.forgettable.pop(session, None)
+        self.changed.pop(session, None)
+        self.sessions_version += 1
+
+    def add(self, running: AssignedAttempt, submit: SubmitJob) -> None:
+        """Add an attempt of the job that was submitted by `submit`."""
+        session = running.session
+        self.by_session[session][running.token] = running
+        self.by_token[running.token] = running
+        self.changed[session] = None
+        if running.kind in COMMIT_KINDS:
+            if running.kind == TaskKind.SETUP:
+                self.set_ups[submit.job] = None
+        elif not self.follows(running):
+            self._take_slots(running, submit)
+
+    def _take_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
+        session, slots = running.session, running.size.slots
+        self.tasks[session] += slots
+        if running.size.gpus:
+            self.gpus[session] = self.gpus.get(session, 0) + running.size.gpus
+        if slots > self._free[session] or self.waiting.get(session):
+            waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
+            waiting[running.token] = submit
+            if running.after:  # It comes next, as the attempt before it had its turn.
+                waiting.move_to_end(running.token, last=False)
+        else:
+            self._free[session] -= slots
+            self.slots.add(submit, slots)
+
+    def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
+        """Remove an attempt that has ended. Its session may have ended before."""
+        session, has_followed, followers = running.session, self.follows(running), self.followers(running)
+        self.by_token.pop(running.token, None)
+        if running.kind == TaskKind.SETUP:
+            self.set_ups.pop(submit.job, None)
+        if self.by_session.get(session, {}).pop(running.token, None) is None:
+            return
+        self.changed[session] = None
+        for follower in followers:
+            if follower.kind not in COMMIT_KINDS:
+                self._take_slots(follower, submit)
+        waiting = self.waiting.get(session)
+        if running.kind not in COMMIT_KINDS and not has_followed:
+            slots = running.size.slots
+            self.tasks[session] -= slots
+            if running.size.gpus:
+                _decrease(self.gpus, session, running.size.gpus)
+            had_slots = not waiting or waiting.pop(running.token, None) is None
+            if had_slots and not (waiting and self._pass_on(waiting, submit, slots)):
+                self._free[session] += slots
+                self.slots.remove(submit, slots)
+        while waiting and (free := self._free[session]):
+            slots = self.by_token[next(iter(waiting))].size.slots
+            if slots > free:
+                break
+            _, heir = waiting.popitem(last=False)
+            self._free[session] -= slots
+            self.slots.add(heir, slots)
+
+    def _pass_on(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
+        """Give slots to the next attempt if it has the same job and size: then no count changes. Else return False."""
+        token = next(iter(waiting))
+        if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
+            return False
+        del waiting[token]
+        return True
+
+    def shape_of(self, session: SessionId) -> WorkerShape:
+        return self._shape_of[session]
+
+    def follows(self, running: AssignedAttempt) -> bool:
+        """Return whether an attempt waits for the result of another one."""
+        return running.after in self.by_token
+
+    def followers(self, running: AssignedAttempt) -> list[AssignedAttempt]:
+        """Return the attempts that wait for the result of this one. Their tokens come right after its own."""
+        if running.attempt.partition:
+            return []  # Only the single task of a stage in a chain has followers.
+        next_ones = (self.by_token.get(running.token + distance) for distance in range(1, FOLLOWERS_MAX + 1))
+        return [one for one in next_ones if one is not None and one.after == running.token]
+
+    def mark_changed(self, sessions: Iterable[SessionId]) -> None:
+        """Let the controller look at these sessions in its next tick."""
+        self.changed |= {session: None for session in sessions if session in self.by_session}
+
+    def job_cleaned_up(self, job: JobId, workers_used: Iterable[SessionId]) -> None:
+        """Let the controller tell these workers to delete the data of a job."""
+        for session in workers_used:
+            if session in self.by_session:
+                self.forgettable.setdefault(session, {})[job] = None
+                self.changed[session] = None
+
+    def job_forgotten(self, job: JobId, workers_used: Iterable[SessionId]) -> None:
+        for session in workers_used:
+            self.forgettable.get(session, {}).pop(job, None)
+
+
+class BlobTable:
+    """Blobs by sha256. A blob can be used when all its pieces are there and the hash is right."""
+
+    def __init__(self) -> None:
+        self._whole: dict[Hash, bytes] = {}
+        self._partial: dict[Hash, bytearray] = {}
+        self._locations: dict[Hash, SplitLocations] = {}  # Blobs that were decoded. Not part of the state.
+
+    def get(self, hash: Hash) -> bytes | None:
+        return self._whole.get(hash)
+
+    def has(self, hash: Hash) -> bool:
+        return hash in self._whole
+
+    def names(self) -> list[Hash]:
+        """Return complete and partial blobs, oldest first."""
+        return [*self._whole, *self._partial]
+
+    def put(self, hash: Hash, offset: int, total: int, data: bytes) -> bool:
+        """Add a piece and return whether the blob is complete. Pieces must come in order, but may be repeated.
+
+        Raises Refused for a gap between pieces, or if the complete blob has another hash.
+        """
+        if hash in self._whole:
+            return True
+        partial = self._partial.setdefault(hash, bytearray())
+        if offset > len(partial):
+            raise Refused(f"blob {hash[:12]}: piece at {offset}, but only {len(partial)} bytes are here")
+        if offset + len(data) > len(partial):
+            partial[offset:] = data
+        if len(partial) < total:
+            return False
+        del self._partial[hash]
+        if len(partial) != total or hashlib.sha256(partial).hexdigest() != hash:
+            raise Refused(f"blob {hash[:12]}: the pieces do not have the hash they are named by")
+        self._whole[hash] = bytes(partial)
+        return True
+
+    def locations(self, hash: Hash) -> "SplitLocations":
+        """Return the content of a complete blob with locations of splits. Raises Refused if it holds none."""
+        if hash not in self._locations:
+            from jobrunner.protocol.locations import decode_locations  # A cluster on one host never needs it.
+
+            self._locations[hash] = decode_locations(self._whole[hash])
+        return self._locations[hash]
+
+    def whole(self) -> dict[Hash, bytes]:
+        return dict(self._whole)
+
+    def partial(self) -> dict[Hash, bytes]:
+        """Return the pieces so far of blobs that are not complete."""
+        return {hash: bytes(data) for hash, data in self._partial.items()}
+
+    def restore(self, whole: dict[Hash, bytes], partial: dict[Hash, bytes]) -> None:
+        """Replace all blobs."""
+        self._whole = dict(whole)
+        self._partial = {hash: bytearray(data) for hash, data in partial.items()}
+
+    def drop(self, hash: Hash) -> None:
+        self._whole.pop(hash, None)
+        self._partial.pop(hash, None)
+        self._locations.pop(hash, None)
+
+
+def line_of(job: JobRecord) -> Line:
+    """Return the line in which a job waits for its set-up."""
+    return job.submit.queue, job.submit.user, job.submit.priority
+
+
+class MasterState:
+    """The data, and the changes that touch several parts of it at once."""
+
+    def __init__(self) -> None:
+        self.level = 1
+        self.epoch = Epoch(0)  # The highest epoch of any entry applied.
+        self.at_ms = 0  # Time of the entry that is being applied. Not part of the state.
+        self.jobs: dict[JobId, JobRecord] = {}
+        self.active: dict[JobId, JobRecord] = {}  # Jobs that are not cleaned up, in the order of submission.
+        self.queued: dict[JobId, JobRecord] = {}  # The part of `active` that is not set up yet.
+        self.lines: dict[Line, dict[JobId, JobRecord]] = {}  # The same jobs by queue, user and priority.
+        self.begun: dict[JobId, JobRecord] = {}  # The rest of `active`.
+        self.sessions = SessionTable()
+        self.locks = LockTable()
+        self.service = LockService(self.locks.next_token)
+        self.blobs = BlobTable()
+        self.assigned = AssignmentIndex()
+        self.outbox = NoticeOutbox()
+        self.guards = GuardTable()
+        self.totals = EndedTotals()
+        self.ended_counts: dict[str, int] = {}  # Number of jobs by final state. Forgotten jobs still count.
+        self.chronicle = EventLog()
+
+    def job(self, id: JobId) -> JobRecord:
+        """Raises UnknownJob."""
+        if id not in self.jobs:
+            raise UnknownJob(f"no job {id}", job=id)
+        return self.jobs[id]
+
+    @property
+    def attempts(self) -> dict[SessionId, dict[int, AssignedAttempt]]:
+        """Assigned attempts of each live session, by token."""
+        return self.assigned.by_session
+
+    def blobs_in_use(self) -> set[str]:
+        return {hash for job in self.active.values() for hash in job.submit.blobs}
+
+    def address_of(self, id: SessionId) -> str:
+        """Return the address of a live worker, else ""."""
+        session = self.sessions.live.get(id)
+        return session.address if session is not None else ""
+
+    def describe_worker(self, id: SessionId) -> str:
+        """Name a live worker for people. Return "" if the session has ended."""
+        session = self.sessions.live.get(id)
+        return f"worker {session.name} ({session.address})" if session is not None else ""
+
+    # --- attempts ----------------------------------------------------------------------------------------------------
+
+    def end_running(self, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
+        """End an attempt that has no result, and take back those that wait for its result.
+
+        Its task is open again, unless another attempt of the task runs.
+        """
+        followers = self.assigned.followers(running)
+        stage.end_running(running, cause)
+        self.assigned.remove(running, job.submit)
+        if running.attempt.partition not in stage.running:
+            stage.move(running.attempt.partition, TaskEvent.ENDED)
+        job.version += 1
+        for follower in followers:
+            reason = f"it was to begin after {running.attempt}, which has no result"
+            self.drop_attempt(follower, EndCause.PREEMPTED, reason)
+
+    def drop_attempt(
+        self, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None
+    ) -> None:
+        """Take an attempt back, without charging its task. The leader will tell the worker to stop it.
+
+        `number` is that of a worker that was lost.
+        """
+        attempt = running.attempt
+        job = self.jobs[attempt.job]
+        stage = job.stage(attempt.stage)
+        assert stage is not None
+        self.end_running(job, stage, running, cause)
+        job.add_attempt_event(attempt, self.at_ms, cause, worker=self.describe_worker(running.session), cause=reason)
+        session = self.sessions.live.get(running.session)
+        address, number = (session.address, session.name) if session is not None else ("", number)
+        job.add_unsuccessful(
+            AttemptInfo(attempt, running.token, running.kind, cause, address, reason, "", "", began_ms=running.at_ms,
+                        ended_ms=self.at_ms, worker_id=number)
+        )  # fmt: skip
+
+    def drop_attempts_of(self, job: JobRecord) -> None:
+        """Take back all attempts of a job that has ended."""
+        for stage in list(job.all_stages()):
+            for running in stage.attempts():
+                self.drop_attempt(running, EndCause.OPERATOR, f"the job is {job.state}")
+
+    # --- jobs --------------------------------------------------------------------------------------------------------
+
+    def fail_job(self, job: JobRecord, error: JobError) -> None:
+        """Fail a job, unless it has ended."""
+        if not job.ended:
+            job.error = error
+            self.move_job(job, JobEvent.FAIL)
+
+    def give_up_task(self, job: JobRecord, stage: Stage, error: JobError) -> None:
+        """Do what follows when a task has no try left."""
+        kind = stage.spec.kind
+        if kind == TaskKind.PUBLISH:
+            job.error = job.error or error
+            self.move_job(job, JobEvent.PUBLISH_REFUSED)
+        elif kind == TaskKind.CLEANUP:
+            job.cleanup_error = error.message
+            self.move_job(job, JobEvent.CLEANED_UP)
+        elif kind == TaskKind.RETRACT:
+            stage.faults.clear()  # Only a retraction can tell whether the output was published.
+        else:
+            self.fail_job(job, error)
+
+    def move_job(self, job: JobRecord, event: JobEvent) -> None:
+        """Change the phase of a job, and do what follows from the new phase."""
+        if not job.move(event):
+            return
+        job.version += 1
+        self.index_job(job)
+        job.add_event(self.at_ms, "cleaned up" if job.cleaned_up else job.phase, cause=job.reason())
+        if not job.cleaned_up:
+            self.outbox.add(job.submit.job, job.phase, self.at_ms)
+        if job.phase == JobPhase.COMMITTED:
+            job.error = None  # It may have an error from a publication that was refused first and then found done.
+        if job.ended and job.finished_ms is None:
+            job.finished_ms = self.at_ms
+            self.ended_counts[job.state] = self.ended_counts.get(job.state, 0) + 1
+            self.totals.add_end(job, self.at_ms)
+            self.drop_attempts_of(job)
+        if job.cleaned_up:
+            if self.level >= HOSTS_LEVEL:  # A clean-up that is given up may have a second attempt.
+                self.drop_attempts_of(job)
+            self.totals.add_attempts(job)
+            self._free_resources(job)
+
+    def index_job(self, job: JobRecord) -> None:
+        """Put a job into `active`, `queued`, `lines` and `begun` as its phase says."""
+        id = job.submit.job
+        if self.queued.pop(id, None) is not None:
+            self._leave_line(job)
+        if job.cleaned_up:
+            self.active.pop(id, None)
+            self.begun.pop(id, None)
+        elif job.phase == JobPhase.QUEUED:
+            self.queued[id] = job
+            self.lines.setdefault(line_of(job), {})[id] = job
+        else:
+            self.begun[id] = job
+
+    def _leave_line(self, job: JobRecord) -> None:
+        line = self.lines[line_of(job)]
+        del line[job.submit.job]
+        if not line:
+            del self.lines[line_of(job)]
+
+    def prioritize(self, job: JobRecord, priority: Priority) -> None:
+        """Change the priority of a job. Its new line stays in the order of submission."""
+        waits = job.phase == JobPhase.QUEUED
+        if waits:
+            self._leave_line(job)
+        job.submit = msgspec.structs.replace(job.submit, priority=priority)
+        if waits:
+            line = line_of(job)
+            self.lines[line] = {id: other for id, other in self.queued.items() if line_of(other) == line}
+        job.version += 1
+        job.add_event(self.at_ms, f"priority {priority}")
+
+    def _free_resources(self, job: JobRecord) -> None:
+        """Release the output path, the workers' data and the blobs of a job that is cleaned up."""
+        self.locks.release_path(job.submit.output, job.submit.job)
+        self.service.names.unreserve(OUTPUT_PREFIX + job.submit.output, job.submit.job, self.at_ms)
+        for stage in job.stages.values():
+            maps = job.stages.get(stage.spec.reads)
+            if maps is not None and maps.sizes is not None and stage.spec.kind == TaskKind.REDUCE:
+                maps.sizes.keep_shown(stage.spec.tasks)
+        self.guards.finish(job.submit.job)
+        job.losses, job.exclusions = {}, job.exclusions.trimmed()
+        self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
+        in_use = self.blobs_in_use()
+        for hash in job.submit.blobs:
+            if hash not in in_use:
+                self.blobs.drop(hash)

@@ -1,0 +1,356 @@
+"""Saves the replicated state as bytes, and restores it. A snapshot replaces the log up to an index.
+
+    bytes   magic 8 "JRSTATE\\0", version u16, level u16 (little-endian), then msgpack of `_State`
+
+Equal states have equal bytes on every master. `apply_entry` depends on the order of some dicts, so the order is saved
+too. Columns are little-endian bytes. Integers beyond 64 bits are text (see big_integers.py).
+
+Jobs that are cleaned up do not change any more. Their bytes are kept from one snapshot to the next.
+
+A newer program writes a higher version or level, which older programs refuse with LogTooNew. A new field comes last in
+its struct and has a default. Any other change needs a new version, and code that reads the old one.
+"""
+
+import struct
+import sys
+from array import array
+from collections import deque
+from typing import Any, cast
+
+import msgspec
+
+from jobrunner.big_integers import BigIntegerEncoder
+from jobrunner.errors import CorruptData, LogTooNew
+from jobrunner.external_locks.table import GuardTable
+from jobrunner.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
+from jobrunner.locks.limits import LockLimits
+from jobrunner.locks.named_locks import LockRequest, NamedLock, NamedLocks, Ticket
+from jobrunner.locks.service import LockService
+from jobrunner.locks.sessions import ClientSession, WorkerSession
+from jobrunner.locks.table import LockTable, PackedWinners
+from jobrunner.master.state.commands import LEVEL
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.jobs import Exclusions, JobRecord, SavedStoryLog, StoryLog, TaskLosses
+from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
+from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionSizes, Stage
+from jobrunner.notifications.outbox import NoticeOutbox
+from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
+from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
+
+VERSION = 1
+_MAGIC = b"JRSTATE\0"
+_HEAD = struct.Struct("<8sHH")
+_CLEANUP = StageName("cleanup")  # Below HOSTS_LEVEL, an attempt of it may outlast the job.
+_COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
+_STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "extras_started", "done",
+                 "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
+                 "run_ms")  # fmt: skip
+
+
+class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    pass
+
+
+class _Stage(_Part, frozen=True):
+    spec: StageSpec
+    state: memoryview  # A view of the Stage or of the snapshot, so that a million tasks are not copied.
+    columns: list[memoryview]
+    running: list[AssignedAttempt]
+    extra: list[AssignedAttempt]
+    earlier: dict[int, dict[int, Token]]
+    reopened: list[int]
+    faults: dict[int, int]
+    corruptions: dict[int, int]
+    ends: dict[str, int]
+    started: int
+    extras_started: int
+    done: int
+    digest_sum: int
+    recorded: int
+    version: int
+    sizes: PartitionSizes | None
+    splits: dict[int, tuple[int, int]]
+    memory: dict[int, int]
+    outputs: dict[SessionId, int]
+    run_times: list[int]
+    run_ms: int
+
+
+class _Job(_Part, frozen=True):
+    submit: SubmitJob
+    phase: JobPhase
+    stages: list[_Stage]
+    commit_stages: list[_Stage]
+    counters: dict[str, int]
+    error: JobError | None
+    finished_ms: int | None
+    cleanup_error: str
+    unsuccessful: list[AttemptInfo]
+    workers_used: list[SessionId]
+    version: int
+    story: SavedStoryLog
+    schema: str
+    has_mixed_schemas: bool
+    is_counted: bool
+    submitted_ms: int
+    unsuccessful_count: int
+    written: OutputTotals
+    lacks_lock: bool = False
+
+
+class _JobWithHosts(_Job, frozen=True):
+    """Written only if these fields are not empty, because masters below log level 3 refuse them."""
+
+    exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
+    losses: TaskLosses = msgspec.field(default_factory=dict)
+
+
+class _Lock(_Part, frozen=True):
+    name: str
+    holders: list[tuple[Ticket, LockRequest]]
+    waiters: list[tuple[Ticket, LockRequest]]
+    delays: dict[Token, LockRequest]
+    job: JobId | None
+
+
+class _Service(_Part, frozen=True):
+    limits: LockLimits
+    clients: list[ClientSession]
+    by_key: dict[str, ClientId]
+    clients_version: int
+    locks: list[_Lock]
+    of_client: list[tuple[ClientId, list[tuple[Ticket, str]]]]
+    delayed: dict[Token, str]
+    forced: list[Forced]
+    items: list[KeyValue]
+    revision: int
+    kv_bytes: int
+    keys_of_client: dict[ClientId, list[str]]
+    history: list[KeyChange]
+    history_bytes: int
+    compacted: int
+
+
+class _State(_Part, frozen=True):
+    level: int
+    epoch: Epoch
+    jobs: list[msgspec.Raw]
+    active: list[JobId]
+    sessions: list[WorkerSession]
+    by_directory: dict[str, SessionId]
+    lost: dict[str, WorkerSession]
+    last_token: int
+    winners: list[tuple[JobId, StageName, msgspec.Raw]]  # See PackedWinners.pack.
+    paths: dict[str, JobId]
+    service: _Service
+    blobs: dict[Hash, bytes]
+    partial: dict[Hash, bytes]
+    attempts: list[tuple[SessionId, list[int]]]  # Only tokens. The attempts themselves are in `jobs`.
+    ended_counts: dict[str, int]
+    draining: dict[str, str]
+    chronicle: EventLog
+    outbox: NoticeOutbox = msgspec.field(default_factory=NoticeOutbox)
+    totals: EndedTotals = msgspec.field(default_factory=EndedTotals)
+    guards: GuardTable = msgspec.field(default_factory=GuardTable)
+
+
+_encoder = BigIntegerEncoder()
+_state_decoder = msgspec.msgpack.Decoder(_State, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_JobWithHosts, strict=False)
+
+
+class SnapshotEncoder:
+    """Encodes states of one master, and keeps the bytes of jobs that do not change any more."""
+
+    def __init__(self) -> None:
+        # With the job itself, because a job that was forgotten can be submitted again under the same id.
+        self._unchanging: dict[JobId, tuple[JobRecord, bytes]] = {}
+
+    def encode(self, state: MasterState) -> bytearray:
+        """Return bytes that share no memory with `state`.
+
+        The event loop stands still meanwhile. So everything is written straight to its place, without copies between.
+        """
+        self._unchanging = {id: known for id, known in self._unchanging.items() if state.jobs.get(id) is known[0]}
+        encoded = bytearray(_HEAD.pack(_MAGIC, VERSION, state.level))
+        _encoder.append(self._state(state), encoded)
+        return encoded
+
+    def _state(self, state: MasterState) -> _State:
+        sessions, locks = state.sessions, state.locks
+        return _State(
+            level=state.level, epoch=state.epoch, jobs=[self._job(id, job) for id, job in state.jobs.items()],
+            active=list(state.active), sessions=list(sessions.live.values()), by_directory=sessions.by_directory,
+            lost=sessions.lost, last_token=locks.last_token,
+            winners=[(job, stage, winners.pack()) for (job, stage), winners in locks.winners.items()],
+            paths=locks.paths, service=_service(state.service), blobs=state.blobs.whole(),
+            partial=state.blobs.partial(),
+            attempts=[(session, list(tokens)) for session, tokens in state.attempts.items()],
+            ended_counts=state.ended_counts, draining=sessions.draining, chronicle=state.chronicle,
+            outbox=state.outbox, totals=state.totals, guards=state.guards,
+        )  # fmt: skip
+
+    def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
+        if not job.cleaned_up or job.commit_stages[_CLEANUP].running:
+            return cast(msgspec.Raw, _job(job))  # The encoder writes a struct as the same bytes.
+        if id not in self._unchanging:
+            self._unchanging[id] = job, _encoder.encode(_job(job))
+        return msgspec.Raw(self._unchanging[id][1])
+
+
+def encode_state(state: MasterState) -> bytes:
+    return bytes(SnapshotEncoder().encode(state))
+
+
+def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> MasterState:
+    """Restore a state. `source` names the snapshot in errors. Raises LogTooNew, CorruptData."""
+    if len(data) < _HEAD.size or not data.startswith(_MAGIC):
+        raise CorruptData(f"{source} is no snapshot of masters' state")
+    _, version, level = _HEAD.unpack_from(data)
+    if version > VERSION or level > LEVEL:
+        raise LogTooNew(f"{source} is of version {version}, level {level}; this program knows {VERSION} and {LEVEL}")
+    try:
+        return _restore(_state_decoder.decode(memoryview(data)[_HEAD.size :]))
+    except (msgspec.MsgspecError, KeyError, ValueError) as error:
+        raise CorruptData(f"{source} cannot be read: {error}") from error
+
+
+# --- encode ----------------------------------------------------------------------------------------------------------
+
+
+def _job(job: JobRecord) -> _Job:
+    saved = _Job(
+        job.submit, job.phase, [_stage(stage) for stage in job.stages.values()],
+        [_stage(stage) for stage in job.commit_stages.values()], job.counters, job.error, job.finished_ms,
+        job.cleanup_error, job.unsuccessful, list(job.workers_used), job.version,
+        SavedStoryLog(job.story.ordinary, job.story.notable, job.story.count),
+        job.schema, job.has_mixed_schemas, job.is_counted, job.submitted_ms, job.unsuccessful_count, job.written,
+        job.lacks_lock,
+    )  # fmt: skip
+    if not job.has_host_records:
+        return saved
+    return _JobWithHosts(**msgspec.structs.asdict(saved), exclusions=job.exclusions, losses=job.losses)
+
+
+def _stage(stage: Stage) -> _Stage:
+    columns = [_column_view(getattr(stage, name)) for name in _COLUMNS]
+    rest: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
+    return _Stage(
+        spec=stage.spec, state=memoryview(stage.state), columns=columns, running=list(stage.running.values()),
+        extra=list(stage.extra.values()), **rest
+    )  # fmt: skip
+
+
+def _column_view(column: "array[int]") -> memoryview:
+    """Return the column's own memory. The column cannot grow while the view exists."""
+    if sys.byteorder == "big":
+        column = column[:]
+        column.byteswap()
+    return memoryview(column).cast("B")
+
+
+def _service(service: LockService) -> _Service:
+    clients, names, keys = service.clients, service.names, service.keys
+    locks = [
+        _Lock(name, list(lock.holders.items()), list(lock.waiters.items()), lock.delays, lock.job)
+        for name, lock in names.locks.items()
+    ]
+    return _Service(
+        limits=service.limits, clients=list(clients.live.values()), by_key=clients.by_key,
+        clients_version=clients.version, locks=locks,
+        of_client=[(client, list(tickets.items())) for client, tickets in names.of_client.items()],
+        delayed=names.delayed, forced=names.forced, items=list(keys.items.values()), revision=keys.revision,
+        kv_bytes=keys.bytes, keys_of_client={client: list(names) for client, names in keys.of_client.items()},
+        history=list(keys.history), history_bytes=keys.history_bytes, compacted=keys.compacted,
+    )  # fmt: skip
+
+
+# --- decode -----------------------------------------------------------------------------------------------------------
+
+
+def _restore(saved: _State) -> MasterState:
+    state = MasterState()
+    state.level, state.epoch = saved.level, saved.epoch
+    for raw in saved.jobs:
+        job = _restore_job(_job_decoder.decode(raw))
+        state.jobs[job.submit.job] = job
+    state.active = {id: state.jobs[id] for id in saved.active}
+    for job in state.active.values():
+        state.index_job(job)
+    state.sessions.restore_live(saved.sessions)
+    state.sessions.by_directory, state.sessions.lost = saved.by_directory, saved.lost
+    state.sessions.draining = saved.draining
+    _restore_locks(state.locks, saved)
+    _restore_service(state.service, saved.service)
+    state.blobs.restore(saved.blobs, saved.partial)
+    index_attempts(state, saved.attempts)
+    state.ended_counts, state.chronicle, state.outbox = saved.ended_counts, saved.chronicle, saved.outbox
+    state.totals, state.guards = saved.totals, saved.guards
+    return state
+
+
+def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]]]) -> None:
+    """Fill an empty `state.assigned`. `attempts` has each live session, with the tokens of its attempts in order."""
+    running = {one.token: one for job in state.jobs.values() for stage in job.all_stages() for one in stage.attempts()}
+    for session, tokens in attempts:
+        state.assigned.begin_session(session, state.sessions.live[session].slots, state.sessions.live[session].capacity)
+        for token in tokens:
+            attempt = running[Token(token)]
+            state.assigned.add(attempt, state.jobs[attempt.attempt.job].submit)
+    for id, job in state.jobs.items():
+        if job.cleaned_up:
+            state.assigned.job_cleaned_up(id, job.workers_used)
+
+
+def _restore_job(saved: _JobWithHosts) -> JobRecord:
+    return JobRecord(
+        submit=saved.submit, phase=saved.phase, stages={one.spec.name: _restore_stage(one) for one in saved.stages},
+        commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
+        error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
+        unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
+        story=StoryLog(saved.story.ordinary, saved.story.notable, saved.story.count),
+        schema=saved.schema, has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
+        submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
+        lacks_lock=saved.lacks_lock, exclusions=saved.exclusions, losses=saved.losses,
+    )  # fmt: skip
+
+
+def _restore_stage(saved: _Stage) -> Stage:
+    rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
+    running, extra = ({one.attempt.partition: one for one in some} for some in (saved.running, saved.extra))
+    stage = Stage(saved.spec, state=bytearray(saved.state), running=running, extra=extra, **rest)
+    for name, data in zip(_COLUMNS, saved.columns, strict=True):
+        column: array[int] = getattr(stage, name)
+        column.frombytes(data)
+        if sys.byteorder == "big":
+            column.byteswap()
+        if len(column) != len(saved.state) * (RUN_FIELDS if name == "runs" else 1):
+            raise ValueError(f"column {name} of {saved.spec.name} has {len(column)} rows, not {len(saved.state)}")
+    return stage
+
+
+def _restore_locks(locks: LockTable, saved: _State) -> None:
+    locks.last_token = saved.last_token
+    locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in saved.winners}
+    locks.paths = saved.paths
+
+
+def _restore_service(service: LockService, saved: _Service) -> None:
+    service.limits = saved.limits
+    service.clients.live = {one.id: one for one in saved.clients}
+    service.clients.by_key, service.clients.version = saved.by_key, saved.clients_version
+    _restore_names(service.names, saved)
+    keys = service.keys
+    keys.items = {item.key: item for item in saved.items}
+    keys.revision, keys.bytes, keys.compacted = saved.revision, saved.kv_bytes, saved.compacted
+    keys.of_client = {client: dict.fromkeys(names) for client, names in saved.keys_of_client.items()}
+    keys.history, keys.history_bytes = deque(saved.history), saved.history_bytes
+
+
+def _restore_names(names: NamedLocks, saved: _Service) -> None:
+    for one in saved.locks:
+        lock = names.locks[one.name] = NamedLock()
+        lock.holders, lock.waiters = dict(one.holders), dict(one.waiters)
+        lock.delays, lock.job = one.delays, one.job
+    names.of_client = {client: dict(tickets) for client, tickets in saved.of_client}
+    names.delayed, names.forced = saved.delayed, saved.forced

@@ -1,0 +1,455 @@
+"""States of a task, and the tasks of one stage.
+
+    OPEN --ASSIGNED--> RUNNING --FINISHED--> DONE
+      ^-----ENDED---------'                   |
+      '-------------OUTPUT_LOST---------------'
+
+A slow task may get a second attempt at another worker. The first result counts. The task stays RUNNING until both
+attempts have ended.
+
+A stage may have a million tasks. So it keeps them as columns, with one row for each task that was ever assigned. Only
+assigned attempts are objects.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Container, Iterator
+from enum import IntEnum
+from heapq import heappop, heappush
+from itertools import islice
+
+import msgspec
+
+from jobrunner.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.values import (
+    SHOWN_MAX,
+    AttemptSize,
+    EndCause,
+    JobSkew,
+    KeyWeight,
+    ShownPartition,
+    SplitRule,
+    TaskKind,
+    Weights,
+)
+
+# --- skew ------------------------------------------------------------------------------------------------------------
+# Finds skewed partitions: those much larger than the median, which would be reduced last.
+#
+# When all maps are done, a skewed partition of a built-in reducer is split. Each merge task folds the output of some
+# maps into one block. The reduce task reads these blocks instead of the map output:
+#
+#     map 0..3 ─► merge 0 ─┐
+#     map 4..7 ─► merge 1 ─┴► reduce 5         all other reduces: map 0..7 ─► reduce
+#
+# How a partition is split depends only on the reported sizes and on the job's SplitRule, so every master splits it
+# alike.
+
+SPLIT_MAX = 16  # Partitions of one stage that are split.
+_PARTITIONS_KEPT, _KEYS_KEPT = 256, 64  # Per stage. There may be twice as many before `add` drops the smallest.
+_MERGES = "-parts"
+
+
+def merges_name(reduces: StageName) -> StageName:
+    """Name the merge stage that belongs to a reduce stage."""
+    return StageName(reduces + _MERGES)
+
+
+def reduces_name(merges: StageName) -> StageName:
+    """Name the reduce stage that reads the output of a merge stage."""
+    return StageName(merges.removesuffix(_MERGES))
+
+
+class PartitionSizes(msgspec.Struct):
+    """Sizes of partitions and keys, summed over the map tasks of a stage. Each task counts once.
+
+    Only the largest partitions and keys are kept, so memory does not grow with their number.
+    """
+
+    bytes: dict[int, int] = msgspec.field(default_factory=dict)
+    rows: dict[int, int] = msgspec.field(default_factory=dict)
+    keys: dict[str, int] = msgspec.field(default_factory=dict)  # Rows of each key.
+    total_bytes: int = 0
+    usual: int | None = None  # Result of `usual_bytes`, saved by `keep_shown`, which drops what it was computed from.
+
+    def add(self, weights: Weights, total_bytes: int) -> None:
+        """Add what one map task reported."""
+        self.total_bytes += total_bytes
+        for one in weights.partitions:
+            self.bytes[one.partition] = self.bytes.get(one.partition, 0) + one.bytes
+            self.rows[one.partition] = self.rows.get(one.partition, 0) + one.rows
+        for key in weights.keys:
+            self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
+        if len(self.bytes) > 2 * _PARTITIONS_KEPT or len(self.keys) > 2 * _KEYS_KEPT:
+            self._keep_largest(_PARTITIONS_KEPT, _KEYS_KEPT)
+
+    def _keep_largest(self, partitions: int, keys: int) -> None:
+        self.bytes = {partition: self.bytes[partition] for partition in self.largest()[:partitions]}
+        self.rows = {partition: self.rows[partition] for partition in self.bytes}
+        self.keys = dict(self._largest_keys()[:keys])
+
+    def keep_shown(self, partitions: int) -> None:
+        """Drop all that `status` does not show. The job has ended."""
+        self.usual = self.usual_bytes(partitions)
+        self._keep_largest(SHOWN_MAX, SHOWN_MAX)
+
+    def usual_bytes(self, partitions: int) -> int:
+        """Return the size of the median partition.
+
+        Maps report only their largest partitions. If the unreported bytes, spread over the unknown partitions, give
+        more than the median, return that.
+        """
+        if self.usual is not None:
+            return self.usual
+        known = sorted(self.bytes.values())
+        unknown = max(0, partitions - len(known))
+        rest = max(0, self.total_bytes - sum(known)) // unknown if unknown else 0
+        middle = (len(known) + unknown - 1) // 2 - unknown  # Unknown partitions count as empty.
+        return max(known[middle] if middle >= 0 else 0, rest)
+
+    def shown(self, partitions: int, splits: dict[int, tuple[int, int]]) -> JobSkew:
+        """Return what `status` shows. `splits` is the result of the method `splits`."""
+        largest = [
+            ShownPartition(p, self.bytes[p], self.rows[p], splits.get(p, (0, 0))[1]) for p in self.largest()[:SHOWN_MAX]
+        ]
+        keys = [KeyWeight(*item) for item in self._largest_keys()[:SHOWN_MAX]]
+        return JobSkew(self.usual_bytes(partitions), largest, keys)
+
+    def splits(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, tuple[int, int]]:
+        """Return, for each partition to split, the number of its first merge task and how many it gets."""
+        usual = self.usual_bytes(partitions)
+        merge_bytes = max(1, usual, rule.bytes_min // rule.factor)
+        splits: dict[int, tuple[int, int]] = {}
+        first = 0
+        for partition in self.largest()[:SPLIT_MAX]:
+            if partition < 0:  # Older versions have logged any number.
+                continue
+            size = self.bytes[partition]
+            merges = min(rule.parts_max, maps, -(-size // merge_bytes))
+            if size < max(rule.bytes_min, rule.factor * usual) or merges < 2:
+                break
+            splits[partition] = (first, merges)
+            first += merges
+        return splits
+
+    def largest(self) -> list[int]:
+        """Return the known partitions, the largest first."""
+        return sorted(self.bytes, key=lambda partition: (-self.bytes[partition], partition))
+
+    def _largest_keys(self) -> list[tuple[str, int]]:
+        return sorted(self.keys.items(), key=lambda item: (-item[1], item[0]))
+
+
+# --- tasks -----------------------------------------------------------------------------------------------------------
+
+DIGEST_MASK = (1 << 64) - 1
+COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP})  # They need no slot.
+
+
+class TaskState(IntEnum):
+    OPEN = 0  # Waits for a worker.
+    RUNNING = 1  # One or two attempts are assigned.
+    DONE = 2  # A live worker has the map output, or the partition is sealed, or the commit task is done.
+
+
+_STATES = tuple(TaskState)
+
+
+class TaskEvent(IntEnum):
+    ASSIGNED = 0
+    FINISHED = 1  # A result counts. It may come from an earlier attempt that seemed lost.
+    ENDED = 2  # The last running attempt ended without a result.
+    OUTPUT_LOST = 3  # The map output is gone and still needed.
+
+
+# A pair that is not in the table is a bug.
+TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
+    (TaskState.OPEN, TaskEvent.ASSIGNED): TaskState.RUNNING,
+    (TaskState.OPEN, TaskEvent.FINISHED): TaskState.DONE,
+    (TaskState.RUNNING, TaskEvent.FINISHED): TaskState.DONE,
+    (TaskState.RUNNING, TaskEvent.ENDED): TaskState.OPEN,
+    (TaskState.DONE, TaskEvent.ENDED): TaskState.DONE,  # A slower attempt of the same task.
+    (TaskState.DONE, TaskEvent.OUTPUT_LOST): TaskState.OPEN,
+}
+
+
+class AssignedAttempt(msgspec.Struct):
+    """An attempt that waits or runs at its worker."""
+
+    attempt: AttemptId
+    token: Token
+    session: SessionId
+    kind: TaskKind
+    size: AttemptSize = AttemptSize()
+    at_ms: int = 0  # When it was assigned.
+    after: Token = Token(
+        0
+    )  # It waits for the result of this attempt, as long as that one is assigned. See scheduling/scheduler.py.
+
+
+RUN_TIMES = 24  # Counters of attempts by run time. The last one also counts all that took longer.
+RUN_FIELDS = 5  # Of each task in Stage.runs.
+_WORKER, _REST = struct.Struct("=I"), struct.Struct("=4I")
+_RUN_BYTES = _WORKER.size + _REST.size
+_NO_RUN = array("I", [0]) * RUN_FIELDS
+_U32_MAX = (1 << 32) - 1
+
+
+class Stage(msgspec.Struct):
+    """The tasks of one stage.
+
+    Dicts have the partition as key. Columns have a row for each partition up to the highest that was ever assigned.
+    """
+
+    spec: StageSpec
+    state: bytearray = msgspec.field(default_factory=bytearray)
+    last_attempt: array[int] = msgspec.field(default_factory=lambda: array("I"))
+    last_token: array[int] = msgspec.field(default_factory=lambda: array("Q"))
+    # The attempt whose output counts. If that output was lost, the attempt whose output counted last.
+    done_attempt: array[int] = msgspec.field(default_factory=lambda: array("I"))
+    done_token: array[int] = msgspec.field(default_factory=lambda: array("Q"))  # 0: no output is recorded.
+    owner: array[int] = msgspec.field(default_factory=lambda: array("Q"))  # Session whose disk has the block file.
+    digest: array[int] = msgspec.field(default_factory=lambda: array("Q"))
+    bytes: array[int] = msgspec.field(default_factory=lambda: array("Q"))
+    # Only for display: how the attempt went whose output counts, or how the last one began. RUN_FIELDS numbers a task:
+    # number of the worker, began_ms (since the job was submitted), ran_ms, read_kib, written_kib.
+    runs: array[int] = msgspec.field(default_factory=lambda: array("I"))
+    # Tokens of the attempts before the last one.
+    earlier: dict[int, dict[int, Token]] = msgspec.field(default_factory=dict)
+    running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
+    extra: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Second attempts of running tasks.
+    reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
+    faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that are charged to the task.
+    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times that its output was damaged or missing.
+    ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
+    started: int = 0
+    extras_started: int = 0  # The part of `started` that was a second attempt.
+    done: int = 0
+    digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
+    recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
+    version: int = 0  # Changes with the set of outputs.
+    sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
+    # Only in a reduce stage: the merge tasks of each split partition, as PartitionSizes.splits returns them.
+    splits: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
+    # Bytes that a task needs, because its last attempt ended for want of memory.
+    memory: dict[int, int] = msgspec.field(default_factory=dict)
+    outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs that lie on each worker.
+    # Number of finished attempts by run time, as in StageStatus.
+    run_times: list[int] = msgspec.field(default_factory=list)
+    run_ms: int = 0  # Sum of their run times.
+
+    @property
+    def reads_same_partition(self) -> bool:
+        """Return whether task N reads only the output of task N: so do the maps of a later step."""
+        return self.spec.kind == TaskKind.MAP and bool(self.spec.reads)
+
+    @property
+    def open_count(self) -> int:
+        return self.spec.tasks - self.done - len(self.running)
+
+    @property
+    def complete(self) -> bool:
+        return self.done == self.spec.tasks
+
+    def state_of(self, partition: int) -> TaskState:
+        return _STATES[self.state[partition]] if partition < len(self.state) else TaskState.OPEN
+
+    def attempts(self) -> list[AssignedAttempt]:
+        """Return all running attempts."""
+        return [*self.running.values(), *self.extra.values()]
+
+    def attempts_of(self, partition: int) -> list[AssignedAttempt]:
+        """Return the running attempts of a task: none, one or two."""
+        if partition in self.extra:
+            return [self.running[partition], self.extra[partition]]
+        return [self.running[partition]] if partition in self.running else []
+
+    def next_open(self, count: int, held: Container[int] = ()) -> list[int]:
+        """Return up to `count` open tasks that are not in `held`, reopened tasks first."""
+        first: list[int] = []
+        for partition in _ascending(self.reopened) if self.reopened else ():
+            if len(first) >= count:
+                break
+            fitting = self.state[partition] == TaskState.OPEN and partition not in held
+            if fitting and (not first or partition != first[-1]):
+                first.append(partition)
+        fresh = range(len(self.state), self.spec.tasks)
+        return [*first, *islice((partition for partition in fresh if partition not in held), count - len(first))]
+
+    def move(self, partition: int, event: TaskEvent) -> None:
+        """Change the state of a task by the table TRANSITIONS."""
+        before = self.state_of(partition)
+        after = TRANSITIONS.get((before, event))
+        assert after is not None, f"{self.spec.name}/{partition}: {event.name} while {before.name}"
+        self.state[partition] = after
+        self.done += (after == TaskState.DONE) - (before == TaskState.DONE)
+        if event == TaskEvent.OUTPUT_LOST and self.owner[partition]:
+            self._count_output(SessionId(self.owner[partition]), -1)
+        if after == TaskState.OPEN and before != TaskState.OPEN:
+            heappush(self.reopened, partition)
+        while self.reopened and self.state[self.reopened[0]] != TaskState.OPEN:
+            heappop(self.reopened)
+
+    def _add_rows(self, partition: int) -> None:
+        """Add rows for all tasks up to `partition`."""
+        for fresh in range(len(self.state), partition + 1):
+            self.state.append(TaskState.OPEN)
+            for column in (self.last_attempt, self.last_token, self.done_attempt, self.done_token, self.owner,
+                           self.digest, self.bytes):  # fmt: skip
+                column.append(0)
+            self.runs.extend(_NO_RUN)
+            if fresh < partition:
+                heappush(self.reopened, fresh)
+
+    def assign(
+        self,
+        attempt: AttemptId,
+        token: Token,
+        session: SessionId,
+        size: AttemptSize = AttemptSize(),
+        *,
+        at_ms: int = 0,
+        after: Token = Token(0),
+    ) -> AssignedAttempt:
+        """Start an attempt, or a second one if the task runs. Its number must be `next_attempt(partition)`."""
+        partition = attempt.partition
+        self._add_rows(partition)
+        if self.last_token[partition]:
+            earlier = self.earlier.setdefault(partition, {})
+            earlier[self.last_attempt[partition]] = Token(self.last_token[partition])
+        self.last_attempt[partition], self.last_token[partition] = attempt.attempt, token
+        assigned = AssignedAttempt(attempt, token, session, self.spec.kind, size, at_ms, after)
+        if partition in self.running:
+            self.extra[partition] = assigned
+            self.extras_started += 1
+        else:
+            self.move(partition, TaskEvent.ASSIGNED)
+            self.running[partition] = assigned
+        self.started += 1
+        return assigned
+
+    def next_attempt(self, partition: int) -> int:
+        if partition >= len(self.state) or not self.last_token[partition]:
+            return 0
+        return self.last_attempt[partition] + 1
+
+    def was_assigned(self, partition: int, attempt: int, token: Token) -> bool:
+        """Return whether this attempt was ever assigned with this token."""
+        if partition >= len(self.state):
+            return False
+        if self.last_attempt[partition] == attempt and self.last_token[partition] == token:
+            return True
+        return self.earlier.get(partition, {}).get(attempt) == token
+
+    def revoke(self, partition: int, attempt: int, unused: Token) -> None:
+        """Let no result of this attempt count any more: `unused`, a token that nobody has, replaces its token."""
+        if self.last_attempt[partition] == attempt:
+            self.last_token[partition] = unused
+        else:
+            self.earlier[partition][attempt] = unused
+
+    def end_running(self, ended: AssignedAttempt, cause: EndCause) -> None:
+        """Remove a running attempt and count its end. If the task has another one, that one runs on."""
+        partition = ended.attempt.partition
+        second = self.extra.pop(partition, None)
+        if second is None:
+            del self.running[partition]
+        elif second.token != ended.token:
+            self.running[partition] = second
+        self.ends[cause] = self.ends.get(cause, 0) + 1
+
+    def record_output(
+        self, partition: int, *, attempt: int, token: Token, owner: SessionId, digest: int, bytes: int
+    ) -> None:
+        """Let the output of this attempt count from now on."""
+        if self.done_token[partition]:
+            self.digest_sum -= self.digest[partition]
+        else:
+            self.recorded += 1
+        self.digest_sum = (self.digest_sum + digest) & DIGEST_MASK
+        self._count_output(owner, 1)
+        self.done_attempt[partition], self.done_token[partition] = attempt, token
+        self.owner[partition], self.digest[partition], self.bytes[partition] = owner, digest, bytes
+        self.version += 1
+
+    def _count_output(self, owner: SessionId, change: int) -> None:
+        count = self.outputs.get(owner, 0) + change
+        if count:
+            self.outputs[owner] = count
+        else:
+            del self.outputs[owner]
+
+    # --- how attempts went, only for display -------------------------------------------------------------------------
+
+    def note_begun(self, partition: int, began_ms: int, worker: int) -> None:
+        """Note where a task runs and since when, in milliseconds since the job was submitted."""
+        _WORKER.pack_into(self.runs, _RUN_BYTES * partition, worker & _U32_MAX)
+        self._note(partition, began_ms, 0, 0, 0)
+
+    def note_run(self, partition: int, began_ms: int, ran_ms: int, read: int, written: int) -> None:
+        """Note how the attempt went whose output counts now, with the bytes that it read and has written."""
+        self._note(partition, began_ms, ran_ms, read + 1023 >> 10, written + 1023 >> 10)
+        self.run_ms += ran_ms
+        self.run_times = self.run_times or [0] * RUN_TIMES
+        power = ran_ms.bit_length()
+        self.run_times[power if power < RUN_TIMES else -1] += 1
+
+    def _note(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
+        at = _RUN_BYTES * partition + _WORKER.size
+        try:  # This is a good part of the time to apply an entry.
+            _REST.pack_into(self.runs, at, began_ms, ran_ms, read_kib, written_kib)
+        except struct.error:  # Clocks jump, and a time may be longer than 49 days.
+            run = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
+            _REST.pack_into(self.runs, at, *run)
+
+    # --- lost output -------------------------------------------------------------------------------------------------
+
+    def forget_output(self, partition: int) -> None:
+        """Let the recorded output count no longer, because the input that it was made from has changed."""
+        if not self.done_token[partition]:
+            return
+        if self.state[partition] == TaskState.DONE:
+            self.move(partition, TaskEvent.OUTPUT_LOST)
+        self.digest_sum = (self.digest_sum - self.digest[partition]) & DIGEST_MASK
+        self.recorded -= 1
+        self.done_token[partition] = self.digest[partition] = 0
+        self.version += 1
+
+    def outputs_at(self, session: SessionId) -> Iterator[int]:
+        """Yield the tasks whose output lies on this worker. The outputs must not change meanwhile."""
+        left, partition = self.outputs.get(session, 0), -1
+        while left:
+            partition = self.owner.index(session, partition + 1)
+            if self.state[partition] == TaskState.DONE:
+                left -= 1
+                yield partition
+
+    def digest_of(self, first: int, last: int) -> int | None:
+        """Return the digest of the outputs of tasks `first` to `last - 1`, or None if one of them has no output."""
+        if last > len(self.state) or 0 in self.done_token[first:last]:
+            return None
+        return sum(self.digest[first:last]) & DIGEST_MASK
+
+    def split_of(self, merge: int) -> tuple[int, int, int]:
+        """Find the split partition that a merge task works for.
+
+        Return the partition, the position of the task among the partition's merge tasks, and their number.
+        """
+        for partition, (first, merges) in self.splits.items():
+            if first <= merge < first + merges:
+                return partition, merge - first, merges
+        raise AssertionError(f"{self.spec.name} has no merge {merge}")
+
+
+def _ascending(heap: list[int]) -> Iterator[int]:
+    """Yield the items of a heap in order, without changing the heap. Each item costs O(log n)."""
+    edge = [(heap[0], 0)]
+    while edge:
+        item, index = heappop(edge)
+        yield item
+        for child in (2 * index + 1, 2 * index + 2):
+            if child < len(heap):
+                heappush(edge, (heap[child], child))

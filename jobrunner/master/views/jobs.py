@@ -1,0 +1,472 @@
+"""Answers questions about the state: statuses, lists, stories, map outputs and winners.
+
+Long answers come in pages. `bytes_max` limits the size of a page, so that the message fits a frame. `more` says that
+another page follows.
+"""
+
+import fnmatch
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TypeVar
+
+import msgspec
+
+from jobrunner import big_integers
+from jobrunner.errors import Refused, Unavailable, UnknownTask
+from jobrunner.ids import JobId, SessionId, StageName, TaskId, Token
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.apply.access import excluded_workers
+from jobrunner.master.leader.reconciler import WorkerReconciler
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import NO_NEEDS, describe_workers, fits_any
+from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
+from jobrunner.master.views.wait_reasons import guard_lock_status, wait_reason, waiting_for
+from jobrunner.protocol.client import (
+    Chronicle,
+    GetChronicle,
+    GetStory,
+    JobError,
+    JobList,
+    JobsFound,
+    JobStatus,
+    ListJobs,
+    StageStatus,
+    Story,
+    WorkerInfo,
+    without_phases,
+)
+from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.values import EndCause, JobSkew, Needs, TaskKind, WorkerLoad
+from jobrunner.protocol.views import Changes, JobChange, StageChange
+from jobrunner.protocol.worker import FOLLOWERS_MAX, BlockOwner, MapOutputs, Winner, Winners
+
+# --- time left -------------------------------------------------------------------------------------------------------
+# Estimates how long a job will still run, from the run times of its finished tasks.
+#
+# The answer is a range, because the times of tasks vary. There is none before every stage that is left has enough
+# finished tasks, or while the job has no slot: a wrong number is worse than none.
+
+FINISHED_MIN = 10  # Tasks of a stage. In smaller stages half of them are enough.
+_VARIANCE = 1.3  # The tasks that are left may take this much longer than those before.
+
+
+def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
+    """Return the shortest and the longest time that is likely, in milliseconds. `slots`: how many the job has now."""
+    left = [stage for stage in job.stages.values() if not stage.complete]
+    if job.phase != JobPhase.RUNNING or not left or not slots:
+        return None
+    low, high = 0.0, 0.0
+    for stage in left:
+        finished = sum(stage.run_times)
+        if finished < min(FINISHED_MIN, -(-stage.spec.tasks // 2)):
+            return None
+        usual_ms = stage.run_ms / finished
+        work_ms = usual_ms * (stage.open_count + len(stage.running) / 2) / slots
+        low += work_ms
+        high += _VARIANCE * work_ms + _long_ms(stage)
+    return int(low), int(high)
+
+
+def _long_ms(stage: Stage) -> int:
+    """Return a time that three quarters of the finished tasks have not exceeded. The last task may end alone."""
+    left = 3 * sum(stage.run_times) // 4
+    for power, count in enumerate(stage.run_times):
+        left -= count
+        if left <= 0:
+            return 1 << power
+    return 0
+
+
+# --- views -----------------------------------------------------------------------------------------------------------
+
+PAGE_BYTES = 524_288
+_ROW_BYTES = 33  # Largest size of a row in MapOutputs: attempt and owner have 3 bytes each, the other columns 9.
+_OWNER_BYTES = 160
+_ROWS_MAX = 6_144  # In one answer. A master's other work must not wait for more.
+_LOOKED_MAX = 5_000  # Jobs that one request for a list looks at.
+_JOBS_MAX = 50  # Statuses in one answer. The leader makes them on its event loop.
+_FOUND_MAX = 10  # Ids that an answer to FindJobs names.
+_TEXT_MAX = 1_000  # Characters of each text in a status that is too large.
+OMITTED = "jobrunner.omitted"
+_Row = TypeVar("_Row")
+
+
+def _page(rows: Iterable[_Row], bytes_max: int, limit: int = 0) -> tuple[list[_Row], bool]:
+    """Return the rows that fit into `bytes_max`, at least one, and whether there are more.
+
+    There are at most `limit` rows. 0: any number.
+    """
+    page: list[_Row] = []
+    size = 0
+    for row in rows:
+        size += len(big_integers.encode(row))
+        if page and (size > bytes_max or len(page) == limit):
+            return page, True
+        page.append(row)
+    return page, False
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+
+def job_status(
+    state: MasterState,
+    job: JobRecord,
+    *,
+    in_list: bool = False,
+    workers: Mapping[SessionId, WorkerReconciler] | None = None,
+) -> JobStatus:
+    """Return the status of a job. Only the leader has `workers`, which tell whether attempts run or still import."""
+    error, reason = job.error if job.ended else None, wait_reason(state, job, workers)
+    if error is not None and job.cleanup_error:
+        message = f"{error.message} (and clean-up was given up: {job.cleanup_error})"
+        error = msgspec.structs.replace(error, message=message)
+    untidy = (f"clean-up was given up: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
+    return JobStatus(
+        job.submit.job,
+        job.submit.name,
+        job.state,
+        reason.text if reason else None,
+        job.submit.output,
+        job.submit.submitted_ms,
+        job.finished_ms,
+        [_stage_status(state, stage) for stage in job.stages.values()],
+        dict(sorted(job.counters.items())),
+        error,
+        job.cleaned_up,
+        job.version,
+        (*job.submit.not_promised, *untidy),
+        None if in_list else _skew(job),
+        user=job.submit.user,
+        params=job.submit.params,
+        command=job.submit.command,
+        needs=job.submit.needs,
+        waiting_since_ms=reason.since_ms if reason else None,
+        waiting_behind=reason.behind if reason else "",
+        queue=job.submit.queue,
+        priority=job.submit.priority,
+        slots_max=job.submit.slots_max,
+        untold=tuple(sorted({one.sink for one in state.outbox.pending.get(job.submit.job, ())})),
+        sources=job.submit.sources,
+        written=job.written,
+        ahead=reason.ahead if reason else (),
+        left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
+        lock=guard_lock_status(state, job) if job.submit.guard else None,
+        excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients refuse the field.
+    )
+
+
+def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
+    """Leave out the largest parts of a status until it fits. Otherwise one job would break the list of all jobs.
+
+    The parameter or counter OMITTED then says how many are left out.
+    """
+    if len(big_integers.encode(status)) <= bytes_max:
+        return status
+    error = status.error and JobError(status.error.kind, status.error.message[:_TEXT_MAX], status.error.task)
+    params = {OMITTED: str(len(status.params))} if status.params else {}
+    status = msgspec.structs.replace(
+        status, error=error, params=params, command=status.command[:_TEXT_MAX], sources=(), skew=None,
+        not_promised=tuple(text[:_TEXT_MAX] for text in status.not_promised[:_FOUND_MAX]),
+    )  # fmt: skip
+    if len(big_integers.encode(status)) <= bytes_max:
+        return status
+    return msgspec.structs.replace(status, counters={OMITTED: len(status.counters)})
+
+
+def _stage_status(state: MasterState, stage: Stage) -> StageStatus:
+    attempts = dict(stage.ends)
+    attempts["started"] = stage.started
+    attempts["lost"] = stage.ends.get(EndCause.LOST_WORKER, 0)
+    attempts["superseded"] = stage.ends.get(EndCause.SUPERSEDED, 0)
+    attempts["failed"] = sum(stage.faults.values())
+    running = len(stage.running)
+    if stage.spec.tasks <= FOLLOWERS_MAX:
+        running -= sum(map(state.assigned.follows, stage.running.values()))
+    return StageStatus(stage.spec.name, stage.spec.kind, stage.spec.tasks, stage.done, running, attempts,
+                       tuple(stage.run_times))  # fmt: skip
+
+
+def _skew(job: JobRecord) -> JobSkew | None:
+    """Return the skew of the first reduce stage with known sizes."""
+    for stage in job.stages.values():
+        for maps in job.stages.values():
+            if stage.spec.reads == maps.spec.name and stage.spec.kind == TaskKind.REDUCE and maps.sizes is not None:
+                return maps.sizes.shown(stage.spec.tasks, stage.splits)
+    return None
+
+
+def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:
+    """Return a page of the jobs that the request asks for, newest first.
+
+    The page is empty if `request.after` was forgotten: then all older jobs were forgotten too.
+    """
+    ids = list(state.jobs)
+    if request.after is not None:
+        ids = ids[: ids.index(request.after)] if request.after in state.jobs else []
+    looked_at = ids[-_LOOKED_MAX:]
+    wanted = _job_filter(request)
+    found = [job for id in reversed(looked_at) if wanted(job := state.jobs[id])]
+    page, more = _page((job_status(state, job, in_list=True) for job in found), bytes_max,
+                       min(request.limit or _JOBS_MAX, _JOBS_MAX))  # fmt: skip
+    if more:
+        return JobList(page, more, page[-1].id)
+    return JobList(page, len(looked_at) < len(ids), looked_at[0] if looked_at else None)
+
+
+def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
+    has_name = re.compile(fnmatch.translate(request.name or "*")).match
+    until_ms = math.inf if request.until_ms is None else request.until_ms
+
+    def wanted(job: JobRecord) -> bool:
+        submit = job.submit
+        return (
+            request.since_ms <= submit.submitted_ms < until_ms
+            and request.user in ("", submit.user)
+            and (not request.states or job.state in request.states)
+            and (not request.name or has_name(submit.name) is not None)
+        )
+
+    return wanted
+
+
+def jobs_found(state: MasterState, prefix: str) -> JobsFound:
+    """Find the jobs whose ids begin with `prefix`."""
+    found = [id for id in state.jobs if id.startswith(prefix)]
+    return JobsFound(found[: -_FOUND_MAX - 1 : -1], len(found))
+
+
+# --- stories ---------------------------------------------------------------------------------------------------------
+
+
+def story(state: MasterState, request: GetStory, *, bytes_max: int = PAGE_BYTES) -> Story:
+    """Return a page of events, and what the job or task does now. Raises UnknownJob, UnknownTask."""
+    job, task = state.job(request.job), request.task
+    now = _job_now(state, job) if task is None else _task_now(state, job, task)
+    events = (event for event in job.story.events() if event.number > request.after)
+    wanted = (event for event in events if task is None or event.concerns(task))
+    page, more = _page(wanted, bytes_max, request.limit)
+    return Story(page, job.story.dropped, now, more)
+
+
+def chronicle(state: MasterState, request: GetChronicle, *, bytes_max: int = PAGE_BYTES) -> Chronicle:
+    """Return a page of what happened to workers and masters."""
+    log = state.chronicle
+    page, more = _page((event for event in log.events if event.number > request.after), bytes_max)
+    return Chronicle(page, log.count - len(log.events), more)
+
+
+def _job_now(state: MasterState, job: JobRecord) -> str:
+    waiting = waiting_for(state, job)
+    return f"{job.state}, waiting for {waiting}" if waiting else str(job.state)
+
+
+def _task_now(state: MasterState, job: JobRecord, task: TaskId) -> str:
+    stage = job.stage(task.stage)
+    if stage is None or not 0 <= task.partition < stage.spec.tasks:
+        raise UnknownTask(f"job {task.job} has no task {task.stage}/{task.partition}", job=task.job)
+    running = [
+        f"attempt {one.attempt.attempt} is assigned at {state.describe_worker(one.session)}"
+        + (f", to begin after {state.assigned.by_token[one.after].attempt}" if state.assigned.follows(one) else "")
+        for one in stage.attempts_of(task.partition)
+    ]
+    if running:
+        return ", and ".join(running)
+    if stage.state_of(task.partition) == TaskState.DONE:
+        return "done"
+    if job.ended:
+        return f"never finished: the job is {job.state}"
+    if not job.inputs_complete(stage):
+        maps = job.stages[stage.spec.reads]
+        return f"waits for all of {maps.spec.name}: {maps.done} of {maps.spec.tasks} are done"
+    if task.partition in job.held_back(stage):
+        return "split: waits for its merges"
+    if stage not in job.open_stages():
+        return f"not due: the job is {job.state}"
+    return "waits for a slot" if state.sessions.live else "waits for a worker: none is alive"
+
+
+# --- map outputs and winners, for workers ----------------------------------------------------------------------------
+
+
+def map_outputs(
+    state: MasterState, job_id: JobId, name: StageName, version: int, offset: int = 0, *, bytes_max: int = PAGE_BYTES
+) -> MapOutputs:
+    """Return the outputs of a stage from partition `offset` on, and which workers have them.
+
+    Raises Unavailable while an output is missing, or while this master has not reached `version` of the outputs.
+    Raises Refused if the outputs are gone because no partition needs them any more.
+    """
+    job = state.job(job_id)
+    stage = job.stages.get(name)
+    if stage is None:
+        raise Refused(f"job {job_id} has no stage {name}", job=job_id)
+    if not stage.complete or stage.version < version:
+        raise Unavailable(f"map output of {job_id}/{name} is being made: {stage.done} of {stage.spec.tasks}")
+    # Rows share their owners if there are few workers. At worst each row has its own owner.
+    most = (bytes_max - _OWNER_BYTES * len(state.sessions.live)) // _ROW_BYTES
+    size = min(_ROWS_MAX, max(1, most, bytes_max // (_ROW_BYTES + _OWNER_BYTES)))
+    rows = slice(offset, offset + size)
+    owners = {id: place for place, id in enumerate(dict.fromkeys(stage.owner[rows]))}
+    owner_column = list(map(owners.__getitem__, stage.owner[rows]))
+    sessions = [state.sessions.live.get(SessionId(id)) for id in owners]
+    if None in sessions and not any(reader.reads_same_partition for reader in job.readers(name)):
+        raise Refused(f"map output of {job_id}/{name} is gone: no partition needs it any more", job=job_id)
+    return MapOutputs(
+        stage.version,
+        [_block_owner(session) for session in sessions],
+        owner_column,
+        list(stage.done_attempt[rows]),
+        list(stage.done_token[rows]),
+        list(stage.digest[rows]),
+        list(stage.bytes[rows]),
+        more=rows.stop < len(stage.owner),
+    )
+
+
+def _block_owner(session: WorkerSession | None) -> BlockOwner:
+    """Describe the owner of an output. None stands for a lost worker whose outputs are needed no more."""
+    return BlockOwner(session.id, session.directory, session.address) if session else BlockOwner(SessionId(0), "", "")
+
+
+def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: int = PAGE_BYTES) -> Winners:
+    """Return the winners after the first `offset`. The first page also has the job's counters.
+
+    Every master gives the same answer. Raises Unavailable until every partition is sealed.
+    """
+    job = state.job(job_id)
+    if not job.all_sealed():
+        raise Unavailable(f"job {job_id}: not every partition is sealed")
+    page, more = _page(_winners_from(state, job, offset), bytes_max)
+    return Winners(page, {} if offset else dict(sorted(without_phases(job.counters).items())), more)
+
+
+def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[Winner]:
+    for stage in job.final_stages():
+        sealed = state.locks.winners[job.submit.job, stage.spec.name]
+        for partition in range(min(offset, stage.spec.tasks), stage.spec.tasks):
+            winner = sealed[partition]
+            yield Winner(partition, winner.attempt, Token(winner.token), winner.files)
+        offset = max(0, offset - stage.spec.tasks)
+
+
+# --- the cluster ------------------------------------------------------------------------------------------------------
+
+
+def misfit(state: MasterState, needs: Needs) -> str:
+    """Say why a task with these needs can run at no worker that is alive or was lost lately, or return "".
+
+    While no worker is known, any task might fit.
+    """
+    if needs == NO_NEEDS or not state.assigned.shapes:
+        return ""
+    shapes = {**state.assigned.shapes, **{(one.slots, one.capacity): 0 for one in state.sessions.lost.values()}}
+    if fits_any(needs, shapes):
+        return ""
+    return f"each task needs {needs}, but {describe_workers(shapes)}"
+
+
+def outputs_needed(state: MasterState, session: SessionId) -> int:
+    """Count the map outputs on a worker that a task may still read."""
+    return sum(
+        stage.outputs[session]
+        for job in state.active.values()
+        for stage in job.stages.values()
+        if session in stage.outputs and not stage.spec.final and job.output_needed(stage.spec.name)
+    )
+
+
+def draining(state: MasterState, sessions: list[SessionId]) -> Draining:
+    """Tell how much these workers still have to do. A worker that has ended meanwhile counts as drained."""
+    live = [state.sessions.live[id] for id in sessions if id in state.sessions.live]
+    return Draining(
+        all(state.sessions.is_draining(session) for session in live),
+        sum(len(state.attempts[session.id]) for session in live),
+        sum(outputs_needed(state, session.id) for session in live),
+    )
+
+
+def _attempts_in_slots(state: MasterState, session: WorkerSession) -> list[AssignedAttempt]:
+    """Return the attempts that do not wait at their worker."""
+    waiting = state.assigned.waiting.get(session.id, ())
+    attempts = state.attempts[session.id].values()
+    return [one for one in attempts if one.token not in waiting and not state.assigned.follows(one)]
+
+
+def worker_infos(
+    state: MasterState,
+    suspect: set[SessionId],
+    avoided: Mapping[SessionId, str] | None = None,
+    loads: Mapping[SessionId, WorkerLoad] | None = None,
+) -> list[WorkerInfo]:
+    """List live and recently lost workers by name.
+
+    `suspect` has the sessions that were silent for a while. `avoided` has the reasons why workers get no new attempts.
+    """
+    infos, losses = [], state.chronicle.losses()
+    for session in state.sessions.live.values():
+        running = [str(attempt.attempt) for attempt in _attempts_in_slots(state, session)]
+        draining = state.sessions.is_draining(session)
+        reason = state.sessions.draining.get(session.directory, "") or (avoided or {}).get(session.id, "")
+        condition = "draining" if draining else "avoided" if reason else "live"
+        condition = "suspect" if session.id in suspect else condition
+        infos.append(
+            WorkerInfo(session.name, session.address, session.pid, session.host.hostname, session.slots, condition,
+                       running, needed=outputs_needed(state, session.id) if draining else 0,
+                       reason=reason, load=(loads or {}).get(session.id))
+        )  # fmt: skip
+    for session in state.sessions.lost.values():
+        reason = losses.get(f"worker {session.name} ({session.address})", "")
+        infos.append(WorkerInfo(session.name, session.address, session.pid, session.host.hostname, session.slots,
+                                "lost", [], reason=reason))  # fmt: skip
+    return sorted(infos, key=lambda info: (info.id, info.state))
+
+
+# --- changes ---------------------------------------------------------------------------------------------------------
+# Tells which jobs have changed after an entry of the log. Followers of events ask this several times a second.
+#
+# It begins with the first question. Of what was before, nothing is known.
+
+_SHOWN_MAX = 1_000  # More changed jobs than this count as unknown: then it is better to load all again.
+
+
+class ChangeLog:
+    def __init__(self) -> None:
+        self._begun = -1  # Index of the log at the first question.
+        self._versions: dict[JobId, int] = {}
+        self._changed: dict[JobId, int] = {}  # Index at which the change was seen, maybe a little after it happened.
+        self._cluster = -1  # Number of events in the chronicle.
+        self._cluster_changed = 0
+
+    def since(self, state: MasterState, index: int, after: int) -> Changes:
+        """Return what has changed after the entry `after`. `index`: the last entry that `state` has."""
+        self._update(state, index)
+        found = [id for id, changed in self._changed.items() if changed > after and id in state.jobs]
+        if after < self._begun or len(found) > _SHOWN_MAX:
+            return Changes(index, reset=True)
+        return Changes(index, tuple(_change(state.jobs[id]) for id in found), cluster=self._cluster_changed > after)
+
+    def _update(self, state: MasterState, index: int) -> None:
+        if self._begun < 0:
+            self._begun = index
+        versions = self._versions
+        for id, job in state.jobs.items():
+            if versions.get(id) != job.version:
+                versions[id] = job.version
+                self._changed[id] = index
+        if len(versions) > len(state.jobs):
+            for id in [id for id in versions if id not in state.jobs]:
+                del versions[id], self._changed[id]
+        if self._cluster != state.chronicle.count:
+            self._cluster, self._cluster_changed = state.chronicle.count, index
+
+
+def _change(job: JobRecord) -> JobChange:
+    stages = [
+        StageChange(stage.spec.name, stage.spec.tasks, stage.done, len(stage.running), sum(stage.faults.values()))
+        for stage in job.stages.values()
+    ]
+    return JobChange(job.submit.job, job.version, job.state, stages)

@@ -1,0 +1,165 @@
+"""Answers questions about single tasks of a job, which may have a million of them.
+
+The leader answers on its event loop, and the other masters elect a new one if it is silent for long. So an answer looks
+at a limited number of tasks, whatever the request is, and says where the next page begins.
+"""
+
+import sys
+from array import array
+from collections.abc import Iterator
+
+import msgspec
+
+from jobrunner import big_integers
+from jobrunner.errors import Refused, UnknownTask
+from jobrunner.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
+from jobrunner.protocol.client import (
+    COLUMN_ROWS_MAX,
+    AttemptInfo,
+    AttemptList,
+    GetAttempts,
+    GetColumns,
+    TaskColumns,
+)
+from jobrunner.protocol.values import EndCause
+
+LOOKED_MAX = 2_000  # Tasks that one request for attempts looks at.
+_ATTEMPTS_MAX = 250
+_Step = tuple[str, list[AttemptInfo]]  # Attempts that come together, and the cursor behind them.
+
+
+def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
+    """Return how up to COLUMN_ROWS_MAX tasks went. This copies memory, and looks at no single task."""
+    job = state.job(request.job)
+    stage = job.stage(request.stage)
+    if stage is None:
+        raise UnknownTask(f"stage: found {request.stage}, allowed: {', '.join(job.stages)}", job=request.job)
+    first, last = request.offset, min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
+    runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]
+    worker, began_ms, ran_ms, read_kib, written_kib = (runs[field::RUN_FIELDS] for field in range(RUN_FIELDS))
+    return TaskColumns(
+        request.stage, first, stage.spec.tasks, job.submitted_ms, bytes(stage.state[first:last]),
+        began_ms=_little_endian(began_ms), ran_ms=_little_endian(ran_ms), worker=_little_endian(_short(worker)),
+        read_kib=_little_endian(read_kib), written_kib=_little_endian(written_kib),
+    )  # fmt: skip
+
+
+def _short(column: "array[int]") -> "array[int]":
+    """Return the column with 16 bits for each number. Higher ones are dropped."""
+    halves = array("H", column.tobytes())
+    return halves[sys.byteorder == "big" :: 2]
+
+
+def _little_endian(column: "array[int]") -> bytes:
+    if sys.byteorder == "big":
+        column.byteswap()
+    return column.tobytes()
+
+
+def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) -> AttemptList:
+    """Return a page of attempts: those that ended without a result and are kept, then those that run or count.
+
+    Raises UnknownJob, Refused if `request.after` is no `next` of a page.
+    """
+    job = state.job(request.job)
+    dropped = job.unsuccessful_count - len(job.unsuccessful)
+    page: list[AttemptInfo] = []
+    size, cursor = 0, request.after
+    limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
+    for looked, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
+        size += len(big_integers.encode(infos)) if infos else 0
+        if looked == LOOKED_MAX or len(page) >= limit or (page and size > bytes_max):
+            return AttemptList(page, cursor, dropped)
+        page += infos
+        cursor = behind
+    return AttemptList(page, "", dropped)
+
+
+class _AttemptWalk:
+    """Iterates over the attempts that a request asks for, from its cursor on.
+
+    A cursor is the token of an attempt without a result, or STAGE/N: the tasks of a stage from partition N on.
+    """
+
+    def __init__(self, state: MasterState, job: JobRecord, request: GetAttempts) -> None:
+        self._state, self._job, self._request = state, job, request
+        self._lost = {session.id: session for session in state.sessions.lost.values()}
+
+    def __iter__(self) -> Iterator[_Step]:
+        stage, _, number = self._request.after.rpartition("/")
+        if not (number or "0").isdecimal() or (stage and self._job.stage(StageName(stage)) is None):
+            raise Refused(f"after: found {self._request.after!r}, allowed: `next` of the page before")
+        if not stage:
+            yield from self._unsuccessful(int(number or 0))
+        if self._request.failed_only:
+            return
+        if self._request.task is not None:
+            yield from self._of_one_task()
+            return
+        is_later = not stage
+        for one in self._job.all_stages():
+            if one.spec.name == stage:
+                yield from self._of_stage(one, int(number))
+            elif is_later:
+                yield from self._of_stage(one, 0)
+            is_later |= one.spec.name == stage
+
+    def _unsuccessful(self, after: int) -> Iterator[_Step]:
+        task = self._request.task
+        wanted = [one for one in self._job.unsuccessful if one.token > after and task in (None, one.attempt.task)]
+        for info in sorted(wanted, key=lambda info: info.token):
+            yield str(info.token), [info]
+
+    def _of_one_task(self) -> Iterator[_Step]:
+        assert self._request.task is not None
+        stage = self._job.stage(self._request.task.stage)
+        if stage is not None and self._request.task.partition < len(stage.state):
+            yield "", list(self._of_task(stage, self._request.task.partition))
+
+    def _of_stage(self, stage: Stage, first: int) -> Iterator[_Step]:
+        for partition in range(first, len(stage.state)):
+            yield f"{stage.spec.name}/{partition + 1}", list(self._of_task(stage, partition))
+
+    def _of_task(self, stage: Stage, partition: int) -> Iterator[AttemptInfo]:
+        """Yield the attempts of a task that run, and the one whose output counts."""
+        for running in stage.attempts_of(partition):
+            waits = running.token in self._state.assigned.waiting.get(running.session, ())
+            began_at = None if waits else running.at_ms
+            yield _info(running, "running", self._state.sessions.live[running.session], began_ms=began_at)
+        done = self._done(stage, partition)
+        if done is not None:
+            session = self._state.sessions.live.get(done.session) or self._lost.get(done.session)
+            worker, began, ran_ms, _, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
+            began_ms = self._job.submitted_ms + began
+            ended_ms = began_ms + ran_ms
+            info = _info(done, EndCause.DONE, session, began_ms=began_ms, ended_ms=ended_ms)
+            yield info if session else msgspec.structs.replace(info, worker_id=worker)
+
+    def _done(self, stage: Stage, partition: int) -> AssignedAttempt | None:
+        job, name, kind = self._job.submit.job, stage.spec.name, stage.spec.kind
+        if stage.spec.final:
+            winner = self._state.locks.winner(job, name, partition)
+            if winner is None:
+                return None
+            return AssignedAttempt(AttemptId(job, name, partition, winner.attempt), winner.token, winner.session, kind)
+        if not stage.done_token[partition]:
+            return None
+        attempt = AttemptId(job, name, partition, stage.done_attempt[partition])
+        return AssignedAttempt(attempt, Token(stage.done_token[partition]), SessionId(stage.owner[partition]), kind)
+
+
+def _info(
+    one: AssignedAttempt,
+    state: str,
+    session: WorkerSession | None,
+    *,
+    began_ms: int | None,
+    ended_ms: int | None = None,
+) -> AttemptInfo:
+    address, number = (session.address, session.name) if session is not None else ("", None)
+    return AttemptInfo(one.attempt, one.token, one.kind, state, address, "", "", "", began_ms=began_ms,
+                       ended_ms=ended_ms, worker_id=number)  # fmt: skip

@@ -1,0 +1,208 @@
+"""Tells what a job waits for, since when, and behind whom.
+
+    a slot of queue etl        since 18:00:40        words uses 12 of 12 slots
+
+Every state in which a job can stand has a reason here. An answer costs the same in a small and in a large cluster: it
+reads counts that the state keeps, and never looks at all tasks or at all workers.
+"""
+
+from collections.abc import Mapping
+from itertools import islice
+
+import msgspec
+
+from jobrunner.ids import SessionId, StageName
+from jobrunner.master.apply import access
+from jobrunner.master.leader.reconciler import WorkerReconciler
+from jobrunner.master.state.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
+from jobrunner.master.state.jobs import JobRecord, Requirement
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import NO_NEEDS, describe_workers, fits_any, needs_more
+from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.protocol.client import GuardLockStatus, JobAhead, JobStatus
+from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
+
+IMPORTS = "its workers: they import its modules, or install what it requires"
+NO_MAJORITY = "a majority of the masters: none of them leads"
+_LOOKED_MAX = 100  # Attempts of a job that are looked at, to see whether any of them runs.
+_MESSAGE_CHARS_MAX = 200
+_COMMIT_TASKS = {
+    TaskKind.SETUP: "set-up of the output's staging directory",
+    TaskKind.PUBLISH: "publication of the sealed output",
+    TaskKind.RETRACT: "a worker that finds out whether the output was published",
+}
+
+
+class WaitReason(msgspec.Struct, frozen=True):
+    """`text` completes the sentence "The job waits for ...". `since_ms` is None if the job makes progress meanwhile."""
+
+    text: str
+    since_ms: int | None = None
+    behind: str = ""  # Who has what the job waits for.
+    ahead: tuple[JobAhead, ...] = ()  # The same, if it is slots that other jobs have.
+
+
+def wait_reason(
+    state: MasterState, job: JobRecord, workers: Mapping[SessionId, WorkerReconciler] | None = None
+) -> WaitReason | None:
+    """Return what a job waits for, or None if the job has ended.
+
+    Only the leader has `workers`, which tell whether attempts run or still import.
+    """
+    if job.cleaned_up or job.ended:
+        return None
+    since_ms = job.story.latest_ms
+    if not state.sessions.live:
+        return WaitReason("a worker: none is alive", since_ms)
+    if state.sessions.all_drain() and not any(stage.running for stage in job.all_stages()):
+        return WaitReason("a worker: all are draining", since_ms)
+    if (needed := access.unmet_requirement(state, job)) is not None:
+        return _access_reason(state, job, needed, since_ms)
+    due = commit_task_due(job.phase)
+    if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
+        return _lock_reason(state, job)
+    if due is not None:
+        return _commit_task_reason(state, job, due, since_ms)
+    if workers and _is_importing(state, job, workers):
+        return WaitReason(IMPORTS, since_ms)
+    needs, shapes = job.submit.needs, state.assigned.shapes
+    if not fits_any(needs, shapes):
+        return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
+    room = _room_for(job) if needs != NO_NEEDS and needs_more(job, shapes) else ""
+    room = _whole_worker_for(job) or room
+    if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
+        if job.exclusions.has_any:
+            room = f"{room or _slot_of(job)} on a worker that is not excluded"
+        return _behind_others(state, room or _slot_of(job), since_ms, queue="" if room else _full_queue(state, job))
+    return WaitReason(_progress(job, room or _slot_of(job)))
+
+
+def waiting_for(state: MasterState, job: JobRecord) -> str | None:
+    """Return only the text of `wait_reason`."""
+    reason = wait_reason(state, job)
+    return reason.text if reason is not None else None
+
+
+def without_majority(status: JobStatus) -> JobStatus:
+    """Return the status of a job for an answer of a master that knows no leader."""
+    if status.waiting_for is None:
+        return status
+    return msgspec.structs.replace(status, waiting_for=NO_MAJORITY, waiting_since_ms=None, waiting_behind="")
+
+
+def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
+    purpose = ", to finish or undo its publication" if access.is_outcome_open(job) else ""
+    text = f"a worker that can {access.describe_requirement(job, needed)}{purpose}"
+    return WaitReason(text, since_ms, access.describe_lacking(state, job, needed))
+
+
+def guard_lock_status(state: MasterState, job: JobRecord) -> GuardLockStatus | None:
+    """Return the lock of a job at its guard, if it has or wants one."""
+    lock = state.guards.locks.get(job.submit.job)
+    if lock is None:
+        return None
+    from jobrunner.external_locks.address import parse_guard  # Few jobs have a guard.
+
+    address = parse_guard(lock.guard)
+    return GuardLockStatus(address.lock_name(lock.output), address.shown, lock.state, lock.since_ms)
+
+
+def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
+    lock = guard_lock_status(state, job)
+    assert lock is not None
+    detail = state.guards.locks[job.submit.job].detail
+    return WaitReason(f"the lock {lock.name} at {lock.guard}{detail and ', '}{detail}", lock.since_ms)
+
+
+# --- commit tasks ----------------------------------------------------------------------------------------------------
+
+
+def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:
+    stage = job.commit_stages[StageName(due.value)]
+    if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
+        return _behind_others(state, "its turn: the workers have jobs before it", since_ms)
+    where = " on a worker that is not excluded" if job.exclusions.denied and not stage.running else ""
+    return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
+
+
+def _failures(job: JobRecord, stage: Stage) -> str:
+    """Say how often a commit task has failed, and why the last time."""
+    count = sum(stage.faults.values())
+    if not count:
+        return ""
+    failed = (one for one in reversed(job.unsuccessful) if one.attempt.stage == stage.spec.name)
+    message = next((" ".join(one.message.split())[:_MESSAGE_CHARS_MAX] for one in failed), "")
+    return f", which has failed {count} time{'s' if count > 1 else ''} and is tried again: {message}"
+
+
+# --- tasks of the user -----------------------------------------------------------------------------------------------
+
+
+def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> bool:
+    """Return whether attempts of the job have slots and none has started to run, in a job without any result."""
+    if job.phase != JobPhase.RUNNING or any(stage.done for stage in job.stages.values()):
+        return False
+    running = (one for stage in job.stages.values() for one in stage.running.values())
+    waiting = state.assigned.waiting
+    begun = (one for one in islice(running, _LOOKED_MAX) if not state.assigned.follows(one))
+    in_slots = [one for one in begun if one.token not in waiting.get(one.session, ())]
+    held = [workers[one.session].held.get(one.token) for one in in_slots if one.session in workers]
+    return bool(held) and all(one is not None and not one.running for one in held)
+
+
+def _wants_slots(job: JobRecord) -> bool:
+    """Return whether tasks of the job could run now, or wait at a worker."""
+    return any(stage.running or (job.inputs_complete(stage) and job.assignable(stage)) for stage in job.stages.values())
+
+
+def _slot_of(job: JobRecord) -> str:
+    return "a slot" if job.submit.queue == DEFAULT_QUEUE else f"a slot of queue {job.submit.queue}"
+
+
+def _room_for(job: JobRecord) -> str:
+    queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
+    return f"room for {job.submit.needs} {queue}at one worker"
+
+
+def _whole_worker_for(job: JobRecord) -> str:
+    """Name an open task that has to run alone, if there is one."""
+    for name, stage in job.stages.items():
+        for partition in islice(job.losses.get(name, ()), _LOOKED_MAX):
+            if job.runs_alone(stage, partition) and stage.state_of(partition) == TaskState.OPEN:
+                return f"an idle worker: {name}/{partition} runs alone, because workers were lost while it ran"
+    return ""
+
+
+def _full_queue(state: MasterState, job: JobRecord) -> str:
+    """Return the queue of a job that waits although slots are free, else "". Other queues are then not in its way."""
+    queues = state.assigned.slots.queues
+    return job.submit.queue if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total else ""
+
+
+def _behind_others(state: MasterState, text: str, since_ms: int, *, queue: str = "") -> WaitReason:
+    """Return a reason that names the jobs with the most slots, of one queue or of all queues."""
+    slots = state.assigned.slots
+    ahead = tuple(JobAhead(id, state.jobs[id].submit.name, slots.jobs[id]) for id in slots.largest(state.jobs, queue))
+    behind = f"{ahead[0].name} uses {ahead[0].slots} of {state.assigned.slots_total}" if ahead else ""
+    return WaitReason(text, since_ms, behind, ahead)
+
+
+def _progress(job: JobRecord, wanted: str) -> str:
+    """Tell how far each stage is. Open tasks wait for `wanted`."""
+    parts = []
+    for stage in job.stages.values():
+        if stage.complete:
+            continue
+        if not job.inputs_complete(stage):
+            parts.append(f"{stage.spec.name}: waits for {stage.spec.reads}")
+            continue
+        text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
+        text += f" ({len(stage.extra)} of them slow, so at a second worker too)" if stage.extra else ""
+        waiting = job.assignable(stage)
+        if waiting:
+            text += f", {waiting} waiting for {wanted}"
+            text += f" (at most {job.submit.slots_max} at once)" if job.submit.slots_max else ""
+        if stage.open_count > waiting:
+            text += f", {stage.open_count - waiting} waiting for merges"
+        parts.append(text)
+    return "; ".join(parts) or "all partitions are sealed: commit"

@@ -1,0 +1,122 @@
+"""A notice as an OpenLineage run event, so that catalogs know which data a job has read and written.
+
+Source: OpenLineage 2-0-2 (openlineage.io/spec). Fields have the names of the specification, in its order.
+"""
+
+import uuid
+
+import msgspec
+
+import jobrunner
+from jobrunner.clock import rfc3339
+from jobrunner.ids import job_number
+from jobrunner.notifications.outbox import Notice
+from jobrunner.protocol.client import JobStatus
+from jobrunner.storage.urls import is_local
+
+_SPEC = "https://openlineage.io/spec"
+PRODUCER = f"urn:jobrunner:{jobrunner.__version__}"
+_TYPES = {"running": "START", "committed": "COMPLETE", "failed": "FAIL", "killed": "ABORT"}
+_STORES = {"s3": "s3", "gs": "gs", "abfs": "abfss"}  # Our schemes of object stores, and those of the specification.
+
+
+class Facet(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True, kw_only=True):
+    """One kind of information. Each has a schema of its own."""
+
+    schema_url: str = msgspec.field(name="_schemaURL")
+    producer: str = msgspec.field(name="_producer")
+
+
+def _facet(name: str, version: str) -> dict[str, str]:
+    return {"producer": PRODUCER, "schema_url": f"{_SPEC}/facets/{version}/{name}.json#/$defs/{name}"}
+
+
+class JobTypeFacet(Facet, frozen=True, kw_only=True):
+    processing_type: str
+    integration: str
+    job_type: str
+
+
+class ErrorMessageFacet(Facet, frozen=True, kw_only=True):
+    message: str
+    programming_language: str
+    stack_trace: str | None = None
+
+
+class OutputStatisticsFacet(Facet, frozen=True, kw_only=True):
+    row_count: int
+    size: int
+    file_count: int
+
+
+class LineageDataset(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
+    """`output_facets` belongs only to outputs."""
+
+    namespace: str
+    name: str
+    output_facets: dict[str, Facet] | None = None
+
+
+class LineageRun(msgspec.Struct, frozen=True, rename="camel"):
+    run_id: str
+    facets: dict[str, Facet]
+
+
+class LineageJob(msgspec.Struct, frozen=True):
+    namespace: str
+    name: str
+    facets: dict[str, Facet]
+
+
+class RunEvent(msgspec.Struct, frozen=True, rename="camel"):
+    event_type: str
+    event_time: str
+    run: LineageRun
+    job: LineageJob
+    inputs: list[LineageDataset]
+    outputs: list[LineageDataset]
+    producer: str = PRODUCER
+    schema_url: str = msgspec.field(name="schemaURL", default=f"{_SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent")
+
+
+def run_event(notice: Notice, status: JobStatus, namespace: str) -> RunEvent:
+    """Describe a job that begins to run or has ended. A job that has not committed has written nothing."""
+    run: dict[str, Facet] = {}
+    if notice.event == "failed" and status.error is not None:
+        run["errorMessage"] = ErrorMessageFacet(
+            message=status.error.message, programming_language="PYTHON", stack_trace=status.error.traceback,
+            **_facet("ErrorMessageRunFacet", "1-0-1"),
+        )  # fmt: skip
+    kind = JobTypeFacet(
+        processing_type="BATCH", integration="JOBRUNNER", job_type="JOB", **_facet("JobTypeJobFacet", "2-0-4")
+    )
+    return RunEvent(
+        _TYPES[notice.event],
+        rfc3339(notice.at_ms),
+        LineageRun(str(uuid.UUID(int=job_number(status.id))), run),
+        LineageJob(namespace, status.name, {"jobType": kind}),
+        [dataset(url) for url in status.sources],
+        [_output(notice, status)],
+    )
+
+
+def _output(notice: Notice, status: JobStatus) -> LineageDataset:
+    output, written = dataset(status.output), status.written
+    if notice.event != "committed":
+        return output
+    statistics = OutputStatisticsFacet(
+        row_count=written.records, size=written.bytes, file_count=written.files,
+        **_facet("OutputStatisticsOutputDatasetFacet", "1-0-2"),
+    )  # fmt: skip
+    return msgspec.structs.replace(output, output_facets={"outputStatistics": statistics})
+
+
+def dataset(url: str) -> LineageDataset:
+    """Name a dataset as the specification does, so that other tools have the same name for it. `url` is canonical."""
+    if is_local(url):
+        return LineageDataset("file", url)
+    scheme, _, rest = url.partition("://")
+    host, slash, path = rest.partition("/")
+    if scheme not in _STORES:
+        path = slash + path  # In a file system the path of a file begins with a slash.
+    return LineageDataset(f"{_STORES.get(scheme, scheme)}://{host}", path or "/")

@@ -1,0 +1,188 @@
+"""Sends the notices that no sink has taken yet, on the leader.
+
+    outbox ─► due? ─► ask the master about the job ─► POST ─► 2xx: taken; all else: a problem ─► RecordNotice
+
+A sink gets the notices of one job in their order. Secrets are read from their files at each try, so that they can be
+changed. Nothing that a sink answers is kept or logged but the status.
+"""
+
+import asyncio
+import logging
+import ssl
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+import aiohttp
+import msgspec
+
+import jobrunner
+from jobrunner.errors import JobrunnerError, NotLeader, SpecError, UnknownJob
+from jobrunner.failpoints import failpoint
+from jobrunner.ids import JobId
+from jobrunner.notifications import openlineage, webhook
+from jobrunner.notifications.outbox import TRIES_MAX, Notice, NoticeOutbox
+from jobrunner.notifications.traces import TraceBuilder
+from jobrunner.protocol.client import (
+    COLUMN_ROWS_MAX,
+    AttemptInfo,
+    AttemptList,
+    GetAttempts,
+    GetColumns,
+    GetJob,
+    JobStatus,
+    TaskColumns,
+)
+from jobrunner.spec.settings import SinkSection
+
+logger = logging.getLogger(__name__)
+
+PAUSES_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Before each try: together about an hour.
+_POLL_S = 0.1
+_AT_ONCE_MAX = 4  # Requests to one sink. So a sink that hangs holds up no other one.
+_POST_S = 10.0
+_RECORD_S = 1.0  # Between tries to record an answer.
+assert len(PAUSES_S) == TRIES_MAX
+
+Key = tuple[JobId, str, str]  # Job, sink and event of a notice.
+
+
+class NoticeSender:
+    """Sends notices until `run` is cancelled or `leads` is false.
+
+    `ask` answers requests of clients. `record` takes a notice and its problem to the log, and raises NotLeader.
+    """
+
+    def __init__(
+        self,
+        sinks: Mapping[str, SinkSection],
+        *,
+        outbox: Callable[[], NoticeOutbox],
+        leads: Callable[[], bool],
+        ask: Callable[[msgspec.Struct], Awaitable[msgspec.Struct]],
+        record: Callable[[Notice, str], Awaitable[None]],
+        now: Callable[[], float],
+    ) -> None:
+        self._sinks, self._outbox, self._leads = sinks, outbox, leads
+        self._ask, self._record, self._now = ask, record, now
+        self._due: dict[Key, float] = {}
+        self._sending: dict[tuple[JobId, str], asyncio.Task[None]] = {}
+
+    async def run(self) -> None:
+        uses_tls = any(sink.url.startswith("https:") for sink in self._sinks.values())
+        context = await asyncio.to_thread(ssl.create_default_context) if uses_tls else True  # It reads many files.
+        async with aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, ssl=context), cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(total=_POST_S), headers={"User-Agent": f"jobrunner/{jobrunner.__version__}"},
+        ) as session:  # fmt: skip
+            try:
+                while self._leads():
+                    self._begin(session)
+                    await asyncio.sleep(_POLL_S)
+            finally:
+                for task in self._sending.values():
+                    task.cancel()
+                await asyncio.gather(*self._sending.values(), return_exceptions=True)
+
+    def _begin(self, session: aiohttp.ClientSession) -> None:
+        """Start to send what is due."""
+        pending, now = self._outbox().pending, self._now()
+        busy = Counter(sink for _, sink in self._sending)
+        if self._due:
+            self._due = {key: due for key, due in self._due.items() if key[0] in pending}
+        for job, notices in pending.items():
+            sinks: set[str] = set()
+            for notice in notices:
+                if busy[notice.sink] >= _AT_ONCE_MAX or notice.sink in sinks or (job, notice.sink) in self._sending:
+                    continue  # The last two: an earlier notice of the job comes first.
+                sinks.add(notice.sink)
+                pause_s = PAUSES_S[notice.tries]  # Also for a new leader, which does not know when the last try was.
+                if notice.sink in self._sinks and now >= self._due.setdefault(_key(notice), now + pause_s):
+                    task = asyncio.create_task(self._send(session, notice))
+                    self._sending[job, notice.sink] = task
+                    busy[notice.sink] += 1
+
+    async def _send(self, session: aiohttp.ClientSession, notice: Notice) -> None:
+        try:
+            problem = await self._post(session, notice)
+            if not problem:
+                failpoint("master.notice.taken")
+            while True:
+                try:
+                    await self._record(notice, problem)
+                    break
+                except NotLeader:
+                    return
+                except JobrunnerError as error:  # The log is busy. To send again would be a repeat without need.
+                    logger.info("notice for %s: %s", notice.sink, error)
+                    await asyncio.sleep(_RECORD_S)
+            if problem:
+                logger.warning("notice %s of %s for %s: %s", notice.event, notice.job, notice.sink, problem)
+                self._due[_key(notice)] = self._now() + PAUSES_S[min(notice.tries + 1, TRIES_MAX - 1)]
+        finally:
+            del self._sending[notice.job, notice.sink]
+
+    async def _post(self, session: aiohttp.ClientSession, notice: Notice) -> str:
+        """Try once. Return "" if the sink has taken the notice, or else why not, without any secret."""
+        sink = self._sinks[notice.sink]
+        try:
+            secret = await asyncio.to_thread(Path(sink.secret_file).read_text) if sink.secret_file else ""
+            body, headers = await self._content(notice, sink, secret.strip())
+            async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as answer:
+                return "" if 200 <= answer.status < 300 else f"answered {answer.status}"
+        except UnknownJob:
+            return "the job is forgotten"
+        except JobrunnerError as error:
+            return str(error)
+        except TimeoutError:
+            return f"no answer within {_POST_S:g} s"
+        except aiohttp.ClientConnectorError as error:
+            return f"cannot connect: {error.strerror or type(error).__name__}"
+        except aiohttp.ClientError as error:  # Its text may have the address.
+            return type(error).__name__
+        except (OSError, UnicodeDecodeError) as error:
+            return f"secret_file: {getattr(error, 'strerror', None) or type(error).__name__}"
+        except Exception as error:  # A bug. As a problem it counts as a try, so the notice is not sent for ever.
+            logger.exception("notice %s of %s for %s", notice.event, notice.job, notice.sink)
+            return type(error).__name__
+
+    async def _content(self, notice: Notice, sink: SinkSection, secret: str) -> tuple[bytes, dict[str, str]]:
+        """Return body and headers of a request."""
+        status = await self._ask(GetJob(notice.job, stale=True))
+        assert isinstance(status, JobStatus)
+        headers = {"Content-Type": "application/json"}
+        if sink.kind == "webhook":
+            body = webhook.webhook_body(notice, status, sink.page)
+            id, seconds = webhook.webhook_id(notice), int(time.time())
+            headers |= {"webhook-id": id, "webhook-timestamp": str(seconds)}
+            if secret:
+                headers["webhook-signature"] = webhook.signature(secret, id, seconds, body)
+            return body, headers
+        if secret:
+            headers["Authorization"] = f"Bearer {secret}"
+            if "\n" in secret or "\r" in secret:
+                raise SpecError("secret_file: found several lines, allowed: one")
+        if sink.kind == "openlineage":
+            return msgspec.json.encode(openlineage.run_event(notice, status, sink.namespace)), headers
+        return await self._trace(notice, status), headers
+
+    async def _trace(self, notice: Notice, status: JobStatus) -> bytes:
+        builder = TraceBuilder()
+        for stage in status.stages:
+            for offset in range(0, stage.tasks, COLUMN_ROWS_MAX):
+                columns = await self._ask(GetColumns(status.id, stage.name, offset, stale=True))
+                assert isinstance(columns, TaskColumns)
+                await asyncio.to_thread(builder.add, columns)
+        failed: list[AttemptInfo] = []
+        after: str | None = ""
+        while after is not None:
+            page = await self._ask(GetAttempts(status.id, failed_only=True, after=after))
+            assert isinstance(page, AttemptList)
+            failed += page.attempts
+            after = page.next or None
+        return await asyncio.to_thread(builder.trace, status, notice.at_ms, failed)
+
+
+def _key(notice: Notice) -> Key:
+    return notice.job, notice.sink, notice.event

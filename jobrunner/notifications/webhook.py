@@ -1,0 +1,72 @@
+"""A notice as a webhook, after Standard Webhooks 1.0.0 (standardwebhooks.com)."""
+
+import base64
+import binascii
+import hashlib
+import hmac
+
+import msgspec
+
+from jobrunner.clock import rfc3339
+from jobrunner.errors import SpecError
+from jobrunner.notifications.outbox import Notice
+from jobrunner.protocol.client import JobError, JobStatus
+from jobrunner.protocol.views import JobView, job_view
+
+BYTES_MAX = 20_000  # The standard asks for smaller payloads.
+_PREFIX = "whsec_"
+_TEXT_MAX, _TRACEBACK_MAX = 1_000, 4_000  # Characters.
+
+
+class Webhook(msgspec.Struct, frozen=True):
+    """The payload. `text` is one sentence, which chats show. `url` is the job's page, if its address is known."""
+
+    type: str
+    timestamp: str
+    text: str
+    url: str | None
+    data: JobView
+
+
+def webhook_id(notice: Notice) -> str:
+    """Return the id of a notice. All tries have the same, so that the receiver knows repeats."""
+    return f"{notice.job}-{notice.event}"
+
+
+def webhook_body(notice: Notice, status: JobStatus, page: str) -> bytes:
+    """Return the payload as JSON. `page` is the address of the cluster's pages, or ""."""
+    url = f"{page.rstrip('/')}/?job={notice.job}" if page else None
+    view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
+    webhook = Webhook(f"job.{notice.event}", rfc3339(notice.at_ms), sentence(notice, status), url, view)
+    body = msgspec.json.encode(webhook)
+    if len(body) <= BYTES_MAX:
+        return body
+    view = msgspec.structs.replace(view, params={}, command=view.command[:_TEXT_MAX], stages=view.stages[:10])
+    return msgspec.json.encode(msgspec.structs.replace(webhook, data=view))
+
+
+def _short(error: JobError | None) -> JobError | None:
+    if error is None:
+        return None
+    traceback = (error.traceback or "")[-_TRACEBACK_MAX:] or None  # The end has the cause.
+    return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
+
+
+def sentence(notice: Notice, status: JobStatus) -> str:
+    """Say in one sentence what has happened."""
+    seconds = max(0, notice.at_ms - status.submitted_ms) / 1000
+    text = f"{status.name} {'runs' if notice.event == 'running' else notice.event} after {seconds:.1f} s"
+    return f"{text}: {status.error.message[:_TEXT_MAX]}" if status.error is not None else text
+
+
+def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:
+    """Return the value of webhook-signature. `secret` is "whsec_" and base64, as the receiver has it.
+
+    Raises SpecError without naming the secret.
+    """
+    try:
+        key = base64.b64decode(secret.strip().removeprefix(_PREFIX), validate=True)
+    except (binascii.Error, ValueError):
+        raise SpecError("secret_file: found another text, allowed: whsec_ and at least 24 bytes in base64") from None
+    signed = f"{id}.{timestamp}.".encode() + body
+    return f"v1,{base64.b64encode(hmac.digest(key, signed, hashlib.sha256)).decode()}"

@@ -1,0 +1,1 @@
+"""The Raft algorithm without I/O. `engine` is its only entry point."""

@@ -1,0 +1,119 @@
+"""Lets a member without a leader copy a more up-to-date log, so that it can be elected.
+
+    old leader (cut off)        hub ─── b        Only the hub reaches a majority.
+                               /   \\             Only b, d and e have the old leader's last entries.
+                              d     e
+
+The hub asks b for a pre-vote. The reply of b, the *donor*, carries the entries after the hub's last one, or a piece of
+a snapshot if b has compacted them. The hub adds them to its log and asks again, until no log is ahead of its own.
+
+The missing entries may change the membership, so the hub may not know b, or that it is a voter itself. Therefore it
+also asks every member whose own pre-vote request showed a more up-to-date log. Such a request always comes: a majority
+of the newest committed configuration stores that configuration, and overlaps the majority that the hub reaches. A
+member of both finds the hub among the voters, and campaigns.
+
+Safety. A copy is not an append: no leader sends it, nobody acknowledges it, and so it counts toward no commit.
+
+1. Log matching. A copy follows an entry that both logs share. So every log remains a prefix of the log that the leader
+   of its last term wrote, even if copying stops halfway. The commit index is copied only as far as the entries are.
+2. Leader completeness (Raft, 5.4.3). Let a majority acknowledge entry e of term T to the leader of T, and let U be the
+   first later term whose leader lacks e. Some member acknowledged e and then voted for that leader, so it must have
+   lost e in between. The leaders before U did not remove e. Nor did a copy: the donor's log was more up to date than a
+   log with e, and no entry of U or later could reach a member that had yet to vote in U. So that log ended after e in
+   term T, or in a term between T and U, and by 1 it had e. Only entries that conflict with the donor's log are removed.
+   A snapshot is a prefix of that log, and replaces only a log that is shorter or conflicts with it.
+3. Quorum overlap. Step 2 needs a common member of two majorities. A candidate counts votes by the last configuration
+   in its log, and by 1 it could have received the same log from a leader. So the argument of `membership.py` holds
+   unchanged, whoever the donor was. But a copy can add or remove configurations: `elections.py` decides whether a
+   member may campaign when the election starts, and nothing is copied during an election.
+4. Acknowledgements. A copy may replace an entry of an older term that the asker has acknowledged to the leader of the
+   current term (Raft, figure 8). That leader could later tell it to commit this index. So the asker enters the next
+   term before it replaces an entry, and rejects that leader from then on.
+5. Durability. A vote request leaves only after the entries that it names are saved.
+
+Source: MongoDB, where members copy the log of any member that is ahead (Zhou and Mu, NSDI 2021).
+"""
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core import follower
+from jobrunner.raft.core.membership import MEMBERS_MAX
+from jobrunner.raft.core.messages import Append, PreVoteReply, PreVoteRequest, SnapshotPiece
+from jobrunner.raft.core.snapshot import read_piece
+from jobrunner.raft.core.state import MemberState
+
+
+def next_request(me: MemberState) -> PreVoteRequest:
+    """Ask for a vote in the next term, with the log as it is now."""
+    return _request_after(me, me.log.last_index, me.log.last_term)
+
+
+def _request_after(me: MemberState, index: int, term: int) -> PreVoteRequest:
+    """Ask for what follows an entry. If the donor has compacted that, it resumes the snapshot that is arriving."""
+    if me.incoming is None:
+        return PreVoteRequest(me.term + 1, index, term)
+    return PreVoteRequest(me.term + 1, index, term, me.incoming.index, len(me.incoming.data))
+
+
+# --- the donor ---
+
+
+def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
+    """Refuse a vote to a log that is behind, and send what follows the last entry that both logs may share."""
+    log = me.log
+    index, _ = log.conflict_hint(asked.last_index, asked.last_term)
+    term = log.term_at(index)
+    missing: Append | SnapshotPiece
+    if term is not None:
+        entries = tuple(log.slice(index + 1, log.last_index, me.settings.bulk_bytes_max))
+        missing = Append(me.term, index, term, min(me.commit_index, entries[-1].index), entries)
+    else:
+        assert me.snapshot is not None, log.first_index
+        offset = asked.offset if asked.snapshot_index == me.snapshot.index else 0
+        missing = read_piece(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_piece_bytes)
+    return PreVoteReply(asked.term, False, missing, log.last_index, log.last_term)
+
+
+# --- the asker ---
+
+
+def note_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> None:
+    """Remember the sender of a request if its log is more up to date than this one."""
+    if me.log.is_behind(request.last_index, request.last_term):
+        me.donors.pop(sender, None)
+        me.donors[sender] = (request.last_index, request.last_term)
+        if len(me.donors) > MEMBERS_MAX:
+            del me.donors[next(iter(me.donors))]
+
+
+def donors(me: MemberState) -> list[MemberId]:
+    """Return the members that are known to have a more up-to-date log. The configuration may not name them."""
+    return [member for member, end in me.donors.items() if me.log.is_behind(*end)]
+
+
+def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
+    """Copy what the reply carries. Return the next request to the same donor, or None if there is none to send."""
+    if me.installing or not me.log.is_behind(reply.last_index, reply.last_term):
+        return None
+    if isinstance(reply.missing, SnapshotPiece):
+        return _take_piece(me, reply.missing)
+    assert reply.missing is not None
+    return _take_entries(me, reply.missing)
+
+
+def _take_entries(me: MemberState, missing: Append) -> PreVoteRequest | None:
+    log, entries = me.log, missing.entries
+    if not entries or missing.prev_index < me.commit_index or log.matches(entries[-1].index, entries[-1].term):
+        return None
+    if not log.matches(missing.prev_index, missing.prev_term):
+        return _request_after(me, *log.conflict_hint(missing.prev_index, missing.prev_term))
+    if any(entry.index <= log.last_index and not log.matches(entry.index, entry.term) for entry in entries):
+        me.enter_term(me.term + 1)
+    follower.add_entries(me, missing)
+    return next_request(me)
+
+
+def _take_piece(me: MemberState, piece: SnapshotPiece) -> PreVoteRequest | None:
+    before = len(me.incoming.data) if me.incoming is not None and me.incoming.matches(piece) else -1
+    if follower.add_piece(me, piece) or me.incoming is None or len(me.incoming.data) == before:
+        return None
+    return next_request(me)

@@ -1,0 +1,239 @@
+"""Elections: pre-vote, vote, and loyalty to a living leader.
+
+The candidate's configuration decides who votes, not the voter's. So a promoted learner votes, although it may not know
+of its promotion yet. A member answers an unknown candidate only if the candidate's log is newer, because that log may
+name the candidate. It ignores other requests of unknown members, even their terms. They were removed, or their
+directory was made anew.
+
+Only a member that is a voter according to its own log starts an election. There is one exception: a voter whose removal
+is in its log but not committed may be the only one with the log that the others need (thesis, 4.2.2).
+
+A pre-vote also copies missing entries (`catch_up.py`), which may promote the asker or undo its promotion. So a learner
+sends pre-vote requests too, but only to members that are ahead of it, and `may_campaign` is checked after the pre-vote.
+"""
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core import catch_up, leader
+from jobrunner.raft.core.messages import (
+    Append,
+    Heartbeat,
+    Message,
+    PreVoteReply,
+    PreVoteRequest,
+    SnapshotPiece,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+from jobrunner.raft.core.progress import VoteResult, tally
+from jobrunner.raft.core.ready import Send
+from jobrunner.raft.core.roles import Candidate, Follower, Leader, PreCandidate
+from jobrunner.raft.core.state import MemberState
+
+
+def may_campaign(me: MemberState) -> bool:
+    """Return whether this member may start an election now.
+
+    While a snapshot is being installed, the log and its configuration are about to be replaced.
+    """
+    if me.installing or me.save_hangs():
+        return False
+    membership = me.membership
+    if me.member in membership.voters:
+        return True
+    return membership.index > me.commit_index and me.member in me.log.memberships.at(membership.index - 1).voters
+
+
+def members_to_ask(me: MemberState) -> list[MemberId]:
+    """Return who gets a pre-vote request: the voters for their votes, and the donors for their entries."""
+    voters = [voter for voter in me.voters if voter != me.member] if may_campaign(me) else []
+    return voters + [donor for donor in catch_up.donors(me) if donor not in voters]
+
+
+def start_pre_vote(me: MemberState) -> None:
+    if me.installing or me.save_hangs() or not (may_campaign(me) or catch_up.donors(me)):
+        me.role = Follower(me.election_deadline())
+        return
+    me.role = PreCandidate(me.election_deadline(), {me.member: True})
+    if tally(me.role.votes, me.voters) is VoteResult.WON:  # The only voter.
+        start_election(me)
+        return
+    for member in members_to_ask(me):
+        ask_pre_vote(me, member)
+
+
+def ask_pre_vote(me: MemberState, member: MemberId) -> None:
+    me.send(member, catch_up.next_request(me))
+
+
+def on_leader_gone(me: MemberState, member: MemberId) -> None:
+    """If `member` leads this one, begin an election after a short random time, so that not all ask at once."""
+    role = me.role
+    if isinstance(role, Follower) and role.leader == member and not role.disconnected:
+        role.disconnected = True
+        me.quick_election_until_ms = me.now_ms + me.settings.election_ms
+        role.deadline_ms = min(role.deadline_ms, me.soon_ms())
+
+
+def start_election(me: MemberState, *, transfer: bool = False) -> None:
+    me.term += 1
+    me.elections += 1
+    me.vote = me.member
+    role = me.role = Candidate(me.election_deadline(), transfer=transfer)
+    for member in me.voters:
+        if member != me.member:
+            ask_vote(me, role, member)
+
+
+def ask_vote(me: MemberState, role: Candidate, member: MemberId) -> None:
+    me.send_after_save(member, VoteRequest(me.term, me.log.last_index, me.log.last_term, role.transfer))
+
+
+def enter_higher_term(me: MemberState, sender: MemberId, message: Message) -> bool:
+    """Enter the term of `message`, if it is one to enter. Return False if the message needs no further processing."""
+    match message:
+        case PreVoteRequest() | VoteRequest(transfer=False) if is_loyal(me):
+            if isinstance(message, PreVoteRequest):
+                me.send(sender, PreVoteReply(me.term, False))
+            return False
+        case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotPiece()):
+            return True  # A pre-vote asks about a term that nobody has entered.
+        case Append() | Heartbeat() | TimeoutNow() | SnapshotPiece():
+            new_leader: MemberId | None = sender
+        case _:
+            new_leader = None
+    asked = isinstance(me.role, PreCandidate)
+    me.become_follower(new_leader)  # A leader notes what was acknowledged in the old term.
+    me.enter_term(message.term)
+    if asked and isinstance(message, PreVoteReply):
+        me.role = Follower(me.soon_ms())  # Only the term was too low: ask again.
+    return True
+
+
+def is_outsider(me: MemberState, sender: MemberId, message: Message) -> bool:
+    """Return whether to ignore a message because of its sender: see the top of this module.
+
+    A message of a leader is never ignored: its term proves the claim.
+    """
+    if sender in me.members:
+        return False
+    match message:
+        case PreVoteRequest() | VoteRequest():
+            return not me.log.is_behind(message.last_index, message.last_term)
+        case PreVoteReply():  # From a donor.
+            return not isinstance(me.role, PreCandidate)
+        case Append() | Heartbeat() | SnapshotPiece() | TimeoutNow():
+            return False
+    return not (isinstance(me.role, Leader) and sender in me.role.progress)
+
+
+def is_loyal(me: MemberState) -> bool:
+    """Return whether this member knows a living leader.
+
+    A follower does if it heard the leader within the shortest election timeout. Then the candidate is probably alone in
+    missing the leader. A leader is loyal to itself until its own quorum check fails.
+    """
+    role = me.role
+    if isinstance(role, Follower):
+        heard = role.leader is not None and me.now_ms - role.heard_ms < me.settings.election_ms
+        return heard and not role.disconnected
+    return isinstance(role, Leader)
+
+
+def on_pre_vote_request(me: MemberState, sender: MemberId, message: PreVoteRequest) -> None:
+    """Answer a pre-vote. This member knows no living leader, or `message.term` is not above its own."""
+    role = me.role
+    if message.term <= me.term or me.installing:
+        me.send(sender, PreVoteReply(me.term, False))
+        return
+    assert not isinstance(role, Leader), "a leader is loyal to itself"
+    granted = me.log.is_up_to_date(message.last_index, message.last_term)
+    if granted:
+        me.send(sender, PreVoteReply(message.term, True))
+    else:
+        me.send_now.append(Send(sender, catch_up.refuse_and_help(me, message), bulk=True))
+    if me.now_ms < me.quick_election_until_ms:
+        if granted:  # Two quick candidates would split the votes.
+            role.deadline_ms = max(role.deadline_ms, me.election_deadline())
+    elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
+        # If the sender reaches no majority, this member may. The sender gets some time to win.
+        beat = me.settings.heartbeat_ms
+        role.deadline_ms = min(role.deadline_ms, me.now_ms + me.rng.randint(beat, 3 * beat))
+
+
+def on_pre_vote_reply(me: MemberState, sender: MemberId, message: PreVoteReply) -> None:
+    role = me.role
+    if not isinstance(role, PreCandidate):
+        return
+    if message.missing is not None:
+        _take_over(me, role, sender, message)
+        return
+    if message.granted != (message.term == me.term + 1):
+        return
+    role.votes.setdefault(sender, message.granted)
+    if may_campaign(me):
+        count_pre_votes(me, role)
+
+
+def count_pre_votes(me: MemberState, role: PreCandidate) -> None:
+    match tally(role.votes, me.voters):
+        case VoteResult.WON:
+            start_election(me)
+        case VoteResult.LOST:
+            me.role = Follower(role.deadline_ms)
+        case VoteResult.PENDING if role.donor is not None:  # The others were asked with an older log, or not at all.
+            for member in me.voters:
+                if member not in role.votes:
+                    ask_pre_vote(me, member)
+
+
+def _take_over(me: MemberState, role: PreCandidate, sender: MemberId, reply: PreVoteReply) -> None:
+    """Copy from one donor at a time, because their snapshots differ. Switch only to a more up-to-date log."""
+    end = (reply.last_term, reply.last_index)
+    if reply.term != me.term + 1 or (sender != role.donor and end <= role.donor_end):
+        return
+    request = catch_up.take_over(me, reply)
+    if request is not None:
+        me.send(sender, request)
+    if request is not None or me.installing:
+        role.donor, role.donor_end = sender, end
+        role.deadline_ms = me.election_deadline()
+
+
+def on_vote_request(me: MemberState, sender: MemberId, message: VoteRequest) -> None:
+    free = me.vote == sender or (me.vote is None and me.leader is None)
+    granted = free and me.log.is_up_to_date(message.last_index, message.last_term)
+    if granted:
+        me.vote = sender
+        if isinstance(me.role, Follower):
+            me.role.deadline_ms = me.election_deadline()
+    me.send_after_save(sender, VoteReply(me.term, granted))
+
+
+def on_vote_reply(me: MemberState, sender: MemberId, message: VoteReply) -> None:
+    role = me.role
+    if isinstance(role, Candidate):
+        role.votes.setdefault(sender, message.granted)
+        count_votes(me, role)
+
+
+def count_own_vote(me: MemberState, role: Candidate) -> None:
+    """Count this candidate's vote for itself, if it is durable now."""
+    if (me.durable.term, me.durable.vote) == (me.term, me.member):
+        role.votes[me.member] = True
+        count_votes(me, role)
+
+
+def count_votes(me: MemberState, role: Candidate) -> None:
+    match tally(role.votes, me.voters):
+        case VoteResult.WON:
+            leader.become_leader(me)
+        case VoteResult.LOST:
+            me.role = Follower(role.deadline_ms)
+
+
+def on_timeout_now(me: MemberState, sender: MemberId) -> None:
+    """Start an election without a pre-vote, because the leader has stopped taking proposals."""
+    role = me.role
+    if isinstance(role, Follower) and role.leader == sender and may_campaign(me):
+        start_election(me, transfer=True)

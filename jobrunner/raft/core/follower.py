@@ -1,0 +1,82 @@
+"""Rules of a follower: what the leader's messages do to its log.
+
+The term proves that the sender leads. If the sender is in no configuration here, then only this log is behind.
+"""
+
+from jobrunner.errors import CorruptData
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, SnapshotPiece, SnapshotReply
+from jobrunner.raft.core.roles import Follower, Leader
+from jobrunner.raft.core.snapshot import IncomingSnapshot
+from jobrunner.raft.core.state import MemberState
+
+
+def accept_leader(me: MemberState, sender: MemberId) -> None:
+    """Accept `sender` as the leader of this term. Raises CorruptData if this member leads itself."""
+    role = me.role
+    if isinstance(role, Leader):
+        raise CorruptData(f"two leaders in term {me.term}: {me.member} and {sender}; some log is not what it was")
+    me.quick_election_until_ms = 0
+    if isinstance(role, Follower) and role.leader == sender:
+        role.heard_ms, role.disconnected = me.now_ms, False
+        role.deadline_ms = me.election_deadline()
+    else:
+        me.become_follower(sender)
+
+
+def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
+    accept_leader(me, sender)
+    if isinstance(me.role, Follower):
+        me.role.behind = max(0, message.commit - message.prev_index - len(message.entries))
+    if me.installing:
+        return
+    if message.prev_index < me.commit_index:  # An old message. Committed entries are the same everywhere.
+        me.send_after_save(sender, AppendReply(me.term, me.commit_index))
+        return
+    if not me.log.matches(message.prev_index, message.prev_term):
+        hint_index, hint_term = me.log.conflict_hint(message.prev_index, message.prev_term)
+        me.send_after_save(sender, AppendReply(me.term, message.prev_index, True, hint_index, hint_term))
+        return
+    add_entries(me, message)
+    me.send_after_save(sender, AppendReply(me.term, message.prev_index + len(message.entries)))
+
+
+def add_entries(me: MemberState, message: Append) -> None:
+    """Add entries after one that both logs share. They replace what differs."""
+    me.log.splice(message.entries, committed=me.commit_index)
+    me.commit_index = max(me.commit_index, min(message.commit, message.prev_index + len(message.entries)))
+
+
+def on_snapshot_piece(me: MemberState, sender: MemberId, message: SnapshotPiece) -> None:
+    accept_leader(me, sender)
+    if me.installing:
+        return
+    if add_piece(me, message):
+        me.send_after_save(sender, AppendReply(me.term, max(me.commit_index, message.index)))
+    else:
+        assert me.incoming is not None
+        me.send(sender, SnapshotReply(me.term, message.index, len(me.incoming.data)))
+
+
+def add_piece(me: MemberState, piece: SnapshotPiece) -> bool:
+    """Add a piece of a snapshot. Return whether this member now has everything that the snapshot covers."""
+    if piece.index > me.commit_index and me.log.matches(piece.index, piece.snapshot_term):
+        me.commit_index = piece.index  # Keep the log: no other member may have the entries after it.
+    if piece.index <= me.commit_index:
+        me.incoming = None
+        return True
+    if me.incoming is None or not me.incoming.matches(piece):
+        me.incoming = IncomingSnapshot(piece.index, piece.snapshot_term, piece.size)
+    me.received_snapshot = me.incoming.add(piece)
+    return me.received_snapshot is not None
+
+
+def on_heartbeat(me: MemberState, sender: MemberId, message: Heartbeat) -> None:
+    accept_leader(me, sender)
+    if message.commit > me.log.last_index:
+        raise CorruptData(
+            f"the log ends at {me.log.last_index}, but this member had acknowledged {message.commit}: "
+            "its directory is not what it was"
+        )
+    me.commit_index = max(me.commit_index, message.commit)
+    me.send(sender, HeartbeatReply(me.term, message.round))

@@ -1,0 +1,344 @@
+"""Rules of a leader: heartbeats, quorum checks, reads, transfers, member changes, and replication.
+
+Only voters of the newest configuration in the log count, and the leader only if it is one of them. Learners get
+everything that voters get. So does a removed member for a while, so that it learns of its removal.
+
+To replicate to a member, the leader first finds the last entry that both logs share. Then it sends entries ahead of the
+answers, up to a limit of messages and bytes. If the log no longer has the next entry, the leader sends a snapshot. See
+`progress.py`.
+"""
+
+from jobrunner.errors import ChangePending, CorruptData, MemberBehind, QuorumAtRisk, Refused, Unavailable
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.membership import AddLearner, Change, Promote, apply_change
+from jobrunner.raft.core.messages import (
+    Append,
+    AppendReply,
+    Configuration,
+    Entry,
+    EntryKind,
+    Heartbeat,
+    HeartbeatReply,
+    Resignation,
+    SnapshotReply,
+    TimeoutNow,
+    config_entry,
+)
+from jobrunner.raft.core.progress import Progress, ProgressState, majority, quorum_index
+from jobrunner.raft.core.ready import Send
+from jobrunner.raft.core.roles import Leader, Leaving, Transfer
+from jobrunner.raft.core.snapshot import read_piece
+from jobrunner.raft.core.state import MemberState
+
+
+def become_leader(me: MemberState) -> None:
+    """Begin to lead. Committing this leader's first entry commits all entries before it."""
+    noop = Entry(me.log.last_index + 1, me.term, EntryKind.NOOP)
+    me.role = Leader(noop.index, me.now_ms + me.settings.heartbeat_ms, me.now_ms + silence_max_ms(me), {})
+    me.quick_election_until_ms = 0
+    track_all_members(me, me.role)
+    me.log.append(noop)
+
+
+def track_all_members(me: MemberState, role: Leader) -> None:
+    """Make a Progress for every other member that has none."""
+    for member in me.members:
+        if member != me.member and member not in role.progress:
+            role.progress[member] = Progress(me.log.last_index + 1, advanced_ms=me.now_ms, catch_up_begun_ms=me.now_ms)
+
+
+def silence_max_ms(me: MemberState) -> int:
+    """Return how long a leader waits for answers of a majority: as long as most followers wait for the leader."""
+    return me.settings.election_ms * 3 // 2
+
+
+def hears_quorum(me: MemberState, role: Leader) -> bool:
+    since_ms = me.now_ms - silence_max_ms(me)
+    heard = sum(1 for voter in me.voters if voter == me.member or role.progress[voter].heard_ms > since_ms)
+    return heard >= majority(len(me.voters))
+
+
+def resign(me: MemberState, role: Leader) -> None:
+    """Stop leading. Whoever still hears this member need not wait for an election timeout."""
+    for member in role.progress:
+        me.send(member, Resignation(me.term))
+    me.become_follower(None)
+
+
+def tick(me: MemberState, role: Leader) -> None:
+    if role.transfer is not None and me.now_ms >= role.transfer.deadline_ms:
+        role.transfer = None
+    if me.now_ms >= role.heartbeat_due_ms:
+        if me.now_ms >= role.quorum_due_ms and not hears_quorum(me, role):
+            resign(me, role)
+            return
+        role.heartbeat_due_ms = me.now_ms + me.settings.heartbeat_ms
+        if me.commit_index >= role.noop_index:
+            role.reads.begin_round(me.commit_index, at_heartbeat=True)
+        for member, progress in role.progress.items():
+            send_heartbeat(me, role, member, progress)
+            retry_after_silence(me, progress)
+        _drop_removed_members(me, role)
+
+
+def send_heartbeat(me: MemberState, role: Leader, member: MemberId, progress: Progress) -> None:
+    me.send(member, Heartbeat(me.term, min(progress.match, me.commit_index), role.reads.round))
+
+
+def on_heartbeat_reply(me: MemberState, role: Leader, sender: MemberId, message: HeartbeatReply) -> None:
+    progress = role.progress[sender]
+    if message.round > progress.heartbeat_round:
+        progress.heartbeat_round = message.round
+        confirm_reads(me, role)
+    if progress.state is ProgressState.PROBE:
+        progress.paused = False
+    elif progress.state is ProgressState.REPLICATE:
+        check_for_lost_append(me, sender, progress)
+
+
+# --- reads ---
+
+
+def begin_reads(me: MemberState, role: Leader) -> None:
+    """Start a round of heartbeats for waiting reads. First, a leader must commit its own entry (Raft, section 8)."""
+    if me.commit_index >= role.noop_index and role.reads.begin_round(me.commit_index):
+        for member, progress in role.progress.items():
+            send_heartbeat(me, role, member, progress)
+        confirm_reads(me, role)
+
+
+def confirm_reads(me: MemberState, role: Leader) -> None:
+    rounds = [role.reads.round if voter == me.member else role.progress[voter].heartbeat_round for voter in me.voters]
+    me.reads_ready += role.reads.confirmed(quorum_index(rounds))
+
+
+# --- transfer of leadership ---
+
+
+def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> MemberId:
+    refusal = Refused if target is not None else Unavailable  # Without a given target, another voter may answer soon.
+    if target is None:
+        others = [voter for voter in me.voters if voter != me.member]
+        target = max(others, key=lambda one: (*_readiness(me, role.progress[one]), one), default=None)
+    if target is None or target not in me.voters:
+        raise Refused("there is no other voting master to hand leadership to")
+    if target == me.member:
+        role.transfer = None
+    elif role.transfer is None or role.transfer.target != target:
+        known = role.progress[target]
+        if me.now_ms >= role.quorum_due_ms and not _answers(me, known):
+            raise refusal(f"master {me.voters[target].slot} does not answer: it cannot lead")
+        role.transfer = Transfer(target, me.now_ms + me.settings.election_ms)
+    return target
+
+
+def _answers(me: MemberState, progress: Progress) -> bool:
+    return me.now_ms - progress.heard_ms < me.settings.election_ms
+
+
+def _readiness(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
+    """Rank a voter as the next leader: heard recently, not unreachable since, most complete log."""
+    return _answers(me, progress), progress.state is ProgressState.REPLICATE, progress.match
+
+
+def finish_transfer(me: MemberState, role: Leader) -> None:
+    """Tell the target to start its election, once its log is complete and everything is committed and applied."""
+    last = me.log.last_index
+    if role.transfer is None or role.transfer.sent or role.progress[role.transfer.target].match < last:
+        return
+    if me.applied_index == me.commit_index == last:
+        role.transfer.sent = True
+        me.send(role.transfer.target, TimeoutNow(me.term))
+
+
+# --- members ---
+
+
+def change_members(me: MemberState, role: Leader, change: Change, expected: int | None) -> Entry:
+    """Append the configuration that `change` makes, which counts from now on. See `Engine.change_members`."""
+    before = me.membership
+    if expected is not None and before.index != expected:
+        raise ChangePending(f"the members were changed meanwhile, by entry {before.index}")
+    if role.transfer is not None:
+        raise Unavailable("leadership is being handed over")
+    if me.commit_index < role.noop_index:
+        raise ChangePending("this master has begun to lead, and its first entry is not yet committed")
+    if before.index > me.commit_index:
+        raise ChangePending("the last change of the members is not yet committed")
+    after = apply_change(before, change)
+    if isinstance(change, Promote):
+        _check_caught_up(me, role, change.member)
+    if not isinstance(change, AddLearner):
+        _check_quorum_after(me, role, change.member, after)
+    entry = config_entry(me.log.last_index + 1, me.term, after)
+    me.log.append(entry)
+    for gone in before.members.keys() - me.members.keys():
+        if gone in role.progress:
+            role.leaving[gone] = Leaving(before.members[gone], entry.index)
+    track_all_members(me, role)
+    return entry
+
+
+def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
+    """Raise MemberBehind for a learner that lacks much of the log: it would delay commits (thesis, 4.2.1)."""
+    progress = role.progress[member]
+    if not progress.is_caught_up(me.log.last_index, me.now_ms, within_ms=me.settings.election_ms):
+        raise MemberBehind(
+            f"{member} has {progress.match} of {me.log.last_index} entries: it can vote when it has caught up",
+            member=member, index=progress.match, last_index=me.log.last_index,
+        )  # fmt: skip
+
+
+def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: Configuration) -> None:
+    """Raise QuorumAtRisk if too few of the new voters answer. The change could never be committed."""
+    voters = [voter.id for voter in after.voters]
+    since_ms = me.now_ms - me.settings.election_ms
+    answering = sum(1 for one in voters if one == me.member or role.progress[one].heard_ms >= since_ms)
+    if answering < majority(len(voters)):
+        raise QuorumAtRisk(
+            f"of the {len(voters)} masters that would vote then, {answering} answer now: no majority",
+            member=member, voters=len(voters), answering=answering,
+        )  # fmt: skip
+
+
+def retire_if_removed(me: MemberState, role: Leader) -> None:
+    """Stop leading if a committed configuration has no vote for this leader. Another voter takes over."""
+    if me.membership.index > me.commit_index or me.member in me.voters:
+        return
+    successor = max(me.voters, key=lambda one: (role.progress[one].match, one))
+    me.send(successor, TimeoutNow(me.term))
+    me.become_follower(None)
+
+
+def _drop_removed_members(me: MemberState, role: Leader) -> None:
+    """Stop replicating to removed members, once they had time to hear that their removal is committed."""
+    for member, leaving in list(role.leaving.items()):
+        if leaving.until_ms is None and me.commit_index >= leaving.index:
+            leaving.until_ms = me.now_ms + 2 * me.settings.election_ms
+        if leaving.until_ms is not None and me.now_ms >= leaving.until_ms:
+            del role.leaving[member]
+            if member not in me.members:
+                del role.progress[member]
+
+
+# --- replication ------------------------------------------------------------------------------------------------------
+
+
+def advance_commit(me: MemberState, role: Leader) -> None:
+    """Commit what a majority has durably, if its last entry is of this term (Raft, 5.4.2 and figure 8)."""
+    held = [me.log.durable_index if voter == me.member else role.progress[voter].match for voter in me.voters]
+    index = quorum_index(held)
+    if index <= me.commit_index or me.log.term_at(index) != me.term:
+        return
+    me.commit_index = index
+    while role.uncommitted and role.uncommitted[0][0] <= index:
+        role.uncommitted_bytes -= role.uncommitted.popleft()[1]
+    retire_if_removed(me, role)
+
+
+def on_append_reply(me: MemberState, role: Leader, sender: MemberId, message: AppendReply) -> None:
+    progress = role.progress[sender]
+    if message.rejected:
+        guess, _ = me.log.conflict_hint(message.hint_index, message.hint_term)
+        progress.rejected(message.index, guess + 1)
+        return
+    if message.index > me.log.last_index:
+        raise CorruptData(f"{sender} holds entry {message.index}, the leader's log ends at {me.log.last_index}")
+    progress.acked(message.index, me.now_ms, last_index=me.log.last_index)
+    advance_commit(me, role)
+
+
+def on_snapshot_reply(me: MemberState, role: Leader, sender: MemberId, message: SnapshotReply) -> None:
+    progress = role.progress[sender]
+    progress.resume_snapshot(message.index, message.offset, me.now_ms)
+
+
+def retry_after_silence(me: MemberState, progress: Progress) -> None:
+    """Send again what was not answered within an election timeout: it may be lost. Called at each heartbeat."""
+    silent = me.now_ms - progress.advanced_ms >= me.settings.election_ms
+    if progress.snapshot is not None and silent:
+        progress.paused, progress.advanced_ms = False, me.now_ms
+    elif progress.inflight and silent:
+        progress.probe()
+
+
+def check_for_lost_append(me: MemberState, member: MemberId, progress: Progress) -> None:
+    """Check whether an append was lost, after an answer to a heartbeat from a member that is behind."""
+    if me.log.term_at(progress.next - 1) is None:
+        progress.probe()  # The log no longer has its next entry.
+        return
+    if progress.match >= me.log.last_index or (progress.bulk and progress.inflight):
+        # An empty append is rejected if an earlier one was lost. It would also be rejected if it overtook a message on
+        # the bulk connection, so these are retried by time only.
+        return
+    if me.now_ms - progress.loss_checked_ms < me.settings.heartbeat_ms // 2:
+        return  # Reads cause many heartbeats. Not each of them should ask.
+    progress.loss_checked_ms = me.now_ms
+    _append_to(me, member, progress, first=me.log.last_index + 1, last=progress.next - 1)
+
+
+def send_all(me: MemberState, role: Leader) -> None:
+    """Send every member the entries that it lacks, within its window."""
+    last = me.log.last_index
+    for member, progress in role.progress.items():
+        while progress.may_send(me.settings.inflight_max, me.settings.inflight_bytes_max):
+            if progress.snapshot is None and me.log.term_at(progress.next - 1) is None:
+                assert me.snapshot is not None, (progress, me.log.first_index)
+                progress.send_snapshot(me.snapshot, me.now_ms)
+            if progress.snapshot is not None:
+                _send_piece(me, member, progress)
+                break
+            if progress.state is ProgressState.REPLICATE and progress.next > last:
+                break
+            if not _append_to(me, member, progress, first=progress.next, last=last):
+                break
+
+
+def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -> int:
+    """Return the last entry up to `index` that the log may drop.
+
+    A member that answers still needs the entries after its last one, or after the snapshot that is being sent to it.
+    Otherwise a busy group would send it one snapshot after another, for ever. Entries before `first` are dropped in any
+    case.
+    """
+    for progress in role.progress.values():
+        if _answers(me, progress):
+            has = progress.match if progress.snapshot is None else progress.snapshot.index
+            if first <= has < index:
+                index = has
+    return index
+
+
+def _send_piece(me: MemberState, member: MemberId, progress: Progress) -> None:
+    """Send one piece of a snapshot, and wait for the answer. A slow follower then delays nobody else."""
+    assert progress.snapshot is not None
+    piece = read_piece(
+        progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_piece_bytes
+    )
+    me.send_now.append(Send(member, piece, bulk=True))
+    progress.paused = True
+
+
+def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: int, last: int) -> bool:
+    """Send entries `first` to `last`, if any. Return False if another connection must drain first."""
+    settings = me.settings
+    prev = progress.next - 1
+    entries: list[Entry] = []
+    bulk = False
+    if first <= last:
+        entries = me.log.slice(first, last, settings.append_bytes_max)
+        bulk = entries[0].size > settings.append_bytes_max
+        if progress.inflight and progress.bulk != bulk:
+            return False
+        if bulk and progress.state is ProgressState.PROBE:
+            entries, bulk = [], False  # First find the shared entry: a wrong guess would cost a large message.
+        elif bulk:
+            entries = me.log.slice(first, last, settings.bulk_bytes_max)
+    prev_term = me.log.term_at(prev)
+    assert prev_term is not None, (prev, me.log.first_index)
+    commit = min(me.commit_index, prev + len(entries))
+    me.send_now.append(Send(member, Append(me.term, prev, prev_term, commit, tuple(entries)), bulk))
+    if entries or progress.state is ProgressState.PROBE:
+        size = sum(entry.size for entry in entries)
+        progress.sent(prev + len(entries), bytes=size, bulk=bulk, now_ms=me.now_ms)
+    return True

@@ -1,0 +1,130 @@
+"""Snapshots: the machine's state after an entry. They replace the log up to this entry.
+
+    file  magic 6 "JRSNAP", version u16, meta length u32, data length u64, crc u32 of all the rest, meta, data
+    meta  msgpack: (index, term, voters, learners, index of the entry that made them the members)
+
+All integers are little-endian. The crc covers header, meta and data, so a damaged file is always refused. A follower
+that is too far behind for the log gets the same bytes in pieces. Each piece has its own crc, and the whole is checked
+again at the end.
+"""
+
+import struct
+import zlib
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import msgspec
+
+from jobrunner.errors import CorruptData, LogTooNew
+from jobrunner.raft.core.membership import Membership
+from jobrunner.raft.core.messages import Configuration, Member, SnapshotPiece
+
+VERSION = 1
+_MAGIC = b"JRSNAP"
+_HEAD = struct.Struct("<6sHIQ")
+_CRC = struct.Struct("<I")
+_encoder = msgspec.msgpack.Encoder()
+
+
+class _Meta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    index: int
+    term: int
+    voters: tuple[Member, ...]
+    learners: tuple[Member, ...] = ()
+    config_index: int = 0
+
+
+_decoder = msgspec.msgpack.Decoder(_Meta)
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """State of the machine after the entry at `index`, which has `term`. `membership` is the group at that entry."""
+
+    index: int
+    term: int
+    membership: Membership
+    data: bytes | bytearray = field(repr=False)
+
+
+class SnapshotReader(Protocol):
+    """A stored snapshot that is read in pieces. It stays readable when a newer one has replaced it."""
+
+    index: int
+    term: int
+    size: int
+
+    def read(self, offset: int, length: int) -> bytes: ...
+
+
+def encode_head(snapshot: Snapshot) -> bytes:
+    """Return the part of the file before the machine's bytes."""
+    group = snapshot.membership
+    configuration = group.configuration
+    meta = _encoder.encode(
+        _Meta(snapshot.index, snapshot.term, configuration.voters, configuration.learners, group.index)
+    )
+    head = _HEAD.pack(_MAGIC, VERSION, len(meta), len(snapshot.data))
+    crc = zlib.crc32(snapshot.data, zlib.crc32(meta, zlib.crc32(head)))
+    return b"".join((head, _CRC.pack(crc), meta))
+
+
+def decode_snapshot(data: bytes, path: str) -> Snapshot:
+    """Read a snapshot file. Raises CorruptData if any bit has changed, or LogTooNew."""
+    start = _HEAD.size + _CRC.size
+    if len(data) < start or not data.startswith(_MAGIC):
+        raise CorruptData(f"{path} is no snapshot", path=path, offset=0)
+    _, version, meta_length, length = _HEAD.unpack_from(data)
+    if version > VERSION:
+        raise LogTooNew(f"{path}: snapshot version {version}; this program knows {VERSION}", path=path, version=version)
+    (crc,) = _CRC.unpack_from(data, _HEAD.size)
+    body = memoryview(data)[start:]
+    if len(body) != meta_length + length or zlib.crc32(body, zlib.crc32(data[: _HEAD.size])) != crc:
+        raise CorruptData(f"{path}: the snapshot is damaged or cut off", path=path, offset=0)
+    try:
+        meta = _decoder.decode(body[:meta_length])
+    except msgspec.MsgspecError as error:
+        raise LogTooNew(f"{path}: the snapshot is of a newer form ({error})", path=path) from None
+    membership = Membership.of(meta.config_index, Configuration(meta.voters, meta.learners))
+    return Snapshot(meta.index, meta.term, membership, bytes(body[meta_length:]))
+
+
+def read_piece(source: SnapshotReader, *, term: int, offset: int, bytes_max: int) -> SnapshotPiece:
+    data = source.read(offset, bytes_max)
+    return SnapshotPiece(term, source.index, source.term, offset, source.size, zlib.crc32(data), data)
+
+
+@dataclass(slots=True)
+class IncomingSnapshot:
+    """A snapshot that is arriving from the leader."""
+
+    index: int
+    term: int
+    size: int
+    data: bytearray = field(default_factory=bytearray, repr=False)
+
+    def matches(self, piece: SnapshotPiece) -> bool:
+        return (self.index, self.term, self.size) == (piece.index, piece.snapshot_term, piece.size)
+
+    def add(self, piece: SnapshotPiece) -> Snapshot | None:
+        """Add a piece. Return the snapshot if it is complete now.
+
+        A damaged piece, or one that does not follow the last, adds nothing. A complete snapshot that is damaged starts
+        again at 0.
+        """
+        if piece.offset != len(self.data) or zlib.crc32(piece.data) != piece.crc or not piece.data:
+            return None
+        if len(self.data) + len(piece.data) > self.size:
+            self.data.clear()
+            return None
+        self.data += piece.data
+        if len(self.data) < self.size:
+            return None
+        try:
+            snapshot = decode_snapshot(bytes(self.data), "a snapshot from the leader")
+        except CorruptData:
+            snapshot = None
+        if snapshot is None or (snapshot.index, snapshot.term) != (self.index, self.term):
+            self.data.clear()
+            return None
+        return snapshot

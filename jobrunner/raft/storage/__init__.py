@@ -1,0 +1,1 @@
+"""Durable storage of a Raft member: log segments and snapshots."""

@@ -1,0 +1,139 @@
+"""Loads a job's code in the process that runs it: modules, functions, packages and files that the job brought along.
+
+Modules come from the code bundle, as they were when the job was submitted: see `runtime/loading/importing.py`.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+
+import msgspec
+
+from jobrunner import system
+from jobrunner.formats import input_formats
+from jobrunner.functions.decorators import is_batch
+from jobrunner.planner.code_bundle import StepCode, open_code
+from jobrunner.planner.plan import JobPlan, decode_plan
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.runtime import ipc
+from jobrunner.runtime.inputs import FILES, TaskStorage
+from jobrunner.runtime.loading.importing import importing, serve_modules
+from jobrunner.runtime.loading.process_reuse import may_leave_state
+from jobrunner.runtime.map_task import run_map
+from jobrunner.runtime.random_numbers import seed_task
+from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.storage.filesystem import preload, use_config_dir
+
+
+class StageCode(msgspec.Struct, frozen=True):
+    """The plan and functions of one stage. `final`: its output is the job's output.
+
+    An attempt of a `stateful` stage may leave state in its process, so no other attempt should run there.
+    """
+
+    plan: JobPlan
+    step: StepCode
+    final: bool
+    stateful: bool = False
+
+    def run_attempt(
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        on_fetched: Callable[[], None],
+        storage: TaskStorage = FILES,
+    ) -> MapDone | OutputDone:
+        """Run an attempt to its end. Raises LostOutput, and any error of user code, reading or writing."""
+        seed_task(run.start.attempt.task, self.plan.seeds)
+        if run.start.kind is TaskKind.REDUCE:
+            return run_reduce(run, self.plan, self.step, progress, on_fetched, final=self.final, storage=storage)
+        if run.start.kind is TaskKind.MERGE:
+            return run_merge(run, self.plan, self.step, progress, on_fetched)
+        return run_map(run, self.plan, self.step, progress, on_fetched, storage=storage)
+
+
+class JobCode(msgspec.Struct, frozen=True):
+    """A job's plan and functions. `stateful` has the names of stages that may leave state in their process."""
+
+    plan: JobPlan
+    plan_file: str
+    steps: list[StepCode]
+    stateful: frozenset[str] = frozenset()
+    open_files: int = 0  # That the import has left open.
+
+    def for_job(self, plan_file: str) -> "JobCode":
+        """Return the same functions with the plan of another job that has the same code."""
+        return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful)
+
+    def by_stage(self) -> dict[str, StageCode]:
+        stages = {}
+        for spec in self.plan.stages:
+            step = self.plan.step_of(spec.name)
+            stages[str(spec.name)] = StageCode(
+                self.plan.for_step(step), self.steps[step], spec.final, spec.name in self.stateful
+            )
+        return stages
+
+
+def load_code(code_file: str, plan_file: str) -> JobCode:
+    """Import the job's modules in this process. Raises any error that they raise."""
+    plan = load_plan(plan_file)  # First: the agent deletes the file when the job is over, but others may have its code.
+    with open(code_file, "rb") as file:
+        bundle = open_code(file.read())
+    here = f"{sys.version_info.major}.{sys.version_info.minor}"
+    if bundle.python != here:
+        raise RuntimeError(f"the job was packed with Python {bundle.python}, this worker runs {here}")
+    if bundle.requirements is not None:
+        from jobrunner.runtime.loading.environment import enter_environment  # Most jobs have none.
+
+        enter_environment(bundle.requirements, os.path.dirname(os.path.dirname(code_file)))
+    sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
+    serve_modules(bundle)
+    _check_installed(bundle.installed)
+    if bundle.files:
+        from jobrunner.runtime.loading.side_files import enter_files
+
+        enter_files(bundle.files, code_file)
+    preload([plan.output.url, *(file.url for file in plan.inputs)])
+    for input_plan in (plan.input, *plan.more_inputs):
+        input_formats.preload(input_plan.format)
+    len(plan.splits)  # Decodes them now, once for all slots that are forked later.
+    files, directory = system.open_files(), os.getcwd() if bundle.files else ""
+    with importing():
+        steps = bundle.load()
+    if directory:  # A module may have changed it, but tasks find their side files there.
+        os.chdir(directory)
+    stateful = frozenset() if bundle.reuse_processes else _stateful_stages(plan, steps)
+    code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
+    if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
+        import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
+    return code
+
+
+def load_plan(plan_file: str) -> JobPlan:
+    with open(plan_file, "rb") as file:
+        plan = decode_plan(file.read())
+    use_config_dir(plan.storage_config_dir)
+    return plan
+
+
+def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> frozenset[str]:
+    """Return the first stage that may leave state and all later ones, which may call methods of its values."""
+    stages: set[str] = set()
+    for spec in plan.stages:
+        step = steps[plan.step_of(spec.name)]
+        is_map = spec.kind is TaskKind.MAP
+        if stages or may_leave_state(
+            (step.map, *step.maps, step.combine, step.partition) if is_map else (step.reduce,)
+        ):
+            stages.add(str(spec.name))
+    return frozenset(stages)
+
+
+def _check_installed(names: Sequence[str]) -> None:
+    """Raise ModuleNotFoundError now for modules that this worker lacks, not when a function imports them."""
+    missing = [name for name in names if name not in sys.modules and find_spec(name) is None]
+    if missing:
+        raise ModuleNotFoundError(f"No module named {' and '.join(map(repr, missing))}", name=missing[0])

@@ -1,0 +1,228 @@
+"""Imports a job's modules on a worker, from the source that was submitted.
+
+Each module keeps the name that its file has on the client. So tracebacks name this file, and a module finds the files
+beside it if it runs on the same machine. Tracebacks and pdb show the submitted lines, even if the file has changed.
+
+A top-level statement may need what only the submitter has: a file, an environment variable, command-line arguments. If
+it raises here, it is skipped with a warning, and `restore.py` supplies the submitter's values.
+"""
+
+import ast
+import contextlib
+import linecache
+import os
+import re
+import stat
+import sys
+import threading
+import traceback
+from collections.abc import Iterator, Sequence
+from functools import cache
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import decode_source, spec_from_file_location
+from types import CodeType, ModuleType
+from typing import Any
+
+from jobrunner.errors import Fatal, SpecError
+from jobrunner.planner.code_bundle import Bundle, ModuleSource
+from jobrunner.runtime.random_numbers import importing_in_task
+
+# --- import guard ----------------------------------------------------------------------------------------------------
+# Keeps a worker that imports a job's modules from repeating what must happen only once, in the submitter.
+#
+# A script may start a job at its top level, or delete its output directory and write its input there.
+
+_IMPORTING = "JOBRUNNER_IMPORTING"  # In the environment, so that a `jobrunner run` in a subprocess sees it too.
+FIX = 'move this under `if __name__ == "__main__":`'
+_PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
+_importing_threads: list[int] = []  # Their changes to files are checked.
+_created: set[str] = set()  # Paths that the import has made, and so may change again.
+
+
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Within the block, no job or cluster can be started, and modules do not see the worker's command line."""
+    os.environ[_IMPORTING] = "1"
+    arguments, sys.argv = sys.argv, sys.argv[:1]
+    try:
+        yield
+    finally:
+        os.environ.pop(_IMPORTING, None)
+        sys.argv = arguments
+
+
+def refuse_during_import() -> None:
+    """Raise SpecError if a worker is importing a job's modules. Otherwise each worker would start the job again."""
+    if _IMPORTING in os.environ:
+        raise SpecError(f"a worker's import starts no job or cluster: {FIX}")
+
+
+@contextlib.contextmanager
+def files_protected() -> Iterator[None]:
+    """Within the block, Python code gets PermissionError if it deletes, moves or overwrites data that was there before.
+
+    This prevents accidents. Subprocesses and compiled libraries are not checked.
+    """
+    _install_hook()
+    _importing_threads.append(threading.get_ident())
+    try:
+        yield
+    finally:
+        _importing_threads.pop()
+
+
+@cache
+def _install_hook() -> None:
+    sys.addaudithook(_audit)  # It cannot be removed.
+
+
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if not _importing_threads or threading.get_ident() not in _importing_threads:
+        return
+    if event in ("os.mkdir", "open") and not isinstance(arguments[0], int):
+        creates = event == "os.mkdir" or arguments[2] & os.O_CREAT
+        if creates and not os.path.lexists(arguments[0]):
+            _created.add(os.path.abspath(os.fsdecode(arguments[0])))
+    if event == "open" and not arguments[2] & os.O_TRUNC:
+        return
+    if event == "os.remove" and arguments[1] != -1:  # Relative to a directory, as in shutil.rmtree, which is checked.
+        return
+    for index in _PATH_ARGUMENTS.get(event, ()):
+        if not isinstance(arguments[index], int) and _holds_data(
+            path := os.path.abspath(os.fsdecode(arguments[index]))
+        ):
+            raise PermissionError(f"a worker's import does not delete or overwrite {path}: {FIX}")
+
+
+def _holds_data(path: str) -> bool:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return False
+    is_data = stat.S_ISDIR(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
+    return is_data and path not in _created and not path.endswith(".pyc")
+
+
+# --- importing -------------------------------------------------------------------------------------------------------
+
+_WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
+_ON_ERROR = "__jobrunner_skip__"
+_WARNINGS_MAX = 3  # For each module. Later errors mostly follow from the first.
+
+
+def serve_modules(bundle: Bundle) -> None:
+    """Have this process import the bundle's modules from the bundle."""
+    for module in bundle.modules:
+        if module.file:
+            _show_lines(module.file, module.source)
+    for file, text in bundle.texts.items():
+        _show_lines(file, text.encode())
+    sys.meta_path.insert(0, _BundleFinder({module.name: module for module in bundle.modules}))
+
+
+def _show_lines(file: str, source: bytes) -> None:
+    """Have tracebacks show these lines for `file`."""
+    try:
+        lines = decode_source(source).splitlines(keepends=True)
+    except (SyntaxError, UnicodeDecodeError):
+        return
+    linecache.cache[file] = (len(source), None, lines, file)  # Without a time, linecache never looks at the file.
+
+
+class _BundleFinder(MetaPathFinder):
+    def __init__(self, modules: dict[str, ModuleSource]) -> None:
+        self._modules = modules
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        module = self._modules.get(name)
+        if module is None:
+            return None
+        if not module.file:
+            spec = ModuleSpec(name, None, is_package=True)
+            spec.submodule_search_locations = module.search
+            return spec
+        return spec_from_file_location(
+            name, module.file, loader=_BundleLoader(module), submodule_search_locations=module.search
+        )
+
+
+class _BundleLoader(SourceFileLoader):
+    """Loads a module from its submitted source. Data files of its package are read from the disk."""
+
+    def __init__(self, module: ModuleSource) -> None:
+        super().__init__(module.name, module.file)
+        self._module = module
+        self._skipped = 0
+
+    def get_data(self, path: str) -> bytes:
+        return self._module.source if path == self.path else super().get_data(path)
+
+    def path_stats(self, path: str) -> dict[str, float]:
+        raise OSError("compiled files are of the file as it is now")
+
+    def exec_module(self, module: ModuleType) -> None:
+        if not self._module.was_imported:
+            with importing_in_task(module):  # Generators that functions reach at submission are adopted by `restore`.
+                super().exec_module(module)
+            return
+        tree = _WithoutTableWrites().visit(ast.parse(self._module.source, self.path))
+        vars(module)[_ON_ERROR] = self._skip
+        with files_protected() if any(map(_may_change_files, tree.body)) else contextlib.nullcontext():
+            exec(_compile_with_handlers(tree, self.path), vars(module))
+        vars(module).pop(_ON_ERROR, None)
+
+    def _skip(self) -> None:
+        """Handle the error of a top-level statement."""
+        error = sys.exception()
+        assert error is not None
+        if isinstance(error, Fatal) or not isinstance(error, Exception | SystemExit):
+            raise error
+        self._skipped += 1
+        if self._skipped <= _WARNINGS_MAX and error.__traceback__ is not None:
+            where = f"{os.path.basename(self.path)}, line {error.__traceback__.tb_lineno}"
+            what = traceback.format_exception_only(error)[-1].strip()
+            outcome = "is skipped on this worker, and tasks get the submitter's globals"
+            print(f"jobrunner: {where} {outcome}: {what}", file=sys.stderr)
+
+
+def _may_change_files(statement: ast.stmt) -> bool:
+    """Return False for the statements that most job files consist of, which spares their tasks an audit hook."""
+    match statement:
+        case ast.Import() | ast.ImportFrom() | ast.FunctionDef() | ast.ClassDef():
+            return False
+        case ast.Assign(value=ast.Call(func=ast.Name(id="Job"))):
+            return False
+    return not is_main_guard(statement) and any(isinstance(node, ast.Call) for node in ast.walk(statement))
+
+
+def is_main_guard(statement: ast.stmt) -> bool:
+    guards = ("__name__ == '__main__'", "'__main__' == __name__")
+    return isinstance(statement, ast.If) and ast.unparse(statement.test) in guards
+
+
+class _WithoutTableWrites(ast.NodeTransformer):
+    """Makes statements such as `pq.write_table(...)` raise. `files_protected` cannot see compiled code write."""
+
+    def visit(self, node: ast.AST) -> Any:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                return node
+            case ast.Expr(value=ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name))) if _WRITES.fullmatch(name):
+                reason = ast.Constant(f"a worker's import writes no tables: {FIX}")
+                refusal = ast.Raise(ast.Call(ast.Name("PermissionError", ast.Load()), [reason], []))
+                return ast.fix_missing_locations(ast.copy_location(refusal, node))
+        return self.generic_visit(node) if isinstance(node, ast.stmt | ast.Module) else node
+
+
+def _compile_with_handlers(tree: ast.Module, file: str) -> CodeType:
+    """Compile a module with each top-level statement in a `try` block of its own."""
+    handler = ast.ExceptHandler(None, None, [ast.Expr(ast.Call(ast.Name(_ON_ERROR, ast.Load()), [], []))])
+    ast.fix_missing_locations(handler)
+    for number, statement in enumerate(tree.body):
+        is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+        if not (is_docstring or (isinstance(statement, ast.ImportFrom) and statement.module == "__future__")):
+            tree.body[number] = ast.copy_location(ast.Try([statement], [handler], [], []), statement)
+    return compile(tree, file, "exec", dont_inherit=True)

@@ -1,0 +1,102 @@
+"""Writes the files that a job brought along to the worker's disk, once for all processes of the job.
+
+    blobs/<hash of the code>             the code bundle
+    blobs/<hash of the code>.files/      its files, unpacked archives, and links to the former working directory
+
+This is the working directory of the job's processes, as in Hadoop: `open("stop.txt")` finds the file, also in libraries
+that are not written in Python. The links keep other relative paths working.
+"""
+
+import contextlib
+import os
+import shutil
+import tarfile
+import tempfile
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from jobrunner.files import make_directories
+from jobrunner.functions.context import set_files
+from jobrunner.planner.code_bundle import SideFile
+
+_LINKS_MAX = 10_000
+
+
+def enter_files(files: Sequence[SideFile], code_file: str) -> None:
+    """Write the files beside `code_file`, unless this is done, and make their directory the working directory.
+
+    Raises OSError, or tarfile.TarError or shutil.ReadError for a damaged archive.
+    """
+    directory = f"{code_file}.files"
+    if not os.path.isdir(directory):
+        made = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}-", dir=os.path.dirname(code_file))
+        try:
+            _write_files(files, made)
+            os.rename(made, directory)
+        except BaseException as error:
+            shutil.rmtree(made, ignore_errors=True)
+            if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process has done it.
+                raise
+    _change_to(directory, files)
+
+
+@contextlib.contextmanager
+def files_here(files: Sequence[SideFile]) -> Iterator[None]:
+    """Do the same in a temporary directory, for the time of the block."""
+    if not files:
+        yield
+        return
+    before = os.getcwd()
+    with tempfile.TemporaryDirectory(prefix="jobrunner-files-") as directory:
+        _write_files(files, directory)
+        _change_to(directory, files)
+        try:
+            yield
+        finally:
+            os.chdir(before)
+            set_files({})
+
+
+def _change_to(directory: str, files: Sequence[SideFile]) -> None:
+    os.chdir(directory)
+    set_files({file.name: os.path.join(directory, file.name) for file in files})
+
+
+def _write_files(files: Sequence[SideFile], directory: str) -> None:
+    for file in files:
+        path = os.path.join(directory, file.name)
+        if levels := file.name.count("/"):
+            make_directories(os.path.dirname(path), levels=levels)
+        if file.archive:
+            _unpack(file, path)
+            continue
+        with open(path, "xb") as written:
+            written.write(file.data)
+        os.chmod(path, 0o555 if file.executable else 0o444)  # All tasks share it.
+    _link_all(directory)
+
+
+def _unpack(archive: SideFile, path: str) -> None:
+    """Unpack into a directory with the archive's name."""
+    packed = f"{path}.packed"
+    with open(packed, "xb") as written:
+        written.write(archive.data)
+    os.mkdir(path)
+    if archive.data.startswith(b"PK"):
+        shutil.unpack_archive(packed, path, "zip")
+    else:
+        with tarfile.open(packed) as opened:
+            # Packed virtual environments have links to files outside. Before Python 3.11.4 there are no filters.
+            opened.extraction_filter = getattr(tarfile, "tar_filter", None)
+            opened.extractall(path)
+    os.unlink(packed)
+    for directory, _, _ in os.walk(path):
+        os.chmod(directory, 0o700)  # Else only root could delete a read-only one.
+
+
+def _link_all(directory: str) -> None:
+    """Link everything in the working directory into `directory`, unless the name is taken."""
+    with contextlib.suppress(FileNotFoundError, PermissionError), os.scandir(os.getcwd()) as entries:
+        for entry in islice(entries, _LINKS_MAX):
+            with contextlib.suppress(FileExistsError):
+                os.symlink(entry.path, os.path.join(directory, entry.name))

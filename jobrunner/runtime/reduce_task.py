@@ -1,0 +1,310 @@
+"""Runs reduce attempts, and merges parts of split partitions.
+
+    map outputs ─► fetch ─► merge ─┬─► reduce() ─┬─► final output, staged ─► OutputDone
+                                   │             └─► block file ─► MapDone   (another step follows)
+                                   └─► fold ─► block file ─► MapDone         (part of a split partition)
+
+All input is fetched before user code runs, so lost map output is noticed early and wastes no user time.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from jobrunner.commit.committer import AttemptFiles
+from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
+from jobrunner.failpoints import failpoint
+from jobrunner.files import empty_directory
+from jobrunner.formats.output_formats import describe
+from jobrunner.formats.record_writers import PairWriter, RecordsWriter
+from jobrunner.formats.text import BadOutput, TextWriter
+from jobrunner.functions.context import Task, running
+from jobrunner.functions.keys import UnsupportedKey, encode_keys
+from jobrunner.functions.reducers import BadValue, BuiltinReducer
+from jobrunner.functions.user_function import BadPair, function_name, ready_function
+from jobrunner.planner.code_bundle import StepCode
+from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.runtime import ipc
+from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
+from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
+from jobrunner.shuffle.files.blocks import block_path
+from jobrunner.shuffle.files.merge import merge_all
+from jobrunner.shuffle.files.runs import RowsRun, Run
+from jobrunner.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
+from jobrunner.shuffle.kernels.sorting import sort_order
+from jobrunner.shuffle.map_side.writer import NO_ROWS, MapOutputWriter, write_block
+from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
+from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
+from jobrunner.shuffle.timing import phase, stopwatch
+from jobrunner.spec.plan_values import ShufflePlan
+
+
+def is_bad_records_task(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
+    """Return whether this reduce attempt is of the extra task."""
+    return plan.input.keeps_bad_records and run.start.attempt.partition == plan.shuffle.reducers
+
+
+def bad_records_run(lines: Sequence[tuple[str, str]], limits: ShufflePlan) -> RowsRun:
+    """Make a partition of a map's output from its bad records."""
+    keys, values = zip(*lines, strict=True) if lines else ((), ())
+    rows = make_rows(encode_keys(list(keys)), value_column(list(values)))
+    return RowsRun(rows, sort_order(rows.column("key")), limits)
+
+
+def reduce_bad_records(
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    scratch: Path,
+    progress: Callable[[], None],
+    on_fetched: Callable[[], None],
+    storage: TaskStorage,
+) -> OutputDone:
+    """Write the bad records of all maps, ordered by file and position. Raises LostOutput, OSError."""
+    fetched = fetch_input(run, plan, scratch, progress)
+    on_fetched()
+    stopwatch.switch("reduce")
+    attempt, token = run.start.attempt, run.start.token
+    with storage.open_attempt(plan, run.start) as output:
+        rows = merge_all(fetched.runs, plan.shuffle, scratch, None)
+        write_bad_records(output, 0, (line for some in rows for _, line in pairs_of(some)))
+        progress()
+        with phase("sync"):
+            files = output.seal()
+    return OutputDone(attempt, token, files, fetched.input_digest, stopwatch.counters("reduce"))
+
+
+def write_bad_records(output: AttemptFiles, part: int, lines: Iterable[str]) -> None:
+    """Write a file of an attempt's output, unless there are no lines."""
+    file = None
+    for line in lines:
+        file = file or output.create(f"{BAD_RECORDS}/{part_name(part, '.jsonl')}", BAD_RECORDS)
+        file.write(f"{line}\n".encode(), 1)
+
+
+_NO_KEY: Any = object()
+
+
+def run_reduce(
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StepCode,
+    progress: Callable[[], None],
+    on_fetched: Callable[[], None],
+    *,
+    final: bool = True,
+    storage: TaskStorage = FILES,
+) -> OutputDone | MapDone:
+    """Run one attempt to its end. Calls `on_fetched` once all its input is here. Unless `final`, another step follows.
+
+    Raises LostOutput, and any error of user code, reading or writing.
+    """
+    failpoint("reduce.start")
+    stopwatch.begin("fetch")
+    scratch = Path(run.scratch)
+    task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
+    try:
+        if is_bad_records_task(plan, run):
+            return reduce_bad_records(run, plan, scratch, task.progress, on_fetched, storage)
+        fetched = fetch_input(run, plan, scratch, task.progress)
+        failpoint("reduce.fetched")
+        stopwatch.switch("reduce")
+        on_fetched()
+        with running(task):
+            if final:
+                return _reduce_to_output(run, plan, code, task, fetched, storage)
+            return _reduce_to_block(run, plan, code, task, fetched, scratch)
+    finally:
+        empty_directory(run.scratch)
+
+
+def run_merge(
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, progress: Callable[[], None], on_fetched: Callable[[], None]
+) -> MapDone:
+    """Merge the rows that some maps have for a split partition into one block file.
+
+    Only partitions of built-in reducers are split: partial results fold into partial results, in the order of the maps.
+    """
+    failpoint("merge.start")
+    attempt, token, scratch = run.start.attempt, run.start.token, Path(run.scratch)
+    task = Task(attempt, plan.params, str(scratch / "user"), on_progress=progress)
+    assert isinstance(code.reduce, BuiltinReducer)
+    stopwatch.begin("fetch")
+    try:
+        fetched = fetch_input(run, plan, scratch, task.progress)
+        failpoint("merge.fetched")
+        on_fetched()
+        stopwatch.switch("merge")
+        with name_function_in_errors(f"reduce function {function_name(code.reduce)}"):
+            batches = merge_all(_watched(fetched.runs, task), plan.shuffle, scratch, code.reduce)
+            path = block_path(Path(run.directory, "blocks"), attempt, token)
+            summary = write_block(path, batches, plan.shuffle, attempt, token, fetched.input_digest)
+        return MapDone(
+            attempt,
+            token,
+            summary.digest,
+            summary.rows,
+            summary.bytes,
+            stopwatch.counters("merge"),
+            fetched.input_digest,
+        )
+    finally:
+        empty_directory(run.scratch)
+
+
+class _CurrentKey:
+    """The key of the group that the reduce function works on, for error messages."""
+
+    def __init__(self) -> None:
+        self.key = _NO_KEY  # Before the first group.
+
+    @contextmanager
+    def name_in_errors(self) -> Iterator[None]:
+        """Add the key to errors of the reduce function, and to a MemoryError."""
+        try:
+            yield
+        except Exception as error:
+            if self.key is _NO_KEY:
+                raise
+            if isinstance(error, MemoryError):
+                error.args = (f"{error}; at key {self.key!r:.200}",)
+            elif raised_by_user(error):
+                error.add_note(f"(at key {self.key!r:.200})")
+            raise
+
+
+class _RowCounter:
+    """Counts the rows of record batches that pass."""
+
+    def __init__(self) -> None:
+        self.rows = 0
+
+    def watch(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self.rows += len(batch)
+            yield batch
+
+
+def _reduce_to_output(
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
+) -> OutputDone:
+    attempt, token, limits, scratch = run.start.attempt, run.start.token, plan.shuffle, Path(run.scratch)
+    current = _CurrentKey()
+    with storage.open_attempt(plan, run.start) as output:
+        file = output.create(part_name(attempt.partition, plan.output.extension))
+        with (
+            name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
+            current.name_in_errors(),
+            storage.write_part(plan, run.start, file) as writer,
+        ):
+            if gives_rows(code.reduce) and not limits.sort_values:
+                _write_rows(writer, reduce_rows(_watched(fetched.runs, task), code.reduce, limits, scratch))
+            else:
+                pairs = _reduced_pairs(
+                    fetched.runs, code.reduce, limits, scratch, task, current, sort_values=limits.sort_values
+                )
+                writer.write_pairs(ProgressMeter(task.progress).watch(pairs))
+        describe(file, writer)
+        task.progress()
+        with phase("sync"):
+            files = output.seal()
+    stopwatch.moved("sync", sum(file.bytes for file in files))
+    counters = _counters(task, writer.records) | stopwatch.counters("reduce")
+    return OutputDone(attempt, token, files, fetched.input_digest, counters)
+
+
+def _reduce_to_block(
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, scratch: Path
+) -> MapDone:
+    """Write the output for the next step: a block file with one partition, ordered by key."""
+    attempt, token, limits = run.start.attempt, run.start.token, plan.shuffle
+    path = block_path(Path(run.directory, "blocks"), attempt, token)
+    output = _RowCounter()
+    current = _CurrentKey()
+
+    def counters() -> dict[str, int]:
+        return _counters(task, output.rows)
+
+    with (
+        name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadPair, BadValue, UnsupportedKey),
+        current.name_in_errors(),
+    ):
+        if gives_rows(code.reduce) and not limits.sort_values:
+            rows = output.watch(reduce_rows(_watched(fetched.runs, task), code.reduce, limits, scratch))
+            summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
+        else:
+            writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits)
+            pairs = _reduced_pairs(
+                fetched.runs, code.reduce, limits, scratch, task, current, sort_values=limits.sort_values
+            )
+            output.rows = writer.add(pairs, task.progress)
+            summary = writer.finish(counters, fetched.input_digest) if not writer.empty else NO_ROWS
+    stopwatch.moved("reduce", summary.bytes)
+    all_counters = counters() | stopwatch.counters("reduce")
+    return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, all_counters, fetched.input_digest)
+
+
+def _counters(task: Task, output_records: int) -> dict[str, int]:
+    return {**task.counted(), **({"reduce.output_records": output_records} if output_records else {})}
+
+
+def _reduced_pairs(
+    runs: Sequence[Run],
+    reduce: Any,
+    limits: ShufflePlan,
+    scratch: Path,
+    task: Task,
+    current: _CurrentKey,
+    *,
+    sort_values: bool = False,
+) -> Iterator[Any]:
+    """Give out the output pairs ordered by key, between what the reducer's setup() and close() give.
+
+    `current` always has the key of the group that is being reduced.
+    """
+    watched = _watched(runs, task)
+    if isinstance(reduce, BuiltinReducer):
+        return reduce_partition(watched, reduce, limits, scratch)
+    function = ready_function(reduce)
+    call = function.call
+
+    def reduce_group(key: Any, values: Iterator[Any]) -> Any:
+        current.key = key
+        return call(key, values)
+
+    return function.around(
+        reduce_partition(watched, reduce_group, limits, scratch, sort_values=sort_values, look=StepTimer(task.progress))
+    )
+
+
+def _watched(runs: Sequence[Run], task: Task) -> list[Run]:
+    return [WatchedRun(run, task.progress) for run in runs]
+
+
+def _write_rows(writer: TextWriter | PairWriter, batches: Iterator[Any]) -> None:
+    """Write rows as columns if the format takes columns."""
+    records = writer if isinstance(writer, RecordsWriter) else None
+    for rows in batches:
+        if records is not None and (cells := plain_cells(rows)) and records.write_cells(*cells):
+            continue
+        columns = plain_columns(rows)
+        if columns is None or not writer.write_columns(*columns):
+            writer.write_pairs(pairs_of(rows))
+
+
+class WatchedRun:
+    """A run that reports progress for each batch that is read from it."""
+
+    def __init__(self, run: Run, progress: Callable[[], None]) -> None:
+        self._run = run
+        self._progress = progress
+
+    @property
+    def peak(self) -> int:
+        return self._run.peak
+
+    def batches(self) -> Iterator[Any]:
+        for batch in self._run.batches():
+            self._progress()
+            yield batch

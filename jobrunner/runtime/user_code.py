@@ -1,0 +1,271 @@
+"""Around user code: counts the records that it gets and gives, and describes its errors without jobrunner's frames."""
+
+import importlib.util
+import os
+import sysconfig
+import time
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, compress, repeat
+from operator import length_hint
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+import jobrunner
+from jobrunner.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
+from jobrunner.formats.encoding import escape_surrogates
+from jobrunner.formats.lines import BadRecord, InputChanged
+from jobrunner.ids import RecordPosition
+from jobrunner.protocol.values import EndCause
+
+if TYPE_CHECKING:
+    from jobrunner.formats.input_formats import BatchSource, RecordSource
+
+_OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+_LIBRARIES = (
+    "<frozen ",
+    *("fsspec/", "numpy/", "pyarrow/"),  # Compiled code has such file names: pyarrow/ipc.pxi.
+    *(
+        os.path.dirname(spec.origin) + os.sep
+        for spec in map(importlib.util.find_spec, ("fsspec", "numpy", "pyarrow"))  # Does not import them.
+        if spec is not None and spec.origin
+    ),
+)
+_STANDARD = sysconfig.get_paths()["stdlib"] + os.sep
+_MESSAGE_CHARS_MAX = 2_000
+_TRACEBACK_CHARS_MAX = 16_000
+RECORD_CHARS_MAX = 500
+_NO_MODULE = (
+    "(this worker lacks it: install the package there, or bring it with --requirements FILE; "
+    "a module of your own travels if an import statement names it)"
+)
+_BAD_RECORD = "(input.bad_records = skip goes on without such records; keep also writes them to _bad_records/)"
+_QUICK_S = 0.001  # After a shorter step, the next one has twice as many records.
+_SLOW_S = 0.05  # After a longer step, the next one has one record.
+_STEP_MAX = 4_096
+
+
+class UserCodeError(Exception):
+    """`error` ended an attempt while its map function was at the record at `position`, which begins with `record`."""
+
+    def __init__(self, error: BaseException, position: RecordPosition, record: str = "") -> None:
+        super().__init__(summary(error))
+        self.error = error
+        self.position = position
+        self.record = record
+
+
+class FailureReport(msgspec.Struct, frozen=True):
+    """An error as the masters and the user get it."""
+
+    cause: EndCause
+    message: str
+    traceback: str
+    position: RecordPosition | None = None
+    record: str = ""
+
+
+# --- progress --------------------------------------------------------------------------------------------------------
+#
+# Records pass through `map`, `chain` and `compress`, which run in C: Python code for each record would cost more than
+# many map functions. So records come in steps. A step is a short iterator, and its length hint says how many items are
+# left in it. This tells, at any time, how many records have passed and which one the user's function is at.
+
+
+class ProgressMeter:
+    """Counts items that pass, and calls `progress` after each step."""
+
+    def __init__(self, progress: Callable[[], None]) -> None:
+        self._progress = progress
+        self._passed = 0  # In earlier steps.
+        self._step: repeat[bool] = repeat(True, 0)
+        self._size = 0
+
+    @property
+    def count(self) -> int:
+        return self._passed + self._size - length_hint(self._step)
+
+    def watch(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Give out `items`, and count them. May be called for one iterable after another."""
+        self._passed, self._size, self._step = self.count, 0, repeat(True, 0)
+        return compress(items, chain.from_iterable(self._steps()))
+
+    def _steps(self) -> Iterator[Iterable[bool]]:
+        size = 1
+        while True:
+            began = time.monotonic()
+            self._size, self._step = size, repeat(True, size)
+            yield self._step
+            self._passed, self._size, self._step = self._passed + size, 0, repeat(True, 0)
+            self._progress()
+            size = next_step(size, time.monotonic() - began)
+
+
+class RecordCursor:
+    """Knows the position of the record that the map function is at."""
+
+    def __init__(self) -> None:
+        self._source: RecordSource | BatchSource | None = None
+        self._end = 0  # Index, in the source's last list of records, behind the present step.
+        self._step: Iterator[Any] = iter(())
+        self._records: list[Any] = []  # Of the present step.
+
+    def enter(self, source: "RecordSource | BatchSource") -> None:
+        """The function gets a list, or a whole batch, of this source."""
+        self._source, self._end, self._step, self._records = source, 0, iter(()), []
+
+    def leave(self) -> None:
+        """The function is at no record until the next `enter`."""
+        self._source = None
+
+    def step(self, records: list[Any], end: int) -> Iterator[Any]:
+        """Give out some records of the list. `end` is the index behind them."""
+        self._end, self._step, self._records = end, iter(records), records
+        return self._step
+
+    def position(self) -> RecordPosition | None:
+        """The start of the record that was given out last, or of the batch. None outside of any file."""
+        if self._source is None:
+            return None
+        return self._source.position(max(0, self._end - length_hint(self._step) - 1))
+
+    def shown_record(self) -> str:
+        """Return the beginning of the record that was given out last, or "" if the function got a whole batch."""
+        index = len(self._records) - length_hint(self._step) - 1
+        return _shown_record(self._records[index]) if 0 <= index < len(self._records) else ""
+
+
+def _shown_record(record: Any) -> str:
+    """Return the beginning of a record as text. A record that is no text is shown as Python would."""
+    try:
+        text = record[:RECORD_CHARS_MAX] if isinstance(record, str) else repr(record)
+    except Exception:  # The repr may be the user's.
+        return ""
+    return escape_surrogates(text[:RECORD_CHARS_MAX])
+
+
+class StepTimer:
+    """Reports progress after each step, and returns the size of the next one."""
+
+    def __init__(self, progress: Callable[[], None]) -> None:
+        self._progress = progress
+        self._began = time.monotonic()
+
+    def __call__(self, size: int) -> int:
+        now = time.monotonic()
+        began, self._began = self._began, now
+        self._progress()
+        return next_step(size, now - began)
+
+
+def next_step(size: int, seconds: float) -> int:
+    """Return the size of the next step, after one of `size` items that took `seconds`. Slow items get steps of 1."""
+    if seconds < _QUICK_S:
+        return min(size * 2, _STEP_MAX)
+    return 1 if seconds > _SLOW_S else size
+
+
+# --- errors ----------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def name_function_in_errors(name: str, *kinds: type[BaseException]) -> Iterator[None]:
+    """Put the function's name before the message of errors of these kinds: they are about what the function gave."""
+    try:
+        yield
+    except kinds as error:
+        fields = getattr(error, "fields", {})
+        raise type(error)(f"{name}: {error}", **fields) from error.__cause__
+
+
+def original_error(error: BaseException) -> BaseException:
+    """Return the error that user code raised, without what was wrapped around it.
+
+    Python turns a StopIteration that leaves a generator into a RuntimeError, which does not know the user's line.
+    """
+    if isinstance(error, UserCodeError):
+        error = error.error
+    cause = error.__cause__
+    return cause if isinstance(cause, StopIteration) and str(error) == "generator raised StopIteration" else error
+
+
+def describe_failure(error: BaseException) -> FailureReport:
+    """Describe any error that ended an attempt."""
+    position, record = None, ""
+    if isinstance(error, UserCodeError):
+        position, record = error.position, error.record
+    elif isinstance(error, BadInput):
+        position = RecordPosition(error.fields["url"], error.fields["offset"])
+        if isinstance(error, BadRecord):
+            error.add_note(_BAD_RECORD)
+    error = original_error(error)
+    if isinstance(error, ModuleNotFoundError):
+        error.add_note(_NO_MODULE)
+    return FailureReport(_cause(error), summary(error), user_traceback(error), position, record)
+
+
+def summary(error: BaseException) -> str:
+    """Return the last line that Python prints for an error."""
+    try:
+        text = "".join(traceback.format_exception_only(error)).strip()
+        if type(error).__module__.startswith("jobrunner."):
+            text = text.removeprefix(f"{type(error).__module__}.")
+        if text == "StopIteration":
+            text += ": next() found nothing; next(items, None) would give None"
+    except Exception:  # The error's __str__ may be user code.
+        text = type(error).__name__
+    return escape_surrogates(text[:_MESSAGE_CHARS_MAX])
+
+
+def user_traceback(error: BaseException) -> str:
+    """Return the traceback from the first frame outside of jobrunner.
+
+    It is empty if no user code was running (as with `map=len`), and for errors about what a function gave.
+    """
+    foreign = first_foreign(error)
+    if foreign is None or (isinstance(error, TaskError) and not raised_by_user(error)):
+        return ""
+    try:
+        shown = traceback.TracebackException(type(error), error, foreign)
+        while shown.stack[-1].filename.startswith(_OURS):  # Of param(), or of the signal handler for memory.
+            shown.stack.pop()
+        text = "".join(shown.format())
+    except Exception:
+        return summary(error)
+    if len(text) > _TRACEBACK_CHARS_MAX:
+        half = _TRACEBACK_CHARS_MAX // 2
+        text = text[:half] + "\n... (shortened)\n" + text[-half:]
+    return escape_surrogates(text)
+
+
+def _cause(error: BaseException) -> EndCause:
+    if isinstance(error, MemoryError):
+        return EndCause.MEMORY
+    if isinstance(error, Fatal):
+        return EndCause.FATAL
+    if isinstance(error, InputChanged):
+        return EndCause.INPUT_CHANGED
+    if isinstance(error, (OSError, StorageFailed, CorruptData, Refused)) and not raised_by_user(error):
+        return EndCause.STORAGE
+    return EndCause.EXCEPTION
+
+
+def first_foreign(error: BaseException) -> TracebackType | None:
+    """Return the first frame that belongs neither to jobrunner nor to Python's import system."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith((_OURS, "<frozen ")):
+        trace = trace.tb_next
+    return trace
+
+
+def raised_by_user(error: BaseException) -> bool:
+    """Return whether jobrunner was calling user code, not one of its own libraries, when the error was raised."""
+    trace = first_foreign(error)
+    if trace is None:
+        return False
+    file = trace.tb_frame.f_code.co_filename
+    standard = file.startswith(_STANDARD) and "-packages" not in file
+    return not standard and not file.startswith(_LIBRARIES)

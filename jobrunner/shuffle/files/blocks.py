@@ -1,0 +1,282 @@
+"""The block file: the output of one map attempt, on the local disk of its worker.
+
+    magic (8) │ partition 0: Arrow IPC stream │ partition 1 ... │ index: msgpack │ trailer
+    trailer: index offset u64, index length u32, crc32 of index u32, magic (8), little-endian
+
+Rows of a partition are sorted by key. Equal keys keep the order in which map gave them. An empty partition has length
+0.
+
+A file is written under a temporary name and then renamed, so a file with the right name is complete. It is not synced,
+so a power cut can damage it. Index and partitions have checksums, and the map runs again if a file is damaged.
+
+The name is JOB/STAGE/<partition>-<attempt>-<token>.jrb below the worker's blocks directory. This module never reads
+rows, so agents can use it without pyarrow.
+"""
+
+import contextlib
+import os
+import struct
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+from pathlib import Path
+from types import TracebackType
+from typing import BinaryIO
+
+import msgspec
+
+from jobrunner.checksum import crc32
+from jobrunner.errors import CorruptData
+from jobrunner.failpoints import failpoint
+from jobrunner.files import open_named
+from jobrunner.ids import AttemptId, Token
+from jobrunner.protocol.values import Weights, heaviest_partitions
+from jobrunner.protocol.worker import BlockOffer
+
+SUFFIX = ".jrb"
+PIECE_BYTES = 1 << 18  # Files are read in pieces of this size.
+
+_MAGIC = b"JRBLOCK1"
+_TRAILER = struct.Struct("<QII8s")
+
+
+class BlockIndex(msgspec.Struct, frozen=True, array_like=True):
+    """Index of a block file. Lists have one entry for each partition."""
+
+    attempt: AttemptId
+    token: Token
+    digest: int
+    offsets: list[int]
+    lengths: list[int]
+    rows: list[int]
+    checksums: list[int]  # crc32 of the partition's bytes.
+    counters: dict[str, int] = {}  # Of the map, in case the worker ends before it reports them.
+    input_digest: int = 0  # Of a merge task: digest of the map outputs that it read.
+    peaks: list[int] = []  # Size of the partition's largest batch, which a reader holds in memory.
+
+
+_decoder = msgspec.msgpack.Decoder(BlockIndex)
+
+
+def block_file(root: str, attempt: AttemptId, token: Token) -> str:
+    """Return the path of an attempt's block file under the blocks directory `root`."""
+    return f"{root}/{attempt.job}/{attempt.stage}/{attempt.partition}-{attempt.attempt}-{token}{SUFFIX}"
+
+
+def block_path(root: Path, attempt: AttemptId, token: Token) -> Path:
+    """Return `block_file` as a Path."""
+    return Path(block_file(str(root), attempt, token))
+
+
+class PartitionFile:
+    """Writes a file of partitions, and notes the length, rows and checksum of each.
+
+    Write a partition between `begin` and `end`. pyarrow can write to this object as to a binary file. Leaving the
+    `with` block without `finish` or `publish` deletes the file.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.offsets: list[int] = []
+        self.lengths: list[int] = []
+        self.rows: list[int] = []
+        self.checksums: list[int] = []
+        self.peaks: list[int] = []
+        self._file: BinaryIO = open_named(path)
+        self._position = self._file.write(_MAGIC)
+        self._checksum = 0
+        self._finished = False
+
+    def __enter__(self) -> "PartitionFile":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._file.close()
+        if not self._finished:
+            self.path.unlink(missing_ok=True)
+
+    def begin(self) -> None:
+        self.offsets.append(self._position)
+        self._checksum = 0
+
+    def write(self, data: "bytes | memoryview") -> int:
+        self._checksum = crc32(data, self._checksum)
+        count = self._file.write(data)
+        self._position += count
+        return count
+
+    def end(self, rows: int, *, peak: int = 0) -> None:
+        self.peaks.append(peak)
+        self.lengths.append(self._position - self.offsets[-1])
+        self.rows.append(rows)
+        self.checksums.append(self._checksum)
+
+    # pyarrow needs these two.
+    closed = False
+
+    def flush(self) -> None:
+        pass
+
+    def finish(self) -> None:
+        """Close and keep the file. Used for spills, which only this process reads."""
+        self._file.close()
+        self._finished = True
+
+    def publish(
+        self,
+        path: Path,
+        *,
+        attempt: AttemptId,
+        token: Token,
+        digest: int,
+        counters: dict[str, int] | None = None,
+        input_digest: int = 0,
+    ) -> int:
+        """Add the index, rename the file to `path` and return its size in bytes."""
+        columns = self.offsets, self.lengths, self.rows, self.checksums
+        index = BlockIndex(attempt, token, digest, *columns, counters or {}, input_digest, self.peaks)
+        data = msgspec.msgpack.encode(index)
+        self._file.write(data)
+        self._file.write(_TRAILER.pack(self._position, len(data), crc32(data), _MAGIC))
+        self._file.close()
+        failpoint("map.block.temp")
+        os.replace(self.path, path)
+        self._finished = True
+        failpoint("map.block.after")
+        return self._position + len(data) + _TRAILER.size
+
+
+def read_index(path: Path) -> BlockIndex:
+    """Read the index of a block file. Raises CorruptData naming the file, FileNotFoundError."""
+    with open(path, "rb") as file:
+        return _index_of(file, path)
+
+
+def _index_of(file: BinaryIO, path: Path) -> BlockIndex:
+    size = file.seek(0, os.SEEK_END)
+    if size < len(_MAGIC) + _TRAILER.size:
+        raise CorruptData(f"{path}: {size} bytes are no block file", path=str(path))
+    file.seek(size - _TRAILER.size)
+    offset, length, checksum, magic = _TRAILER.unpack(file.read(_TRAILER.size))
+    if magic != _MAGIC or offset + length + _TRAILER.size != size:
+        raise CorruptData(f"{path}: not a block file, or torn", path=str(path))
+    file.seek(offset)
+    data = file.read(length)
+    if crc32(data) != checksum:
+        raise CorruptData(f"{path}: the index is damaged", path=str(path))
+    try:
+        return _decoder.decode(data)
+    except msgspec.DecodeError as error:
+        raise CorruptData(f"{path}: the index is not readable: {error}", path=str(path)) from error
+
+
+def batch_peak(index: BlockIndex, partition: int) -> int:
+    """Return the size in bytes of the partition's largest batch, or 0 if unknown."""
+    return index.peaks[partition] if index.peaks else 0
+
+
+def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
+    """Yield a range of a file in pieces. Raises CorruptData if the file ends early."""
+    if not length:
+        return
+    with open(path, "rb", buffering=0) as file:
+        file.seek(offset)
+        while length:
+            data = file.read(min(length, PIECE_BYTES))
+            if not data:
+                raise CorruptData(f"{path}: ends {length} bytes early", path=str(path))
+            length -= len(data)
+            yield data
+
+
+def check_partition(path: Path, index: BlockIndex, partition: int) -> None:
+    """Compare the checksum of a partition without keeping its bytes. Raises CorruptData."""
+    checksum, left = 0, index.lengths[partition]
+    piece = memoryview(bytearray(min(left, PIECE_BYTES)))  # Reused, so that it stays in the processor's cache.
+    with open(path, "rb", buffering=0) as file:
+        file.seek(index.offsets[partition])
+        while left and (count := file.readinto(piece[:left])):
+            checksum = crc32(piece[:count], checksum)
+            left -= count
+    if left or checksum != index.checksums[partition]:
+        raise CorruptData(f"{path}: partition {partition} is damaged", path=str(path), partition=partition)
+
+
+def read_partition_bytes(path: Path, partition: int, index: BlockIndex | None = None) -> bytes:
+    """Read and check a partition: an Arrow IPC stream, or nothing. Raises CorruptData, FileNotFoundError."""
+    index = index or read_index(path)
+    with open(path, "rb") as file:
+        file.seek(index.offsets[partition])
+        data = file.read(index.lengths[partition])  # In one read: joining pieces would copy them.
+    if crc32(data) != index.checksums[partition]:
+        raise CorruptData(f"{path}: partition {partition} is damaged", path=str(path), partition=partition)
+    return data
+
+
+def scan_blocks(root: Path) -> list[BlockOffer]:
+    """Return all complete block files under `root`, sorted by attempt. Delete all other files.
+
+    The agent calls this at its start, before any attempt. Only indexes are checked; a reducer finds damaged partitions.
+    """
+    offers = []
+    for directory, _, names in os.walk(root):
+        for name in names:
+            path = Path(directory, name)
+            offer = _offer(root, path) if name.endswith(SUFFIX) else None
+            if offer is None:
+                path.unlink(missing_ok=True)
+            else:
+                offers.append(offer)
+    return sorted(offers, key=lambda offer: (offer.attempt, offer.token))
+
+
+def delete_blocks(root: Path, blocks: Iterable[BlockOffer]) -> None:
+    """Delete the files of these blocks, as far as the disk allows it."""
+    for block in blocks:
+        with contextlib.suppress(OSError):
+            block_path(root, block.attempt, block.token).unlink(missing_ok=True)
+
+
+def _offer(root: Path, path: Path) -> BlockOffer | None:
+    try:
+        index = read_index(path)
+    except (CorruptData, OSError):
+        return None
+    if block_path(root, index.attempt, index.token) != path:
+        return None
+    return BlockOffer(
+        index.attempt, index.token, index.digest, sum(index.rows), path.stat().st_size, index.counters,
+        index.input_digest, Weights(heaviest_partitions(index.lengths, index.rows)),
+    )  # fmt: skip
+
+
+# --- block protocol --------------------------------------------------------------------------------------------------
+# The request `POST /blocks`, by which a reducer fetches map output from another worker's agent.
+#
+#     request:  msgpack of BlocksRequest
+#     answer:   for each map, in the order of the request: a header, then `length` bytes of the partition
+#
+# If an answer ends early, the reducer keeps the whole partitions and asks again for the rest.
+
+PATH = "/blocks"
+MAPS_MAX = 2_000  # Keeps a request far below the size limit of servers.
+
+
+class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Asks for the partition `reducer` of these map outputs."""
+
+    job: str
+    stage: str
+    reducer: int
+    maps: list[tuple[int, int, int]]  # (partition, attempt, token)
+
+
+class Status(IntEnum):
+    OK = 0
+    MISSING = 1
+    CORRUPT = 2
+
+
+# Map partition, status, length, crc32 of the bytes, digest of the whole output, bytes of the largest batch.
+HEADER = struct.Struct("<IBQIQQ")

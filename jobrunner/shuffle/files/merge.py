@@ -1,0 +1,182 @@
+"""Merges sorted runs into one sorted stream, and folds rows with equal keys, in bounded memory.
+
+Rows are ordered by key, then by the position of their run in `runs`, then by their position in the run. So rows with
+equal keys keep the order of maps, whatever the sizes of batches.
+
+Source: Knuth, The Art of Computer Programming, volume 3, section 5.4.1 (merging blocks).
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from jobrunner.functions.reducers import BuiltinReducer
+from jobrunner.shuffle.files.blocks import PartitionFile
+from jobrunner.shuffle.files.runs import FileRun, Run, write_partition
+from jobrunner.shuffle.kernels.columns import concat_rows
+from jobrunner.shuffle.kernels.fold import fold_sorted
+from jobrunner.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_pieces
+from jobrunner.spec.plan_values import ShufflePlan
+
+
+def merge_batches(runs: Sequence[Run]) -> Iterator[Any]:
+    """Merge sorted runs into one sorted stream of batches, none empty. Value types of batches may differ.
+
+    Memory: two batches a run. All runs are open at the same time; use `merge_all` for many.
+    """
+    if len(runs) == 1:
+        yield from runs[0].batches()
+        return
+    heads = [_Head(run) for run in runs]
+    heads = [head for head in heads if head.batch is not None]
+    while heads:
+        slices = _take_safe(heads)
+        if len(slices) == 1:
+            yield slices[0]
+        else:
+            joined = concat_rows(slices)
+            yield from sorted_pieces(joined, sort_order(joined.column("key")))
+        heads = [head for head in heads if head.refill()]
+
+
+class _Head:
+    """A run, its current batch (None at the end) with the first row not yet merged, and its next batch."""
+
+    def __init__(self, run: Run) -> None:
+        self.source = run.batches()
+        self.batch: Any = next(self.source, None)
+        self.ahead: Any = next(self.source, None)
+        self._open()
+
+    def _open(self) -> None:
+        self._row = 0
+        if self.batch is not None:
+            self._keys = self.batch.column("key")
+            self._words = first_words(self._keys)
+            self.last: bytes = self._keys[len(self._keys) - 1].as_py()
+
+    def before(self, bound: bytes, word: Any, *, equal: bool) -> int:
+        """Count the remaining rows less than `bound`, or less than or equal to it if `equal`.
+
+        `word` is the first word of `bound`.
+
+        Words decide for most rows. Only rows with the same word as `bound` become Python objects.
+        """
+        start = self._row + int(self._words[self._row :].searchsorted(word))
+        if start == len(self._words) or self._words[start] != word:
+            return start - self._row
+        stop = start + int(self._words[start:].searchsorted(word, "right"))
+        return (bisect_right if equal else bisect_left)(_Keys(self._keys), bound, start, stop) - self._row
+
+    def take(self, count: int) -> Any:
+        """Return the next `count` rows."""
+        first, self._row = self._row, self._row + count
+        return self.batch.slice(first, count)
+
+    def rest(self) -> Any:
+        """Return the remaining rows of this batch."""
+        return self.take(len(self._words) - self._row)
+
+    def refill(self) -> bool:
+        """Go to the next batch if this one is used up. Return False at the end of the run."""
+        if self._row == len(self._words):
+            self.batch, self.ahead = self.ahead, next(self.source, None)
+            self._open()
+        return self.batch is not None
+
+
+class _Keys:
+    """A key column as a sequence for bisect. Only rows that bisect looks at become Python objects."""
+
+    def __init__(self, column: Any) -> None:
+        self.column = column
+
+    def __len__(self) -> int:
+        return len(self.column)
+
+    def __getitem__(self, row: int) -> bytes:
+        key: bytes = self.column[row].as_py()
+        return key
+
+
+def _take_safe(heads: list[_Head]) -> list[Any]:
+    """Take from each run the rows that come before all rows not yet read.
+
+    The bound is the smallest last key of the current batches, among runs with another batch. Rows equal to the bound
+    are taken from this run and from runs before it. In later runs they must wait, because this run may have more of
+    them.
+    """
+    unfinished = [(head.last, number) for number, head in enumerate(heads) if head.ahead is not None]
+    if not unfinished:
+        return [head.rest() for head in heads]
+    bound, last_run = min(unfinished)
+    word = first_word(bound)
+    slices = []
+    for number, head in enumerate(heads):
+        count = head.before(bound, word, equal=number <= last_run)
+        if count:
+            slices.append(head.take(count))
+    return slices
+
+
+def merge_all(
+    runs: Sequence[Run], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
+) -> Iterator[Any]:
+    """Merge any number of runs.
+
+    At most merge_runs_max runs are merged at a time. Results go to `scratch` until one merge is enough.
+
+    Fewer runs are merged at a time if their batches are large: one batch of each must fit into `merge_bytes`. With
+    `fold`, rows with equal keys are folded, so keys of the result are distinct.
+    """
+    level = 0
+    while len(groups := list(_groups(runs, limits))) > 1:
+        merged: list[Run] = []
+        for number, group in enumerate(groups):
+            path = scratch / f"merge-{level}-{number}.run"
+            merged.append(_write_run(path, group, limits, fold))
+        _remove_pass(scratch, level - 1)
+        runs, level = merged, level + 1
+    batches = merge_batches(runs)
+    yield from batches if fold is None else fold_batches(batches, fold)
+    _remove_pass(scratch, level - 1)
+
+
+def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]:
+    """Yield groups of neighbouring runs to merge at a time.
+
+    They depend only on the runs, so that a merge can be repeated.
+    """
+    start, size = 0, 0
+    for end, run in enumerate(runs):
+        size += run.peak or limits.batch_bytes
+        if end - start >= limits.merge_runs_max or (end - start >= 2 and size > limits.merge_bytes):
+            yield runs[start:end]
+            start, size = end, run.peak or limits.batch_bytes
+    yield runs[start:]
+
+
+def _write_run(path: Path, group: Sequence[Run], limits: ShufflePlan, fold: BuiltinReducer | None) -> FileRun:
+    batches = merge_batches(group)
+    with PartitionFile(path) as file:
+        write_partition(file, batches if fold is None else fold_batches(batches, fold), limits)
+        file.finish()
+    return FileRun(path, file.offsets[0], file.lengths[0], file.peaks[0])
+
+
+def _remove_pass(scratch: Path, level: int) -> None:
+    for path in scratch.glob(f"merge-{level}-*.run"):
+        path.unlink()
+
+
+def fold_batches(batches: Iterable[Any], reducer: BuiltinReducer) -> Iterator[Any]:
+    """Fold a sorted stream, so that its keys are distinct. Value types of batches may differ. Raises BadValue."""
+    held: Any = None  # Partial result of the last key, which may continue in the next batch.
+    for batch in batches:
+        rows = fold_sorted(batch if held is None else concat_rows([held, batch]), reducer)
+        held = rows.slice(len(rows) - 1)
+        if len(rows) > 1:
+            yield rows.slice(0, len(rows) - 1)
+    if held is not None:
+        yield held

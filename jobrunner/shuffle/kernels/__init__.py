@@ -1,0 +1,1 @@
+"""Vectorized operations on Arrow columns: partition, sort, group and fold."""

@@ -1,0 +1,272 @@
+"""Assigns keys to reducers by hash, and computes the digest of map output.
+
+jrhash1 is a 64-bit hash of an encoded key: partition = (hash >> 32) * reducers >> 32. It must never change, so that all
+machines and versions agree. Tests compare it with fixed values. A better hash would get another HASH_VERSION.
+
+The digest of map output is the sum modulo 2^64 of a hash of each row. It does not depend on the order of rows, so it
+tells whether a map that ran again gave the same rows. All output passes through it, so this hash is cheaper: each word
+of a row is multiplied by a constant for its position, and the sum is mixed once.
+
+Source: Lemire, Kaser, Strongly universal string hashing is fast, 2014 (multilinear hashing).
+"""
+
+import hashlib
+import zlib
+from collections.abc import Callable, Iterable
+from heapq import nsmallest
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.arrow import number_column, numbers_of
+from jobrunner.errors import TaskError
+from jobrunner.functions.keys import decode_key, decode_keys
+from jobrunner.functions.user_function import BadResult, ready_function, reducer_number
+from jobrunner.protocol.values import KEYS_MAX, KeyWeight
+from jobrunner.shuffle.kernels.columns import column_offsets, is_mean
+
+HASH_VERSION = 1
+
+Words = np.ndarray[Any, np.dtype[np.uint64]]
+
+_M1, _M2, _G = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB), np.uint64(0x9E3779B97F4A7C15)
+_MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
+_NAN = np.uint64(0x7FF8000000000000)
+_LONG = 256  # Longer rows are hashed one by one. Otherwise one long row would cost a pass over all for each 8 bytes.
+
+
+def _mix(x: Words) -> Words:
+    """The finalizer of splitmix64 (Steele, Lea, Flood, OOPSLA 2014)."""
+    x = (x ^ (x >> np.uint64(30))) * _M1
+    x = (x ^ (x >> np.uint64(27))) * _M2
+    return x ^ (x >> np.uint64(31))
+
+
+# Odd constants without a pattern, one for each word of a row.
+_FACTORS: Words = _mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
+
+
+def hash_column(column: Any) -> Words:
+    """Return jrhash1 of each row of a binary or large_binary array without nulls."""
+    if len(column) == 0:
+        return np.empty(0, np.uint64)
+    starts, lengths, padded, words = row_words(column)
+    hashes = _mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
+    rows = np.flatnonzero(lengths <= _LONG)
+    offset = 0
+    while True:
+        rows = rows[lengths[rows] > offset]
+        if not len(rows):
+            break
+        word = words[starts[rows] + offset] & _MASK[np.minimum(lengths[rows] - offset, 8)]
+        hashes[rows] = _mix((hashes[rows] ^ word) * _G)
+        offset += 8
+    _hash_long(hashes, starts, lengths, padded)
+    return hashes
+
+
+def row_words(column: Any) -> tuple[Any, Any, Any, Words]:
+    """Return a column's rows in a form that numpy can read eight bytes at a time.
+
+    Returns the start and the length of each row, the bytes of all rows, and for each position the integer of the 8
+    bytes that begin there.
+    """
+    offsets = column_offsets(column)
+    lengths, start = offsets[1:] - offsets[:-1], int(offsets[0])
+    size = int(offsets[-1]) - start
+    padded = np.zeros(size + 8, np.uint8)  # So that 8 bytes can be read at the last row too.
+    if size:
+        padded[:size] = np.frombuffer(column.buffers()[2], dtype=np.uint8)[start : start + size]
+    words = np.lib.stride_tricks.as_strided(padded[:8].view("<u8"), shape=(size + 1,), strides=(1,))
+    return offsets[:-1] - start, lengths, padded, words
+
+
+def _hash_long(hashes: Words, starts: Any, lengths: Any, padded: Any) -> None:
+    for row in np.flatnonzero(lengths > _LONG).tolist():
+        body = padded[starts[row] : starts[row] + lengths[row]]
+        digest = hashlib.blake2b(body.data, digest_size=8).digest()
+        hashes[row] = np.uint64(int.from_bytes(digest, "little"))
+
+
+def partition_of(hashes: Words, reducers: int) -> "np.ndarray[Any, np.dtype[np.uint32]]":
+    """Return the reducer of each key hash, in [0, reducers). `reducers` is at most 2^32."""
+    return (((hashes >> np.uint64(32)) * np.uint64(reducers)) >> np.uint64(32)).astype(np.uint32)
+
+
+class PartitionFunction:
+    """The user's partition function, for one attempt."""
+
+    def __init__(self, function: Any, reducers: int) -> None:
+        self._function = ready_function(function)
+        self._reducers = reducers
+        self._take_nothing("setup()", self._function.opening())
+
+    def numbers(self, keys: Any) -> "np.ndarray[Any, np.dtype[np.uint32]]":
+        """Return the reducer of each key of an encoded column. Raises BadResult."""
+        call, reducers = self._function.call, self._reducers
+        numbers = []
+        for key in decode_keys(keys):
+            number = call(key, reducers)
+            numbers.append(number if type(number) is int and 0 <= number < reducers else self._number(number, key))
+        return np.array(numbers, np.uint32)
+
+    def close(self) -> None:
+        """Run close() of the user's function. Call it once, after the last key."""
+        self._take_nothing("close()", self._function.closing())
+
+    def _number(self, result: Any, key: Any) -> int:
+        try:
+            return reducer_number(result, key, self._reducers)
+        except BadResult as error:
+            raise TaskError(f"partition function {self._function.name}: {error}") from error
+
+    def _take_nothing(self, what: str, pairs: Iterable[Any]) -> None:
+        for pair in pairs:
+            reason = "no reducer gets it: map, combine and reduce can give pairs"
+            raise TaskError(f"partition function {self._function.name}: {what} gave {pair!r:.200}: {reason}")
+
+
+def rows_digest(keys: Any, values: Any) -> int:
+    """Return the sum modulo 2^64 of hash(key, value) over all rows. `values` has any value type of columns.py."""
+    return int(np.add.reduce(_mix(_mix(_row_sums(keys)) ^ _hash_values(values)), dtype=np.uint64))
+
+
+def _row_sums(column: Any) -> Words:
+    """Return the digest's hash of each row of a binary or large_binary array without nulls.
+
+    A row is read as the words at 0, 8, 16 ..., and its last 8 bytes if some are left. Rows shorter than 8 bytes are
+    padded with zeros.
+    """
+    if len(column) == 0:
+        return np.empty(0, np.uint64)
+    offsets = column_offsets(column)
+    width = int(offsets[1] - offsets[0])
+    if 8 <= width <= _LONG and bool((np.diff(offsets) == width).all()):
+        return _sums_of_one_width(column, int(offsets[0]), width)
+    starts, lengths, padded, words = row_words(column)
+    sums: Words = (lengths.astype(np.uint64) + np.uint64(1)) * _G
+    short = np.flatnonzero(lengths < 8)
+    if len(short):
+        sums[short] += _weigh(words[starts[short]] & _MASK[lengths[short]], 0)
+    rows = np.flatnonzero((lengths >= 8) & (lengths <= _LONG))
+    offset = 0
+    while len(rows):
+        sums[rows] += _weigh(words[starts[rows] + np.minimum(offset, lengths[rows] - 8)], offset)
+        offset += 8
+        rows = rows[lengths[rows] > offset]
+    _hash_long(sums, starts, lengths, padded)
+    return sums
+
+
+def _sums_of_one_width(column: Any, start: int, width: int) -> Words:
+    """`_row_sums` for rows of one length. Reads a column of words at a time, without copying rows."""
+    count, data = len(column), column.buffers()[2]
+    sums: Words = np.full(count, np.uint64((width + 1) * int(_G) & (1 << 64) - 1))
+    words, spare = np.empty(count, np.uint64), np.empty(count, np.uint64)
+    for offset in range(0, width, 8):
+        words[:] = np.ndarray((count,), "<u8", data, start + min(offset, width - 8), (width,))
+        sums += _weigh(words, offset, spare)
+    return sums
+
+
+def _weigh(words: Words, offset: int, spare: Words | None = None) -> Words:
+    """Multiply words that begin at byte `offset` of their rows by a constant for this position.
+
+    Overwrites `words` and `spare`.
+    """
+    words ^= np.right_shift(words, np.uint64(32), out=spare)
+    words *= _FACTORS[offset // 8]
+    return words
+
+
+def _hash_values(values: Any) -> Words:
+    if pa.types.is_large_binary(values.type):
+        return _row_sums(values) * _M2
+    if pa.types.is_binary(values.type):
+        return _row_sums(values) * _M1
+    if is_mean(values):
+        return _mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _M2)
+    bits: Words = np.frombuffer(values.buffers()[1], np.uint64)[values.offset : values.offset + len(values)]
+    if pa.types.is_int64(values.type):
+        return _mix(bits + _G)
+    nans = np.isnan(bits.view(np.float64))  # Python may give any NaN as a sum, so all count as one.
+    return _mix((np.where(nans, _NAN, bits) if nans.any() else bits) + _M1)
+
+
+# --- heavy hitters ---------------------------------------------------------------------------------------------------
+# Finds the keys with the most rows, from a sample.
+#
+# `status` names them if one reducer has much more to do than the others.
+#
+# A sample takes up to some thousand rows of each full buffer. The rows are spread evenly, but not in equal steps,
+# because the data may repeat in such steps. The sample depends only on the data, so a map that runs again finds the
+# same keys.
+
+_WHOLE_ROWS, _SAMPLE_MAX = 512, 4096
+_KEPT_MAX = 1024
+_HELD_ROWS, _HELD_BYTES = 32_768, 1 << 20  # Samples are counted together once there are so many.
+_SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to tell from a sample.
+_SHOWN_CHARS = 64
+
+
+class HeavyHitters:
+    """Estimates the number of rows of the most frequent keys of one map attempt."""
+
+    def __init__(self) -> None:
+        self._rows = 0
+        self._sampled = 0
+        self._keys: list[Any] = []  # Encoded keys: the most frequent ones so far, then samples.
+        self._weights: list[Any] = []  # For each key, the number of rows that it stands for.
+        self._held_rows = self._held_bytes = 0
+
+    def add(self, keys: Any, encode: Callable[[Any], Any] = lambda column: column) -> None:
+        """Sample a column of keys. `encode` encodes the sample."""
+        rows = len(keys)
+        if not rows:
+            return
+        size = rows if rows <= _WHOLE_ROWS else min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
+        some = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
+        sample = encode(some)
+        self._rows += rows
+        self._sampled += size
+        self._hold(sample, np.full(size, rows / size))
+        if self._held_rows >= _HELD_ROWS or self._held_bytes >= _HELD_BYTES:
+            self._count()
+
+    def heaviest(self) -> tuple[KeyWeight, ...]:
+        """Return at most KEYS_MAX keys, the most frequent first. Leaves out keys too rare to tell from a sample."""
+        self._count()
+        least = 0 if self._sampled == self._rows else self._rows / _SHARE_MIN
+        kept = zip(self._keys[0].to_pylist(), self._weights[0].tolist(), strict=True) if self._keys else ()
+        heaviest = nsmallest(KEYS_MAX, ((-rows, key) for key, rows in kept if rows > least))
+        return tuple(KeyWeight(_shown(decode_key(key)), round(-rows)) for rows, key in heaviest)
+
+    def _hold(self, keys: Any, weights: Any) -> None:
+        self._keys.append(keys)
+        self._weights.append(weights)
+        self._held_rows += len(keys)
+        self._held_bytes += keys.nbytes
+
+    def _count(self) -> None:
+        """Join equal keys, and keep only the most frequent ones."""
+        if not self._keys:
+            return
+        held = pa.concat_arrays(self._keys).dictionary_encode()
+        weights = np.bincount(numbers_of(held.indices), np.concatenate(self._weights))
+        heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
+        keys = held.dictionary.take(number_column(heaviest))
+        self._keys, self._weights, self._held_rows, self._held_bytes = [], [], 0, 0
+        self._hold(keys, weights[heaviest])
+        self._held_rows = self._held_bytes = 0  # These are already counted.
+
+
+def _sample_rows(rows: int, size: int) -> Any:
+    """Choose `size` of `rows` rows: one in each of `size` equal steps, at a varying position in the step."""
+    steps = np.arange(size, dtype=np.int64)
+    return steps * rows // size + (steps * 2_654_435_761 >> 7) % (rows // size)
+
+
+def _shown(key: Any) -> str:
+    text = repr(key)
+    return text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}... #{zlib.crc32(text.encode()):08x}"

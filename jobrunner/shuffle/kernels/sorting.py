@@ -1,0 +1,295 @@
+"""Sorts rows by encoded key. Comparing whole keys would be several times slower than this.
+
+    1. Skip the bytes that all keys begin with.
+    2. Take the next bytes of each key as one integer, a word, and sort the words with the row numbers.
+    3. Rows whose words are equal are ties. Repeat step 2 for them, with the bytes that follow.
+
+Rows with equal keys keep their order. If many keys repeat, only the distinct keys are sorted.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow.compute as pc
+
+from jobrunner.arrow import number_column, numbers_of
+from jobrunner.functions.keys import fixed_width
+from jobrunner.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
+from jobrunner.shuffle.kernels.partition import row_words
+
+_MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
+_ROUNDS_MAX = 12  # After so many rounds, Arrow sorts the ties by whole keys: they are long or mostly equal.
+_FEW_ROWS = 2_000  # Arrow sorts so many whole keys before the first round of words would be done.
+_MANY_ROWS = 1 << 12  # Fewer rows are not checked for repeated keys.
+_FEW = 8  # If less than one row in 8 has to move, only the groups of these rows are sorted.
+_SAMPLE_ROWS = 256  # Rows that tell whether keys repeat.
+_HEAD_ROWS = 8  # Rows that give a first guess of the common prefix.
+_GATHER_ROWS, _GATHER_BYTES = 16_384, 1 << 20  # Rows are copied in pieces that stay in the processor's cache.
+
+Indices = np.ndarray[Any, np.dtype[np.int64]]
+Words = np.ndarray[Any, np.dtype[np.uint64]]
+
+
+class _Ties(NamedTuple):
+    """Rows that are equal to a neighbour as far as they were compared."""
+
+    positions: Indices  # In the order found so far, ascending.
+    groups: Words  # For each position the number of its group of equal rows, ascending from 0.
+
+
+class _WordOrder(NamedTuple):
+    """Result of sorting rows by one word each."""
+
+    rows: Indices
+    ties: _Ties
+    bytes_compared: int  # Whole leading bytes of the words that decided the order.
+
+
+def sort_order(column: Any) -> Indices:
+    """Return the row numbers of a binary column without nulls, sorted by the bytes of the rows.
+
+    Equal rows keep their order.
+    """
+    if len(column) < 2:
+        return np.arange(len(column))
+    if len(column) <= _FEW_ROWS:
+        return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
+    if len(column) >= _MANY_ROWS and _has_repeated_keys(column):
+        return _sort_distinct_keys(column)
+    keys = _key_words(column)
+    offset = keys.common_prefix_bytes()
+    order, ties, bytes_compared = _sort_words(keys.words(None, offset))
+    for _ in range(_ROUNDS_MAX):
+        if not len(ties.positions):
+            return order
+        offset += bytes_compared
+        ties, bytes_compared = _sort_ties(keys, order, ties, offset)
+    rows = np.sort(order[ties.positions])
+    order[ties.positions] = rows[numbers_of(pc.sort_indices(column.take(number_column(rows))))]
+    return order
+
+
+def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Indices, ties: _Ties, offset: int) -> tuple[_Ties, int]:
+    """Sort the rows of each group in `order` by the word at byte `offset`; the bytes before it are equal.
+
+    Returns the ties that are left, and the number of bytes compared.
+    """
+    positions, groups = ties
+    rows = order[positions]
+    lengths = keys.lengths(rows)
+    same_group = groups[1:] == groups[:-1]
+    if int(lengths.max()) <= offset:  # Words are padded with zeros, so equal rows may still differ in length.
+        if ((lengths[1:] != lengths[:-1]) & same_group).any():
+            order[positions] = rows[_sort_words(lengths.astype(np.uint64), groups).rows]
+        return _Ties(positions[:0], groups[:0]), 0
+    words = keys.words(rows, offset)
+    unequal = np.flatnonzero((words[1:] != words[:-1]) & same_group)
+    if len(unequal) * _FEW > len(rows):
+        moved, left, bytes_compared = _sort_words(words, groups)
+        order[positions] = rows[moved]
+        return _Ties(positions[left.positions], left.groups), bytes_compared
+    if len(unequal):  # Most rows are equal here too: sort only the groups with unequal rows.
+        is_unsorted = np.zeros(int(groups[-1]) + 1, np.bool_)
+        is_unsorted[groups[unequal]] = True
+        some = np.flatnonzero(is_unsorted[groups])
+        moved = some[np.lexsort((words[some], groups[some]))]
+        order[positions[some]], words[some] = rows[moved], words[moved]
+    left = _find_ties((words[1:] != words[:-1]) | ~same_group)
+    return _Ties(positions[left.positions], left.groups), 8
+
+
+class _PackedLayout:
+    """Packs group, word and row number into one 64-bit integer.
+
+    Sorting plain integers is faster than sorting row numbers by a key.
+
+        high bits                                     low bits
+        | group | first bits of word - smallest word | row |
+
+    Example: the words 7, 5, 7 of rows 0, 1, 2, without groups. The smallest word is 5, so 2 bits hold the words 2, 0, 2
+    and 2 bits hold the rows:
+
+        row 0: 10 00    row 1: 00 01    row 2: 10 10    sorted: 00 01, 10 00, 10 10
+
+    So the order is 1, 0, 2. Rows 0 and 2 are ties, because they differ only in the row bits.
+
+    If the three parts need more than 64 bits, the last bits of the words are dropped. The next round compares them.
+    """
+
+    def __init__(self, words: Words, groups: Words | None) -> None:
+        self.row_bits = len(words).bit_length()
+        group_bits = 0 if groups is None else int(groups[-1]).bit_length()
+        self.smallest = int(words.min())
+        self.word_bits = (int(words.max()) - self.smallest).bit_length()
+        self.dropped_bits = 0
+        if group_bits + self.word_bits + self.row_bits > 64:
+            self.word_bits += 1  # Rounding down the smallest word, below, can make the differences one bit longer.
+            self.dropped_bits = group_bits + self.word_bits + self.row_bits - 64
+            # Words that differ only in their dropped bits must stay equal after the subtraction.
+            self.smallest = self.smallest >> self.dropped_bits << self.dropped_bits
+
+    def pack(self, words: Words, groups: Words | None) -> Words:
+        packed = words - np.uint64(self.smallest)
+        packed >>= np.uint64(self.dropped_bits)
+        if groups is not None:
+            packed |= groups << np.uint64(self.word_bits - self.dropped_bits)
+        packed <<= np.uint64(self.row_bits)
+        packed |= np.arange(len(words), dtype=np.uint64)
+        return packed
+
+    @property
+    def row_mask(self) -> np.uint64:
+        return np.uint64((1 << self.row_bits) - 1)
+
+
+def _sort_words(words: Words, groups: Words | None = None) -> _WordOrder:
+    """Sort rows by group, then by word, then by row number. `groups` are ascending."""
+    layout = _PackedLayout(words, groups)
+    packed = layout.pack(words, groups)
+    packed.sort()
+    differs = (packed[1:] ^ packed[:-1]) > layout.row_mask
+    packed &= layout.row_mask
+    return _WordOrder(packed.view(np.int64), _find_ties(differs), (64 - layout.dropped_bits) // 8)
+
+
+def _find_ties(differs: Any) -> _Ties:
+    """Find the rows that equal a neighbour. `differs[i]` tells whether rows i and i + 1 differ."""
+    is_tie = np.zeros(len(differs) + 1, np.bool_)
+    is_tie[1:] = ~differs
+    is_tie[:-1] |= ~differs
+    positions = np.flatnonzero(is_tie)
+    groups = np.zeros(len(positions), np.uint64)
+    if len(positions):
+        begins_group = (positions[1:] - positions[:-1] > 1) | differs[positions[1:] - 1]
+        np.cumsum(begins_group, out=groups[1:])
+    return _Ties(positions, groups)
+
+
+def _has_repeated_keys(column: Any) -> bool:
+    """Tell from a sample whether more than a quarter of the keys are repeated."""
+    sample = column.take(number_column(np.arange(0, len(column), -(-len(column) // _SAMPLE_ROWS))))
+    return len(set(sample.to_pylist())) * 4 < len(sample) * 3
+
+
+def _sort_distinct_keys(column: Any) -> Indices:
+    """Sort the distinct keys, then all rows by the rank of their key."""
+    encoded = column.dictionary_encode()
+    distinct = sort_order(encoded.dictionary)
+    ranks = np.empty(len(distinct), np.uint64 if len(distinct) > 1 << 16 else np.uint16)
+    ranks[distinct] = np.arange(len(distinct))
+    ranks = ranks[numbers_of(encoded.indices)]
+    if ranks.dtype == np.uint16:
+        return np.argsort(ranks, kind="stable")  # A radix sort for 16 bits.
+    return _sort_words(ranks).rows
+
+
+def sorted_pieces(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) -> Iterator[Any]:
+    """Yield `rows` in this order, in batches of about `bytes_max` bytes. Yields nothing if `order` is empty."""
+    if not len(order):
+        return
+    keys, values = (_taker(rows.column(i)) for i in range(2))
+    count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
+    for start in range(0, len(order), count):
+        some = order[start : start + count]
+        yield make_rows(keys(some), values(some))
+
+
+def _taker(column: Any) -> Callable[[Indices], Any]:
+    """Return a function that copies rows of the column. For rows of one length, numpy is faster than Arrow's take."""
+    cells = cells_of(column)
+    if cells is None:
+        return lambda some: column.take(number_column(some))
+    return lambda some: fixed_width(cells.take(some, axis=0, mode="clip"))
+
+
+def sort_rows(rows: Any) -> Any:
+    """Sort rows by key. Rows with equal keys keep their order."""
+    if len(rows) < 2:
+        return rows
+    order = sort_order(rows.column("key"))
+    return make_rows(*(_taker(rows.column(i))(order) for i in range(2)))
+
+
+def first_words(column: Any) -> Words:
+    """Return the first eight bytes of each row as integers with the same order. Short rows are padded with zeros."""
+    return _key_words(column).words(None, 0)
+
+
+def first_word(key: bytes) -> np.uint64:
+    """Return the first eight bytes of one key, as `first_words` does."""
+    return np.uint64(int.from_bytes(key[:8].ljust(8, b"\0"), "big"))
+
+
+def _key_words(column: Any) -> "_KeyWords | _FixedKeyWords":
+    cells = cells_of(column)
+    return _KeyWords(column) if cells is None else _FixedKeyWords(cells)
+
+
+class _KeyWords:
+    """Reads a binary column eight bytes of each row at a time."""
+
+    def __init__(self, column: Any) -> None:
+        self._starts, self._lengths, self._raw, self._words = row_words(column)
+
+    def common_prefix_bytes(self) -> int:
+        """Return how many bytes all rows begin with."""
+        some = slice(None, None, -(-len(self._starts) // _HEAD_ROWS))
+        heads = [
+            self._raw[start : start + size].tobytes()
+            for start, size in zip(self._starts[some], self._lengths[some], strict=True)
+        ]
+        least, most = min(heads), max(heads)
+        longest = next((i for i in range(len(least)) if least[i] != most[i]), len(least))
+        longest, offset = min(longest, int(self._lengths.min())), 0
+        while offset < longest:
+            words = self.words(None, offset)
+            same = (64 - int(words.min() ^ words.max()).bit_length()) // 8
+            offset += same
+            if same < 8:
+                break
+        return min(offset, longest)
+
+    def words(self, rows: Indices | None, offset: int) -> Words:
+        """Return bytes [offset, offset + 8) of these rows (None: of all) as integers with the same order.
+
+        Bytes after the end of a row are zeros.
+        """
+        starts = self._starts if rows is None else self._starts[rows]
+        left = np.clip((self._lengths if rows is None else self._lengths[rows]) - offset, 0, 8)
+        words: Words = self._words[np.minimum(starts + offset, len(self._words) - 1)].byteswap()
+        words &= _MASK[left]
+        return words
+
+    def lengths(self, rows: Indices) -> Indices:
+        lengths: Indices = self._lengths[rows]
+        return lengths
+
+
+class _FixedKeyWords:
+    """`_KeyWords` for rows of one length, a matrix of bytes. Reads the rows in place."""
+
+    def __init__(self, cells: Any) -> None:
+        self._cells = cells
+        self._width = cells.shape[1]
+
+    def common_prefix_bytes(self) -> int:
+        first = self._cells[0]
+        differs = (self._cells[:: -(-len(self._cells) // _HEAD_ROWS)] != first).any(axis=0)
+        longest = int(differs.argmax()) if differs.any() else self._width
+        return next((i for i in range(longest) if (self._cells[:, i] != first[i]).any()), longest)
+
+    def words(self, rows: Indices | None, offset: int) -> Words:
+        cells, width = self._cells, self._width
+        if width < 8:
+            cells, width = np.zeros((len(cells), 8), np.uint8), 8
+            cells[:, : self._width] = self._cells
+        start = min(offset, width - 8)
+        words: Words = np.ndarray((len(cells),), ">u8", cells, start, (width,))
+        words = (words if rows is None else words[rows]).astype(np.uint64)
+        if offset > start:
+            words <<= np.uint64(8 * (offset - start))
+        return words
+
+    def lengths(self, rows: Indices) -> Indices:
+        return np.full(len(rows), self._width)

@@ -1,0 +1,244 @@
+"""Turns the tables of batch functions into rows. The result is the same as for pairs with the same values.
+
+    columns key and value, of any Arrow type ─► fold while keys are plain text ─► encode what is left ─► rows
+
+Text and numbers are converted as whole columns. Nulls and other types are converted value by value, in Python.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.arrow import NoPythonValue, cast_bytes, number_column, numbers_of, python_values
+from jobrunner.functions.keys import encode_ints, encode_keys, fixed_width
+from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum, TopK
+from jobrunner.functions.user_function import BadPair
+from jobrunner.shuffle.kernels.columns import cells_of, compose, concat_rows, encode_values, make_rows, mean_column
+from jobrunner.shuffle.kernels.fold import fold_rows, gather_rows, vectorises
+from jobrunner.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
+from jobrunner.shuffle.map_side.buffer import ValueBuffer
+
+_STR, _BYTES = b"\x06", b"\x07"
+
+
+class BareRows(msgspec.Struct, frozen=True):
+    """Rows that are not yet encoded. All keys have one length, and so have all values."""
+
+    tags: tuple[bytes, bytes]
+    keys: Any  # Rows of bytes.
+    values: Any
+
+    @property
+    def bytes(self) -> int:
+        """Size of these rows after encoding, as `rows_bytes` gives it."""
+        width: int = self.keys.shape[1] + 1 + self.values.shape[1] + 1 + 8
+        return width * len(self.keys)
+
+
+def bare_rows(keys: Any, values: Any) -> BareRows | None:
+    """Return the columns as BareRows, or None if they are not text or bytes of one length."""
+    (key_tag, raw_keys), (value_tag, raw_values) = _raw_text(keys), _raw_text(values)
+    if not key_tag or not value_tag:
+        return None
+    key_cells, value_cells = cells_of(raw_keys), cells_of(raw_values)
+    return None if key_cells is None or value_cells is None else BareRows((key_tag, value_tag), key_cells, value_cells)
+
+
+def join_rows(held: Sequence[Any]) -> Any:
+    """Join batches of rows and BareRows to one batch of rows, in order. Needs at least one.
+
+    BareRows of the same shape are copied only once.
+    """
+    shapes = {(rows.tags, rows.keys.shape[1], rows.values.shape[1]) for rows in held if isinstance(rows, BareRows)}
+    if not shapes:
+        return concat_rows(held)
+    if len(shapes) > 1 or not all(isinstance(rows, BareRows) for rows in held):
+        return concat_rows([join_rows([rows]) for rows in held])
+    key_tag, value_tag = held[0].tags
+    keys = _tagged_cells([rows.keys for rows in held], key_tag)
+    return make_rows(keys, _tagged_cells([rows.values for rows in held], value_tag))
+
+
+def table_pieces(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[Any, Any]]:
+    """Cut a table into pieces of about `bytes_max` bytes. Yields key and value columns; values are None if `keys_only`.
+
+    Raises BadPair if the columns are not key and value.
+    """
+    if not isinstance(table, pa.RecordBatch | pa.Table):
+        wanted = "a pa.RecordBatch or pa.Table with columns key and value"
+        raise BadPair(f"expected {wanted}, got {table!r:.200} of type {type(table).__name__}")
+    names = list(table.schema.names)
+    wanted_names = [["key"], ["key", "value"], ["value", "key"]] if keys_only else [["key", "value"], ["value", "key"]]
+    if names not in wanted_names:
+        allowed = "key, and perhaps value" if keys_only else "key and value"
+        raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
+    for piece in table.to_batches() if isinstance(table, pa.Table) else [table]:
+        if not len(piece):
+            continue
+        rows_max = max(1, bytes_max * len(piece) // (piece.nbytes + 1))
+        for start in range(0, len(piece), rows_max):
+            some = piece.slice(start, rows_max)
+            yield _plain(some.column("key")), None if keys_only else _plain(some.column("value"))
+
+
+def table_pairs(table: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the rows of a table as pairs of Python values. Raises BadPair."""
+    for keys, values in table_pieces(table, bytes_max=1 << 22, keys_only=False):
+        yield from zip(_values(keys), _values(values), strict=True)
+
+
+def rows_of(keys: Any, values: Any, reducer: BuiltinReducer | None, *, composite: str = "") -> Any:
+    """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue.
+
+    `composite` is the option that needs composite keys, or "".
+    """
+    if composite:
+        zeros = number_column(np.zeros(len(keys), np.int64))
+        rows = make_rows(compose(encode_column(keys), _encode_values(keys, values, composite)), zeros)
+        return rows if reducer is None else fold_rows(rows, reducer)
+    column = _mapped(keys, values, reducer)
+    if reducer is None:
+        return make_rows(encode_column(keys), column)
+    if isinstance(reducer, TopK):
+        return gather_rows(make_rows(encode_column(keys), column), reducer)
+    tag, raw = _raw_text(keys)
+    if tag and vectorises(column, reducer):
+        rows = fold_rows(make_rows(raw, column), reducer)
+        return make_rows(_with_tag(rows.column("key"), tag), rows.column("value"))
+    return fold_rows(make_rows(encode_column(keys), column), reducer)
+
+
+class CountedKeys:
+    """Counts keys for Count() over many columns. User code may reuse the memory of a column after `add`."""
+
+    def __init__(self, short_max: int) -> None:
+        self._counter = TextCounter(short_max)
+        self._tag = b""  # First byte of the encoded keys in the counter.
+
+    def add(self, keys: Any) -> Iterator[Any]:
+        """Count a table column that is not empty. Yields rows (key, count) when too many keys are held."""
+        tag, raw = _raw_text(keys)
+        yield from self._turn_to(tag)
+        if tag:
+            self._counter.add(raw)
+            yield from self._take_some()
+        else:
+            yield count_rows(encode_column(keys))
+
+    def add_encoded(self, keys: Any) -> Iterator[Any]:
+        """Count an encoded column that is not empty. Yields rows when too many keys are held."""
+        tag = common_first_byte(keys)
+        if tag in (_STR, _BYTES):
+            yield from self._turn_to(tag)
+            if self._counter.add_short(keys, len(tag)):
+                yield from self._take_some()
+                return
+        yield count_rows(keys)
+
+    def _turn_to(self, tag: bytes) -> Iterator[Any]:
+        """Prepare for keys with this tag. Yields the rows of another tag."""
+        if tag != self._tag:
+            yield from self.take()
+            self._tag = tag
+
+    def _take_some(self) -> Iterator[Any]:
+        if self._counter.full():
+            yield self._counter.take(self._tag)
+
+    def take(self) -> Iterator[Any]:
+        """Yield the rows that are left."""
+        if self._tag:
+            yield self._counter.take(self._tag)
+            self._tag = b""
+
+
+def encode_column(keys: Any) -> Any:
+    """Encode a column of any Arrow type as keys (pa.BinaryArray). Raises UnsupportedKey."""
+    tag, raw = _raw_text(keys)
+    if tag:
+        return _with_tag(raw, tag)
+    if pa.types.is_null(keys.type):
+        return fixed_width(np.full((len(keys), 1), 1, np.uint8))
+    if keys.null_count == 0 and pa.types.is_integer(keys.type) and keys.type != pa.uint64():
+        return encode_ints(numbers_of(keys.cast(pa.int64())))
+    return encode_keys(_values(keys))
+
+
+def _plain(column: Any) -> Any:
+    """Undo encodings of the column that do not change its values, such as dictionaries."""
+    kind = column.type
+    if pa.types.is_dictionary(kind):
+        return _plain(column.dictionary_decode())
+    if pa.types.is_large_string(kind) or kind == pa.string_view():
+        return cast_bytes(column, pa.string())
+    if pa.types.is_fixed_size_binary(kind) and kind.byte_width and column.null_count == 0:
+        cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, kind.byte_width)
+        return fixed_width(cells[column.offset : column.offset + len(column)])  # Without the copy of a cast.
+    if pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind) or kind == pa.binary_view():
+        return cast_bytes(column, pa.binary())
+    return column
+
+
+def _raw_text(keys: Any) -> tuple[bytes, Any]:
+    """Return the tag and the bytes of a column of text or bytes without nulls. Return an empty tag for others."""
+    if keys.null_count == 0 and pa.types.is_string(keys.type):
+        return _STR, keys.view(pa.binary())
+    if keys.null_count == 0 and pa.types.is_binary(keys.type):
+        return _BYTES, keys
+    return b"", None
+
+
+def _with_tag(raw: Any, tag: bytes) -> Any:
+    cells = cells_of(raw)
+    if cells is not None:  # Faster for rows of one length.
+        return _tagged_cells([cells], tag)
+    return add_prefix(raw, tag)
+
+
+def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
+    cells = np.empty((sum(map(len, parts)), parts[0].shape[1] + 1), np.uint8)
+    cells[:, 0] = tag[0]
+    np.concatenate(parts, out=cells[:, 1:])
+    return fixed_width(cells)
+
+
+def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
+    """Return the values as the column that ValueBuffer would make of them. Raises BadValue."""
+    kind = values.type
+    numbers = None
+    if values.null_count == 0:
+        small = pa.types.is_integer(kind) and kind != pa.uint64()
+        if small or (pa.types.is_boolean(kind) and isinstance(reducer, Sum | Mean)):
+            numbers = values.cast(pa.int64())
+        elif pa.types.is_float64(kind):
+            numbers = values
+    if numbers is not None:  # User code may own this memory and write to it again.
+        copied = np.array(numbers)
+        if isinstance(reducer, Sum | Mean):
+            copied += 0  # Makes -0.0 to 0.0, as `first` of these reducers does.
+        numbers = number_column(copied)
+    if reducer is None and _raw_text(values)[0]:
+        return encode_column(values)
+    if reducer is None and pa.types.is_null(kind):
+        return encode_column(values)
+    if numbers is not None:
+        return mean_column(numbers) if isinstance(reducer, Mean) else numbers
+    buffer = ValueBuffer(None if isinstance(reducer, TopK) else reducer)
+    buffer.add(_values(values), _values(keys))
+    return buffer.take()
+
+
+def _encode_values(keys: Any, values: Any, why: str) -> Any:
+    if _raw_text(values)[0]:
+        return encode_column(values)
+    return encode_values(_values(keys), _values(values), why=why)
+
+
+def _values(column: Any) -> list[Any]:
+    try:
+        return python_values(column)
+    except NoPythonValue as error:
+        raise BadPair(f"a column of {error}") from error

@@ -1,0 +1,344 @@
+"""Writes the output of a map attempt: takes pairs or tables, and leaves one block file.
+
+    pairs ─► PairBuffer ─► combiner ─┬─► held rows ─► sorted spills ─► merge ─► block file
+    tables ──────────────► combiner ─┘   (half of the memory)
+
+A map that runs again on the same input must write the same rows. So combining and spilling depend only on the pairs and
+on how they are cut into calls of `add`, never on time or free memory.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from jobrunner.files import make_directories
+from jobrunner.functions.keys import decode_keys
+from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct
+from jobrunner.functions.total_order import cut_order
+from jobrunner.functions.user_function import BadPair
+from jobrunner.ids import AttemptId, Token
+from jobrunner.protocol.values import Weights, heaviest_partitions
+from jobrunner.shuffle.files.blocks import PartitionFile
+from jobrunner.shuffle.files.merge import merge_all
+from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
+from jobrunner.shuffle.kernels.columns import concat_rows, largest_row, make_rows, rows_bytes
+from jobrunner.shuffle.kernels.fold import fold_rows
+from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
+from jobrunner.shuffle.kernels.sorting import sort_order, sorted_pieces
+from jobrunner.shuffle.map_side.batch_rows import BareRows, encode_column, join_rows, table_pieces
+from jobrunner.shuffle.map_side.buffer import CompositeBuffer, KeyBuffer, KeyOnlyBuffer, PairBuffer, ValueBuffer, chunks
+from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
+from jobrunner.shuffle.timing import phase, phased
+from jobrunner.spec.plan_values import ShufflePlan
+
+
+def _ignore_progress() -> None:
+    pass
+
+
+class BlockSummary(msgspec.Struct, frozen=True):
+    """A finished block file, as `protocol.worker.MapDone` reports it."""
+
+    digest: int
+    rows: int
+    bytes: int
+    spills: int
+    weights: Weights
+
+
+NO_ROWS = BlockSummary(0, 0, 0, 0, Weights())  # Stands for map output without rows, which has no file.
+
+
+class MapOutputWriter:
+    """Writes the block file of one map attempt.
+
+    Call `add`, `add_counted` or `add_table` any number of times, then `finish` once. Not thread-safe.
+    These methods raise UnsupportedKey, BadPair and BadValue for what user code gave.
+    """
+
+    def __init__(
+        self,
+        scratch_dir: str | Path,
+        path: str | Path,
+        attempt: AttemptId,
+        token: Token,
+        reducers: int,
+        plan: ShufflePlan,
+        combine: Combine | None = None,
+        partition_fn: Callable[..., Any] | None = None,
+        *,
+        sort_values: bool = False,
+        cuts: Sequence[bytes] | None = None,
+    ) -> None:
+        """Write to `path`. Spills go to `scratch_dir`, which is made when it is needed.
+
+        The job's reducer is given as `combine` if it is built in. `combine` and `partition_fn` are as the user wrote
+        them: the writer calls their setup() and close(). The reducer of a key follows from `cuts`, the encoded keys at
+        which reducers begin, else from `partition_fn`, else from a hash of the key.
+        """
+        assert cuts is None or len(cuts) == reducers - 1
+        self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
+        self._attempt, self._token = attempt, token
+        self._reducers, self._plan = reducers, plan
+        self._partition_fn, self._cuts = partition_fn, cuts
+        self._partitioner: PartitionFunction | None = None  # Made of `partition_fn` for the first rows.
+        self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
+        composite = "sort_values" if sort_values else "Distinct()" if isinstance(combine, Distinct) else ""
+        self._buffer = _buffer_for(combine, composite, self._half)
+        self._combiner = combiner_for(combine, composite=composite, count_bytes=self._half // 16)
+        self._is_ended = False
+        self._held: list[Any] = []  # Combined rows, or BareRows, that are not yet sorted.
+        self._held_bytes = 0
+        self._spills: list[list[Run]] = []  # For each spill, one run a reducer.
+        self._heavy_hitters = HeavyHitters()
+        self._hold_all(self._combiner.opening())
+
+    def add(self, pairs: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
+        """Take (key, value) pairs, tuples or lists, and return their number. Calls `progress` after every chunk."""
+        source = iter(pairs)
+        total = 0
+        while rows := self._buffer.fill(source):
+            if self._buffer.is_full:
+                self._flush()
+            total += rows
+            progress()
+        return total
+
+    def add_counted(self, items: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
+        """Take bare keys and (key, 1) pairs for Count(). Otherwise like `add`."""
+        assert isinstance(self._buffer, KeyOnlyBuffer), "bare keys are for Count()"
+        total = 0
+        for chunk in chunks(items):
+            self._buffer.add_counted(chunk)
+            if self._buffer.is_full:
+                self._flush()
+            total += len(chunk)
+            progress()
+        return total
+
+    def add_table(self, table: Any) -> int:
+        """Take a pa.RecordBatch or pa.Table with columns key and value, and return its number of rows.
+
+        Count() needs no column value. The output is the same as from `add` with these rows as pairs, but rows are
+        combined in larger pieces. Raises BadPair for other columns.
+        """
+        if self._combiner.reducer is None:
+            self._held_max = self._half * 3 // 2  # The buffer for pairs stays empty, so held rows can have its memory.
+        for keys, values in table_pieces(table, bytes_max=self._half // 2, keys_only=not self._buffer.has_values):
+            self._flush()
+            self._heavy_hitters.add(keys, encode_column)
+            self._hold_all(self._combiner.combine_table(keys, values))
+        return len(table)
+
+    def _flush(self) -> None:
+        """Combine the rows of the buffer and hold them."""
+        if not self._buffer.rows:
+            return
+        with phase("combine"):
+            keys, values = self._buffer.take()
+            self._heavy_hitters.add(keys, self._buffer.plain_keys)
+            combined = list(self._combiner.combine(keys, values))
+        self._hold_all(combined)
+
+    def _hold_all(self, batches: Iterable[Any]) -> None:
+        """Hold combined rows. Fold or spill all held rows when they exceed their memory."""
+        for rows in batches:
+            self._hold(rows)
+            if self._held_bytes < self._held_max:
+                continue
+            reducer = self._combiner.reducer
+            if reducer is not None and len(self._held) > 1:
+                folded = fold_rows(concat_rows(self._held), reducer)
+                self._held, self._held_bytes = [], 0
+                self._hold(folded)
+            if self._held_bytes >= self._half // 2:  # Folding did not help enough.
+                self._spill()
+
+    def _hold(self, rows: Any) -> None:
+        size = rows.bytes if isinstance(rows, BareRows) else rows_bytes(rows)
+        if size > self._plan.record_bytes_max:
+            self._check_largest(join_rows([rows]))
+        self._held.append(rows)
+        self._held_bytes += size
+
+    def _check_largest(self, rows: Any) -> None:
+        """Raise BadPair if one row is larger than shuffle.record_bytes_max."""
+        row, size = largest_row(rows)
+        if size > self._plan.record_bytes_max:
+            key = decode_keys(self._buffer.plain_keys(rows.column("key").slice(row, 1)))[0]
+            raise BadPair(
+                f"the pair with key {key!r:.200} is {size} bytes, more than shuffle.record_bytes_max = "
+                f"{self._plan.record_bytes_max} bytes"
+            )
+
+    @property
+    def _scratch(self) -> Path:
+        return Path(self._scratch_dir)
+
+    @property
+    def empty(self) -> bool:
+        """True if there are no rows, so that no file is needed. Valid after `end`."""
+        return not (self._buffer.rows or self._held or self._spills or self._combiner.has_delayed_rows)
+
+    def _spill(self) -> None:
+        """Write held rows to a file in the scratch directory, as one sorted run for each reducer."""
+        make_directories(self._scratch, levels=2)  # <job>/<slot>
+        path = self._scratch / f"spill-{len(self._spills)}.run"
+        with phase("write"), PartitionFile(path) as file:
+            held, self._held, self._held_bytes = join_rows(self._held), [], 0
+            for order in self._partitions(held):
+                write_partition(file, sorted_pieces(held, order, bytes_max=self._plan.batch_bytes), self._plan)
+            file.finish()
+        self._spills.append(
+            [FileRun(path, *where) for where in zip(file.offsets, file.lengths, file.peaks, strict=True)],
+        )
+
+    def _partitions(self, rows: Any) -> Iterator[Any]:
+        """Yield the row numbers of each reducer, sorted by key. Equal keys keep the order in which they were added."""
+        with phase("sort"):
+            order, ends = self._sorted(rows)
+        for start, end in zip([0, *ends], ends, strict=False):
+            yield order[start:end]
+
+    def _sorted(self, rows: Any) -> tuple[Any, list[int]]:
+        """Sort row numbers by reducer and key. Return them, and the end of each reducer's part."""
+        keys = rows.column("key")
+        order = sort_order(keys)
+        if self._cuts is not None:
+            ends = [*cut_order(keys, order, self._cuts, composite=self._buffer.is_composite), len(order)]
+        elif self._reducers == 1:
+            ends = [len(order)]
+        else:
+            reducers = self._reducers_of(self._buffer.plain_keys(keys))
+            order = order[np.argsort(reducers[order], kind="stable")]
+            ends = np.cumsum(np.bincount(reducers, minlength=self._reducers)).tolist()
+        return order, ends
+
+    def _reducers_of(self, keys: Any) -> Any:
+        """Return the number of each key's reducer."""
+        if self._partition_fn is None:
+            numbers = partition_of(hash_column(keys), self._reducers)
+            return numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # numpy sorts 16 bits by radix.
+        self._partitioner = self._partitioner or PartitionFunction(self._partition_fn, self._reducers)
+        return self._partitioner.numbers(keys)
+
+    def end(self) -> None:
+        """Combine the last pairs and run close() of a combine function. A second call does nothing."""
+        if self._is_ended:
+            return
+        self._flush()
+        self._is_ended = True
+        self._hold_all(self._combiner.closing())
+
+    def finish(
+        self, counters: Callable[[], dict[str, int]] = dict, input_digest: int = 0, extra_partition: Run | None = None
+    ) -> BlockSummary:
+        """Merge all rows into the block file and rename it to its path. The file is not synced.
+
+        The file also stores `input_digest` and the counters. `counters` is called after all user code has run.
+        `extra_partition` becomes one more partition after those of the reducers. The digest does not include it.
+        """
+        self.end()
+        if self._combiner.has_delayed_rows:
+            with phase("combine"):
+                self._hold_all(self._combiner.take_delayed_rows())
+        reducer = self._combiner.reducer
+        if reducer is not None and len(self._held) > 1:
+            with phase("combine"):
+                self._held = [fold_rows(concat_rows(self._held), reducer)]
+        with phase("write"):
+            return self._write(counters, input_digest, extra_partition)
+
+    def _write(
+        self, counters: Callable[[], dict[str, int]], input_digest: int, extra_partition: Run | None
+    ) -> BlockSummary:
+        path = Path(self._path)
+        make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
+        held = join_rows(self._held) if self._held else make_rows(KeyBuffer().take(), ValueBuffer(None).take())
+        self._held = []
+        # The digest does not depend on the order of rows. A few rows are digested at once, not once for each reducer.
+        are_few = not self._spills and 0 < rows_bytes(held) <= self._plan.batch_bytes
+        digest, rows = rows_digest(held.column("key"), held.column("value")) if are_few else 0, 0
+        with PartitionFile(path.with_suffix(".tmp")) as file:
+            for batches in self._final_partitions(held):
+                digested = _DigestedBatches(batches)
+                rows += write_partition(file, batches if are_few else digested, self._plan)
+                digest += digested.digest
+            if extra_partition is not None:
+                rows += write_partition(file, extra_partition.batches(), self._plan)
+            digest &= (1 << 64) - 1
+            size = file.publish(
+                path,
+                attempt=self._attempt,
+                token=self._token,
+                digest=digest,
+                counters=counters(),
+                input_digest=input_digest,
+            )
+        if self._partitioner is not None:
+            self._partitioner.close()
+        for runs in self._spills:
+            Path(getattr(runs[0], "path")).unlink(missing_ok=True)  # noqa: B009
+        weights = Weights(heaviest_partitions(file.lengths, file.rows), self._heavy_hitters.heaviest())
+        return BlockSummary(digest, rows, size, len(self._spills), weights)
+
+    def _final_partitions(self, held: Any) -> Iterator[Iterable[Any]]:
+        """Yield the sorted batches of each reducer."""
+        for reducer, order in enumerate(self._partitions(held)):
+            if not self._spills:
+                yield sorted_pieces(held, order, bytes_max=self._plan.batch_bytes)
+                continue
+            runs: list[Run] = [spill[reducer] for spill in self._spills]
+            runs.append(RowsRun(held, order, self._plan))
+            yield phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
+
+
+def _buffer_for(combine: Combine | None, composite: str, bytes_max: int) -> PairBuffer:
+    if composite:
+        return CompositeBuffer(bytes_max, composite)
+    reducer = combine if isinstance(combine, BuiltinReducer) else None
+    return (KeyOnlyBuffer if isinstance(reducer, Count) else PairBuffer)(bytes_max, reducer)
+
+
+def write_block(
+    path: Path,
+    batches: Iterator[Any],
+    plan: ShufflePlan,
+    attempt: AttemptId,
+    token: Token,
+    input_digest: int,
+    counters: Callable[[], dict[str, int]] = dict,
+) -> BlockSummary:
+    """Write sorted batches as a block file with one partition. Without rows, write no file and return NO_ROWS.
+
+    `counters` is called after the last batch.
+    """
+    first = next(batches, None)
+    if first is None:
+        return NO_ROWS
+    make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
+    digested = _DigestedBatches(chain((first,), batches))
+    with PartitionFile(path.with_suffix(".tmp")) as file:
+        rows = write_partition(file, digested, plan)
+        digest = digested.digest & ((1 << 64) - 1)
+        size = file.publish(
+            path, attempt=attempt, token=token, digest=digest, counters=counters(), input_digest=input_digest
+        )
+    return BlockSummary(digest, rows, size, 0, Weights())
+
+
+class _DigestedBatches:
+    """Passes batches on and adds up the digest of their rows."""
+
+    def __init__(self, batches: Iterable[Any]) -> None:
+        self._batches = batches
+        self.digest = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        for batch in self._batches:
+            self.digest += rows_digest(batch.column("key"), batch.column("value"))
+            yield batch

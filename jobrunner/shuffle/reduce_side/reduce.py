@@ -1,0 +1,111 @@
+"""Reduces one partition: takes its sorted runs and gives output pairs, sorted by key."""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from types import GeneratorType
+from typing import Any
+
+from jobrunner.functions.keys import decode_keys
+from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
+from jobrunner.functions.user_function import items_of, returned_items
+from jobrunner.shuffle.files.merge import fold_batches, merge_all
+from jobrunner.shuffle.files.runs import Run
+from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, rows_bytes, split_batches, values_list
+from jobrunner.shuffle.kernels.fold import count_groups, fold_rows, fold_sorted, vectorises
+from jobrunner.shuffle.kernels.groups import doubled, grouped
+from jobrunner.shuffle.kernels.sorting import sort_order, sorted_pieces
+from jobrunner.spec.plan_values import ShufflePlan
+
+
+def reduce_partition(
+    runs: Sequence[Run],
+    reducer: "BuiltinReducer | Callable[[Any, Iterator[Any]], Any]",
+    limits: ShufflePlan,
+    scratch: Path,
+    *,
+    sort_values: bool = False,
+    look: Callable[[int], int] = doubled,
+) -> Iterator[Any]:
+    """Yield the output pairs of one reducer.
+
+    `runs` are in the order of maps. `scratch` is an existing directory for merges of many runs. With `sort_values`, the
+    runs must have composite keys. With a built-in reducer, they must have its partial results, so map must have used it
+    as its combiner.
+
+    Any other reducer is called as f(key, values), where `values` and `look` are those of `grouped`. None stands for no
+    pairs.
+
+    Raises CorruptData, BadValue, BadResult, and what user code raises.
+    """
+    if isinstance(reducer, BuiltinReducer):
+        yield from _fold(_folded_runs(runs, reducer, limits, scratch), reducer)
+        return
+    batches = merge_all(runs, limits, scratch)
+    for key, values in grouped(split_batches(batches) if sort_values else batches, look):
+        result = reducer(key, values)
+        if type(result) is GeneratorType:  # As `items_of` does, but without a call for each key.
+            if (returned := (yield from result)) is not None:
+                yield from returned_items(returned)
+        elif result is not None:
+            yield from items_of(result)
+
+
+def reduce_rows(
+    runs: Sequence[Run], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
+) -> Iterator[Any]:
+    """Yield the output as rows (key, value). Only for reducers for which `gives_rows` is True."""
+    if isinstance(reducer, BuiltinReducer):
+        return _folded_runs(runs, reducer, limits, scratch)
+    return merge_all(runs, limits, scratch)
+
+
+def gives_rows(reducer: Any) -> bool:
+    """Return True if the reducer's rows are its output, so that they need not become Python values."""
+    if isinstance(reducer, BuiltinReducer):
+        return type(reducer).finish is BuiltinReducer.finish and not isinstance(reducer, Distinct)
+    return isinstance(reducer, Each)
+
+
+def pairs_of(rows: Any) -> Iterator[tuple[Any, Any]]:
+    """Return rows as pairs of Python values."""
+    return zip(decode_keys(rows.column("key")), values_list(rows.column("value")), strict=True)
+
+
+def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
+    """Yield folded rows with distinct keys, sorted.
+
+    If all rows fit into memory, they are folded before they are sorted, because then fewer rows are left to sort. Rows
+    with equal keys are folded in the order of `runs` in both cases, so the result is the same.
+    """
+    rows = _rows_that_fit(runs, limits)
+    if rows is None or not vectorises(rows.column("value"), reducer):
+        yield from merge_all(runs, limits, scratch, reducer)
+        return
+    if len(runs) == 1:
+        yield from cut_rows(fold_sorted(rows, reducer), rows_max=limits.batch_rows_max, bytes_max=limits.batch_bytes)
+        return
+    folded = fold_rows(rows, reducer)
+    yield from sorted_pieces(folded, sort_order(folded.column("key")))
+
+
+def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:
+    """Return the rows of all runs in order. Return None if there are none, or if they exceed half of the buffer."""
+    held, size = [], 0
+    for batch in chain.from_iterable(run.batches() for run in runs):
+        held.append(batch)
+        size += rows_bytes(batch)
+        if size > limits.buffer_bytes // 2:  # Joining the batches doubles the memory.
+            return None
+    return concat_rows(held) if held else None
+
+
+def _fold(batches: Iterator[Any], reducer: BuiltinReducer) -> Iterator[Any]:
+    """Turn folded batches with distinct keys into output pairs."""
+    if isinstance(reducer, Distinct):
+        batches = fold_batches(map(count_groups, split_batches(batches)), Count())
+        reducer = Count()
+    plain = type(reducer).finish is BuiltinReducer.finish
+    for rows in batches:
+        values = values_list(rows.column("value"))
+        yield from zip(decode_keys(rows.column("key")), values if plain else map(reducer.finish, values), strict=True)

@@ -1,0 +1,545 @@
+"""The agent: the long-lived process of a worker, between the masters and its child processes.
+
+It does what `core/attempts.py` decides. It never runs or unpickles user code, and never blocks. Its one port serves
+block files and logs. If the agent is killed, its children die too. If it was stopped and wakes up, it first learns that
+its session has ended. The masters refuse results that its children finish late, and the agent deletes them.
+"""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import signal
+import time
+import uuid
+from collections import deque
+from collections.abc import Coroutine, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from jobrunner.errors import CorruptData, DirectoryCopied, JobEnded, JobrunnerError, Refused, Unavailable, UnknownJob
+from jobrunner.event_loop import new_event_loop
+from jobrunner.failpoints import failpoint
+from jobrunner.host import this_host
+from jobrunner.ids import JobId, SlotOwner, Token
+from jobrunner.planner.plan import AttemptPlan, JobPlan
+from jobrunner.protocol.cluster import MasterList
+from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import BlockOffer, Failed, Instruct, OutputDone, RegisterWorker, Start, Verdict
+from jobrunner.rpc.address import join_address, split_address
+from jobrunner.rpc.client import MasterClient
+from jobrunner.rpc.connection import Connection
+from jobrunner.rpc.server import LazyHandler
+from jobrunner.rpc.tls import certificates_of
+from jobrunner.runtime import ipc
+from jobrunner.shuffle.files.blocks import delete_blocks, scan_blocks
+from jobrunner.storage.urls import is_local
+from jobrunner.worker.core import actions
+from jobrunner.worker.core.attempts import USER_KINDS, Attempts
+from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny
+from jobrunner.worker.daemon.artifact_cache import ArtifactCache
+from jobrunner.worker.daemon.http_server import WorkerParts, WorkerTotals, make_server
+from jobrunner.worker.daemon.master_session import MasterSession, watch_load
+from jobrunner.worker.directory import (
+    AgentConfig,
+    Janitor,
+    blob_file,
+    delete_attempt,
+    delete_leftovers,
+    drop_job,
+    jobs_left,
+    open_directory,
+    write_new_identity,
+)
+from jobrunner.worker.logs import AttemptLog, LogStore, keep_for_replay, log_directory
+from jobrunner.worker.process.forkserver import ForkServerHandle
+from jobrunner.worker.process.pool import ImportFailure, Pool
+from jobrunner.worker.resources import MemoryWatch, Watched, memory_message, memory_share
+
+logger = logging.getLogger(__name__)
+
+_TICK_S = 0.1
+_COMMIT_TIMEOUT_S = 600.0  # At least, for commit tasks: attempt.timeout_ms is about the user's functions.
+_RETRY_S = 0.5  # Between attempts to fetch an artifact.
+_REFUSALS_MAX = 60  # Of such attempts. Unavailable does not count: without masters the session ends anyway.
+_EARLY_MAX = 64  # Instructions kept for a session that is about to begin. The leader repeats those that are lost.
+_LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # After them no user code of the job runs.
+_IDLE_MAX = 4  # Jobs that may keep processes here while they have nothing to run.
+
+
+class Agent:
+    """One worker. Create it inside a running loop, then await `run`."""
+
+    def __init__(self, config: AgentConfig, fork_server: ForkServerHandle) -> None:
+        self.config = config
+        self.address = ""
+        self._settings = config.settings
+        self._core = Attempts(
+            config.slots,
+            slot_attempts_max=config.settings.attempt.slot_attempts_max,
+            prefetch=PrefetchPolicy(QUEUE_MAX if ipc.CAN_PREFETCH else 0),
+            gpus=config.gpus,
+        )
+        self._directory = open_directory(config.directory, config.cluster_id)
+        self._blocks = Path(self._directory.below("blocks"))
+        self._pool = Pool(fork_server, self, self._directory.below("trash"))
+        self._owners = SlotOwners(can_share=not fork_server.one_job)
+        self._decoder = message_decoder()
+        self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
+        self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._scratch: dict[int, str] = {}  # Directory of each slot that has run something.
+        self._preparing: dict[Token, asyncio.Task[None]] = {}
+        self._memory = MemoryWatch()
+        self._actions: deque[actions.Action] = deque()  # The first one is being performed.
+        self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
+        self._totals, self._log_store = WorkerTotals(), LogStore(config.settings, config.cluster_dir)
+        self._server = make_server(
+            config, self._totals, self._log_store, identity=self._directory.uuid, blocks=self._blocks
+        )
+
+    # --- life --------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> int:
+        """Run until `stop` is called or something fatal happens. Return the exit status."""
+        config = self.config
+        delete_leftovers(self._directory)
+        host, port = split_address(bound := await self._server.start(config.listening, config.host, config.port))
+        self.address = join_address(config.advertised_host or host, config.advertised_port or port)
+        self._masters = MasterClient(
+            config.masters, cluster_id=config.cluster_id, cluster_token=config.cluster_token, role="worker",
+            identity=self._directory.uuid, name=f"worker-{config.name}", decode=self._decoder.decode,
+            on_push=self._on_push, on_request=self._on_request, settings=self._settings,
+        )  # fmt: skip
+        parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
+        self._people = self._server.people = LazyHandler("jobrunner.web.on_worker", parts)
+        self._artifacts = ArtifactCache(self._directory, self._masters, self._settings)
+        jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
+        self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
+        number = config.name if self._directory.number is None else self._directory.number
+        identity = self._directory.uuid, uuid.uuid4().hex, number, self.address, os.getpid()
+        hello = RegisterWorker(*identity, this_host(), config.slots, config.capacity)
+        self._session = MasterSession(self, self._core, self._masters, hello, self._settings, self._directory.check)
+        logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
+        self._spawn(self._keep_session())
+        self._spawn(self._janitor.run())
+        self._spawn(self._tick())
+        self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
+        try:
+            return await self._stopping
+        finally:
+            await self._shut_down()
+
+    async def _keep_session(self) -> None:
+        try:
+            await self._session.run()
+        except DirectoryCopied as error:
+            logger.warning("%s: this worker takes a new identity and starts again", error)
+            write_new_identity(self._directory.path, self.config.cluster_id, error.fields.get("number"))
+            self.stop(error.exit_status)
+
+    def stop(self, status: int = 0) -> None:
+        """End `run` with this exit status, unless it is already ending with another one."""
+        if not self._stopping.done():
+            self._stopping.set_result(status)
+
+    async def _shut_down(self) -> None:
+        for task in (*self._tasks, *self._preparing.values()):
+            task.cancel()
+        await asyncio.gather(*self._tasks, *self._preparing.values(), return_exceptions=True)
+        if self._stopping.done() and not self._stopping.cancelled() and self._stopping.result() == 0:
+            await self._session.leave()
+        await self._pool.close(self._settings.worker.stop_timeout_ms / 1000)
+        await self._people.close()
+        await self._masters.close()
+        await self._server.stop()
+        self._log_store.close()
+        os.close(self._directory.lock)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the background. If it fails, the agent stops."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, JobrunnerError):
+            logger.error("%s", error)
+            self.stop(error.exit_status)
+        elif error is not None:
+            logger.error("the agent failed", exc_info=error)
+            self.stop(1)
+
+    async def _tick(self) -> None:
+        while True:
+            self._pool.read_messages()
+            self.perform(self._core.tick(time.monotonic()))
+            self._watch_memory()
+            for owner in self._owners.take_unused(time.monotonic(), self._busy_owners):
+                self._end_slots(owner)
+            await asyncio.sleep(_TICK_S)
+
+    def _watch_memory(self) -> None:
+        running = [
+            Watched(slot, start.token, self._pool.pid(slot), self._memory_limit(start))
+            for slot, start in self._core.running()
+        ]
+        for watched, size in self._memory.look(running, time.monotonic()):
+            if size is None:
+                self._pool.warn_slot(watched.slot)
+            else:
+                text = memory_message(size, watched.limit)
+                self.perform(self._core.exceeded(watched.slot, watched.token, text))
+
+    def _memory_limit(self, start: Start) -> int:
+        plan = self._artifacts.cached_plan(start.plan)
+        of_job = plan.attempt.memory_bytes if plan is not None else 0
+        return start.size.memory_bytes or of_job or self._slot_memory
+
+    # --- from the masters --------------------------------------------------------------------------------------------
+
+    def _on_push(self, connection: Connection, message: msgspec.Struct) -> None:
+        if isinstance(message, LeaderChanged):
+            self._masters.set_leader(message.epoch, message.address, said_by=connection)
+            if message.address and self._core.leader(message.epoch):
+                self._session.send_heartbeat()
+        elif isinstance(message, MasterList):
+            self._masters.set_masters(message.index, [one.address for one in message.masters])
+        elif isinstance(message, Instruct):
+            if message.session > self._core.session:
+                self._early.append(message)  # It has overtaken the message that tells us our session.
+            else:
+                self._instruct(message)
+        else:
+            logger.warning("%s pushes %s to a worker", connection.peer, type(message).__name__)
+
+    async def _on_request(self, message: msgspec.Struct) -> msgspec.Struct:
+        from jobrunner.worker.doctor import run_check  # Most workers are never asked.
+
+        return await run_check(self.config, self._directory.uuid, message)
+
+    def _instruct(self, message: Instruct) -> None:
+        if any(isinstance(item, Start) for item in message.items):
+            failpoint("worker.assigned")
+        decided = self._core.instruct(message)
+        if any(isinstance(action, actions.Prepare) for action in decided):
+            self._artifacts.keep_piggyback(message)
+        self.perform(decided)
+        if message.ask:
+            self._session.send_heartbeat()
+
+    def on_session_begun(self) -> None:
+        self._totals.begin_session()
+        early = list(self._early)
+        self._early.clear()
+        for message in early:
+            self._instruct(message)
+
+    # --- actions -----------------------------------------------------------------------------------------------------
+
+    def perform(self, decided: Sequence[actions.Action]) -> None:
+        """Perform the core's actions in their order, and then those that follow from them.
+
+        If one fails, this is a bug and the agent stops: the core would be wrong about what runs.
+        """
+        self._actions += decided
+        if len(self._actions) > len(decided):
+            return  # An outer call of this method is performing them.
+        try:
+            while self._actions:
+                self._perform(self._actions[0])
+                self._actions.popleft()
+        except Exception:
+            logger.exception("the agent failed")
+            self.stop(1)
+        if self._core.has_reports:
+            self._session.send_reports()
+
+    def _perform(self, action: actions.Action) -> None:
+        match action:
+            case actions.Prepare(start, source):
+                if source is not None:
+                    self._artifacts.keep_source(start, source, self._core.session, self.address)
+                self._prepare(start)
+            case actions.Unprepare(token):
+                if token in self._preparing:
+                    self._preparing.pop(token).cancel()
+            case actions.StartSlot(slot, job):
+                self._pool.start_slot(slot, job)
+            case actions.RunAttempt(slot, start, gpus):
+                self._run(slot, start, gpus)
+            case actions.Recall(slot):
+                self.perform(self._core.recalled(slot, self._pool.recall(slot)))
+            case actions.KillSlot(slot, why):
+                logger.debug("slot %d ends: %s", slot, why)
+                self._pool.kill_slot(slot)
+            case actions.Accepted(report, verdict):
+                self._log_store.keep(report)
+                if verdict is Verdict.WON and isinstance(report, OutputDone):
+                    failpoint("commit.sealed")
+                elif verdict is Verdict.ACCEPTED:
+                    failpoint("map.reported")
+            case actions.DeleteFiles(start):
+                self._delete_files(start)
+            case actions.ForgetJob(job):
+                self._forget(job)
+            case actions.Refuse(why):
+                logger.info("refused: %s", why)
+
+    # --- preparing ---------------------------------------------------------------------------------------------------
+
+    def _prepare(self, start: Start) -> None:
+        if start.kind in _LAST_TASKS:
+            self._pool.forget(start.attempt.job)
+        plan = self._artifacts.cached_plan(start.plan)
+        if (
+            plan is not None
+            and (start.kind not in USER_KINDS or self._pool.has_imported(self._owners.owner(plan)))
+            and self._artifacts.cached_outputs(start) is not None
+        ):
+            # Nothing to wait for: thousands of short tasks should not cost an asyncio task each.
+            asyncio.get_running_loop().call_soon(self._on_prepared, start, plan)
+            return
+        task = asyncio.create_task(self._fetch_artifacts(start))
+        self._preparing[start.token] = task
+        task.add_done_callback(lambda done: self._preparing.pop(start.token, None))
+
+    def _on_prepared(self, start: Start, plan: JobPlan) -> None:
+        timeout_s, owner = plan.attempt.timeout_ms / 1000, self._owners.owner(plan)
+        if start.kind not in USER_KINDS:
+            timeout_s = max(timeout_s, _COMMIT_TIMEOUT_S)
+        elif owner != plan.job:
+            self._pool.use_plan(owner, blob_file(self._directory, start.plan))
+            self._owners.use(owner, time.monotonic())
+        self.perform(self._core.prepared(start.token, timeout_s, owner))
+
+    async def _fetch_artifacts(self, start: Start) -> None:
+        """Fetch all that the attempt needs. End the attempt only for errors that another try would not change."""
+        refusals = 0
+        while True:
+            try:
+                plan = await self._artifacts.plan(start.plan)
+                if start.kind in USER_KINDS:
+                    await self._import_modules(start, plan)
+                await self._artifacts.outputs(start)
+                self._on_prepared(start, plan)
+                if start.kind is TaskKind.SETUP:
+                    await self._import_early(start, plan)
+                return None
+            except ImportFailure as failure:
+                return self._fail(start, failure.cause, failure.message, failure.traceback)
+            except (UnknownJob, JobEnded) as error:
+                return self._fail(start, EndCause.OPERATOR, str(error))
+            except (Unavailable, CorruptData, Refused) as error:  # Another master may have an undamaged copy.
+                refusals += not isinstance(error, Unavailable)
+                if refusals > _REFUSALS_MAX:
+                    return self._fail(start, EndCause.STORAGE, f"cannot fetch what the attempt needs: {error}")
+                logger.warning("%s waits: %s", start.attempt, error)
+                await asyncio.sleep(_RETRY_S)
+            except (OSError, JobrunnerError) as error:
+                return self._fail(start, EndCause.STORAGE, str(error))
+            except Exception as error:  # A bug. The attempt must end: nobody else would report that it cannot run.
+                logger.exception("%s: preparing it failed", start.attempt)
+                return self._fail(start, EndCause.STORAGE, f"{type(error).__name__}: {error}")
+
+    async def _import_early(self, start: Start, plan: JobPlan) -> None:
+        """Import the job's modules and start slots while the job is set up, so that its first maps need not wait.
+
+        Only a few jobs may do this at once. If it fails, the first attempt tries again and reports the error.
+        """
+        with contextlib.suppress(ImportFailure, JobrunnerError, OSError):
+            await self._artifacts.blob(plan.code)
+            is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has ended meanwhile.
+            if is_known and len(self._idle_owners()) < _IDLE_MAX:
+                await self._import_modules(start, plan)
+                if self._pool.can_fork(owner := self._owners.owner(plan)):
+                    self.perform(self._core.expect(owner, plan.stages[0].tasks))
+
+    async def _import_modules(self, start: Start, plan: JobPlan) -> None:
+        job, owner = start.attempt.job, self._owners.owner(plan)
+        code = await self._artifacts.blob(plan.code)
+        if not self._pool.has_imported(owner):
+            for idle in self._idle_owners()[:-_IDLE_MAX]:
+                self._end_slots(idle)
+        log = AttemptLog(
+            self.config.cluster_dir,
+            os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
+            bytes_max=plan.attempt.log_bytes_max,
+            tail_bytes_max=plan.attempt.tail_bytes_max,
+        )
+        request = ipc.ImportModules(code, await self._artifacts.blob(start.plan), plan.attempt.import_timeout_ms)
+        await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
+
+    def _busy_owners(self) -> set[SlotOwner]:
+        """Owners with something to run."""
+        plans = map(self._artifacts.cached_plan, self._core.plans_to_run())
+        return {self._owners.owner(plan) for plan in plans if plan is not None}
+
+    def _idle_owners(self) -> list[SlotOwner]:
+        """Owners that have processes here but nothing to run, the longest known first."""
+        busy = self._busy_owners()
+        return [owner for owner in self._pool.owners() if owner not in busy]
+
+    def _end_slots(self, owner: SlotOwner) -> None:
+        self.perform(self._core.end_idle(owner))
+        self._pool.forget(owner)
+
+    def _fail(self, start: Start, cause: EndCause, message: str, traceback: str = "") -> None:
+        logger.warning("%s cannot start: %s", start.attempt, message)
+        self._keep_for_replay(start)
+        self.perform(self._core.ended(Failed(start.attempt, start.token, cause, message, traceback=traceback)))
+
+    # --- slots -------------------------------------------------------------------------------------------------------
+
+    def _run(self, slot: int, start: Start, gpus: tuple[str, ...]) -> None:
+        plan = self._artifacts.cached_plan(start.plan)
+        outputs = self._artifacts.cached_outputs(start)
+        assert plan is not None and outputs is not None, start
+        limits = plan.attempt
+        scratch = self._scratch[slot] = self._directory.below("scratch", start.attempt.job, f"slot-{slot}")
+        run = ipc.ExecuteAttempt(
+            start,
+            plan=self._directory.below("blobs", start.plan),
+            directory=self._directory.path,
+            scratch=scratch,
+            directory_id=self._directory.uuid,
+            cluster_token=self.config.cluster_token,
+            certificates=certificates_of(self.config.settings.cluster),
+            memory_bytes=self._memory_limit(start),
+            outputs=outputs,
+            gpus=gpus,
+        )
+        self._pool.run(slot, run, lambda: self._log(start, limits))
+
+    def _log(self, start: Start, limits: AttemptPlan) -> AttemptLog:
+        return AttemptLog(
+            self.config.cluster_dir,
+            log_directory(self.config.cluster_dir, start.attempt),
+            bytes_max=limits.log_bytes_max,
+            tail_bytes_max=limits.tail_bytes_max,
+        )
+
+    def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None:
+        """A slot reports something about an attempt. The core ignores tokens of attempts that it has dropped."""
+        self._totals.add(message)
+        if isinstance(message, ipc.ProgressMade):
+            self._core.progress(message.token)
+            return
+        if isinstance(message, ipc.InputFetched):
+            self._core.fetched(message.token)
+            return
+        if isinstance(message, ipc.LostInput):
+            start = self._core.running_on(slot)
+            if start is None or start.token != message.token:
+                return
+            self._session.report_lost(start.attempt, message.lost, message.kind)
+            report = Failed(start.attempt, start.token, EndCause.LOST_INPUT, message.message)
+            self.perform(self._core.ended(report))
+            return
+        ended = message.report
+        if isinstance(ended, Failed):
+            start = self._core.running_on(slot)
+            ended = msgspec.structs.replace(ended, tail=self._pool.tail(slot))
+            self._log_traceback(slot, ended)
+            self._keep_for_replay(start)
+        self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
+
+    def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None:
+        start = self._core.running_on(slot)
+        if start is not None:
+            logger.info("%s: %s", start.attempt, message)
+        self._keep_for_replay(start)
+        scratch = self._scratch.pop(slot, None)
+        if scratch is not None:
+            self._janitor.delete([scratch])
+        self.perform(self._core.slot_exited(slot, cause, message, self._pool.tail(slot), not_begun))
+
+    def on_fork_server_lost(self) -> None:
+        logger.error("the fork server is gone; a worker cannot go on without it")
+        self.stop(1)
+
+    def warn(self, text: str) -> None:
+        logger.warning("%s", text)
+
+    def _log_traceback(self, slot: int, failed: Failed) -> None:
+        log = self._pool.log(slot)
+        if log is not None and failed.traceback:
+            with contextlib.suppress(OSError):
+                log.traceback(failed.traceback)
+
+    def _keep_for_replay(self, start: Start | None) -> None:
+        plan = self._artifacts.cached_plan(start.plan) if start is not None and start.kind in USER_KINDS else None
+        if start is not None and plan is not None:
+            files = {"plan": blob_file(self._directory, start.plan), "code": blob_file(self._directory, plan.code)}
+            with contextlib.suppress(OSError):  # Then there is no replay, but the job goes on.
+                keep_for_replay(self.config.cluster_dir, plan.job, **files)
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    def _delete_files(self, start: Start) -> None:
+        """Delete the files of an attempt that does not count, in the background."""
+        plan = self._artifacts.cached_plan(start.plan)
+        self._spawn(asyncio.to_thread(delete_attempt, self._directory, start, plan))
+        if plan is None:
+            return
+        # These tasks may still write to the staging directory. On a disk a publication cannot, once that is deleted.
+        if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
+            self._spawn(self._session.clean_up_late(plan))
+
+    def _forget(self, job: JobId) -> None:
+        self._pool.forget(job)
+        blobs = self._artifacts.forget(job, self._core.jobs())
+        self._janitor.delete(drop_job(self._directory, job, blobs))
+
+    def forget_all_but(self, jobs: set[JobId]) -> None:
+        known = jobs | self._core.jobs()
+        for owner in self._pool.owners():
+            if owner not in known:
+                self._pool.forget(owner)
+        for job in (jobs_left(self._directory) | self._artifacts.jobs()) - known:
+            self._forget(job)
+
+    async def wait_for_slots(self) -> None:
+        while self._pool.slot_count():
+            await asyncio.sleep(0.01)
+
+    async def find_blocks(self) -> list[BlockOffer]:
+        return await asyncio.to_thread(scan_blocks, self._blocks)
+
+    async def delete_blocks(self, blocks: Sequence[BlockOffer]) -> None:
+        await asyncio.to_thread(delete_blocks, self._blocks, blocks)
+
+
+# --- main ------------------------------------------------------------------------------------------------------------
+# Runs a worker process, from its start to its exit status.
+
+
+def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle) -> int:
+    """Run the agent until SIGTERM, or SIGINT unless that is ignored. Return the exit status. The fork server ends too.
+
+    `fork_server` comes from `start_fork_server`, called in this process or in the one from which it was forked.
+    """
+    gc.freeze()
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        try:
+            return runner.run(_run(config, fork_server))
+        except JobrunnerError as error:
+            logger.error("%s", error)
+            return error.exit_status
+
+
+async def _run(config: AgentConfig, fork_server: ForkServerHandle) -> int:
+    agent = Agent(config, fork_server)
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGTERM, agent.stop)
+    if config.ignore_interrupt:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+    else:
+        loop.add_signal_handler(signal.SIGINT, agent.stop)
+    return await agent.run()

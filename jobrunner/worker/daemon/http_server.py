@@ -1,0 +1,171 @@
+"""The HTTP server of an agent.
+
+    POST /blocks                          partitions of map outputs (shuffle/files/blocks.py)
+    GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at its end;
+                                          a negative offset counts from the end
+    GET /jobs/JOB/plan, /jobs/JOB/code    for `jobrunner replay`, if an attempt of the job has failed here
+
+An agent takes no requests over /rpc. Instructions come on the connections that it has opened to the masters.
+"""
+
+import asyncio
+import logging
+import re
+import time
+from pathlib import Path
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.errors import Refused
+from jobrunner.ids import AttemptId, parse_job_id, parse_path
+from jobrunner.protocol.client import PREFIX
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.rpc.client import MasterClient
+from jobrunner.rpc.connection import Connection
+from jobrunner.rpc.server import RpcServer
+from jobrunner.runtime import ipc
+from jobrunner.shuffle.files.blocks import PATH
+from jobrunner.shuffle.map_side.block_server import blocks_handler
+from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.directory import AgentConfig
+from jobrunner.worker.logs import REPLAY_FILES, STREAMS, LogRead, LogStore, read_log, read_replay_file
+
+# --- totals ----------------------------------------------------------------------------------------------------------
+# Counts what this worker has done since it started, for metrics.
+
+
+class WorkerTotals:
+    def __init__(self) -> None:
+        self.session_began = 0.0  # Unix seconds. Each time the masters give up this worker, it gets another session.
+        self.served_bytes = 0  # Map output that others have read here.
+        self.phases: dict[str, int] = {}  # Microseconds and bytes by the names of protocol/client.py, without PREFIX.
+        self.lost_inputs: dict[str, int] = {}  # Attempts that could not read map output, by LossKind.
+
+    def begin_session(self) -> None:
+        self.session_began = time.time()
+
+    def serve(self, count: int) -> None:
+        self.served_bytes += count
+
+    def add(self, message: ipc.AttemptEvent) -> None:
+        """Take in what a slot says about an attempt."""
+        if isinstance(message, ipc.LostInput):
+            self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
+        elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
+            for name, count in message.report.counters.items():
+                if name.startswith(PREFIX):
+                    name = name.removeprefix(PREFIX)
+                    self.phases[name] = self.phases.get(name, 0) + count
+
+
+# --- http server -----------------------------------------------------------------------------------------------------
+
+logger = logging.getLogger(__name__)
+
+_BYTES_MAX = 1_048_576
+_STAGE = re.compile(r"[\w-]+")
+_OFFSET = re.compile(r"-?[0-9]{1,18}", re.ASCII)
+
+
+class WorkerParts(msgspec.Struct, frozen=True):
+    """A worker, as probes and metrics see it."""
+
+    config: AgentConfig
+    core: Attempts
+    masters: MasterClient
+    server: RpcServer
+    totals: WorkerTotals
+
+
+class _NoRequests:
+    """The handler of /rpc: refuses everything."""
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        raise Refused("a worker takes no requests")
+
+    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
+        raise Refused("a worker takes no requests")
+
+    def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
+        pass
+
+    def on_open(self, peer: Connection) -> None:
+        pass
+
+    def on_close(self, peer: Connection) -> None:
+        pass
+
+
+def make_server(
+    config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path
+) -> RpcServer:
+    """Make the agent's server. The caller starts it."""
+    server = RpcServer(
+        cluster_id=config.cluster_id,
+        cluster_token=config.cluster_token,
+        settings=config.settings,
+        handler=_NoRequests(),
+        role="worker",
+        identity=identity,
+        name=f"worker-{config.name}",
+        host_names=[config.host, config.advertised_host or config.host],
+    )
+
+    async def logs(request: web.Request) -> web.StreamResponse:
+        return await _serve_log(request, config.cluster_dir, store)
+
+    async def replay_files(request: web.Request) -> web.StreamResponse:
+        return await _serve_replay_file(request, config.cluster_dir)
+
+    server.add_post(PATH, blocks_handler(blocks, totals.serve))
+    server.add_get("/logs/{job}/{stage}/{partition}/{attempt}", logs)
+    server.add_get("/jobs/{job}/{name}", replay_files)
+    return server
+
+
+async def _serve_log(request: web.Request, cluster_dir: str, store: LogStore) -> web.StreamResponse:
+    path = request.match_info
+    stream = request.query.get("stream", "stdout")
+    offset = request.query.get("offset", "0")
+    try:
+        attempt = parse_path("/".join(path[name] for name in ("job", "stage", "partition", "attempt")))
+    except ValueError as error:
+        return web.Response(status=400, text=f"{error}\n")
+    if stream not in STREAMS or not _OFFSET.fullmatch(offset) or not _STAGE.fullmatch(path["stage"]):
+        return web.Response(status=400, text=f"stream is one of {', '.join(STREAMS)}; offset is an integer\n")
+    assert isinstance(attempt, AttemptId)
+    found, origin = await asyncio.to_thread(_read_log, cluster_dir, store, attempt, stream, int(offset))
+    if found is None:
+        return web.Response(status=404)
+    headers = {"offset": str(found.offset), "size": str(found.total), "from": origin}
+    headers = {f"jobrunner-log-{name}": value for name, value in headers.items()}
+    return web.Response(body=found.data, content_type="application/octet-stream", headers=headers)
+
+
+def _read_log(
+    cluster_dir: str, store: LogStore, attempt: AttemptId, stream: str, offset: int
+) -> tuple[LogRead | None, str]:
+    """Read a log from this host's disk, or else from the store. Return what was found, and where."""
+    found = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
+    if found is None or not found.total:  # The attempt may have run on another host.
+        try:
+            stored = store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
+        except Exception as error:  # Each library of a store has errors of its own.
+            logger.warning("%s: its log cannot be read from the store: %s", attempt, error)
+            stored = None
+        if stored is not None:
+            return stored, "store"
+    return found, "worker"
+
+
+async def _serve_replay_file(request: web.Request, cluster_dir: str) -> web.StreamResponse:
+    name = request.match_info["name"]
+    try:
+        job = parse_job_id(request.match_info["job"])
+    except ValueError as error:
+        return web.Response(status=400, text=f"{error}\n")
+    data = await asyncio.to_thread(read_replay_file, cluster_dir, job, name) if name in REPLAY_FILES else None
+    if data is None:
+        return web.Response(status=404)
+    return web.Response(body=data, content_type="application/octet-stream")

@@ -1,0 +1,199 @@
+"""Runs commit tasks: set up, publish, retract and clean up a job's output. They run no user code.
+
+A worker that was thought dead may repeat a commit task, even while another worker runs it. The output committer allows
+this.
+"""
+
+import errno
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import msgspec
+
+from jobrunner.commit.committer import committer_for
+from jobrunner.commit.directory.disk import DEFINITE
+from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
+from jobrunner.formats.lines import InputChanged, check_unchanged
+from jobrunner.planner.plan import JobPlan, path_of_file
+from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
+from jobrunner.protocol.worker import CommitTaskDone, Denial, Start, Winners
+from jobrunner.runtime import ipc
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
+from jobrunner.storage.urls import is_local, local_path, shown_url
+
+_PROGRESS_S = 5.0
+_OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
+
+
+def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
+    """Run one commit task. Raises StorageFailed, CorruptData or OSError if it may succeed when it is tried again."""
+    start = run.start
+    committer = committer_for(plan)
+    outcome, detail = "done", ""
+    try:
+        if start.kind is TaskKind.SETUP:
+            committer.set_up()
+        elif start.kind is TaskKind.PUBLISH:
+            committer.publish(msgspec.msgpack.decode(run.outputs.read(), type=Winners, strict=False))
+        elif start.kind is TaskKind.RETRACT:
+            outcome = committer.retract()
+        else:
+            assert start.kind is TaskKind.CLEANUP, start.kind
+            if not committer.clean_up() and plan.output.has_sentinel:
+                committer.prove_access()
+    except CommitRefused as error:
+        if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
+            raise StorageFailed(error.message, url=plan.output.url) from error
+        outcome, detail = "refused", str(error)
+    return CommitTaskDone(start.attempt, start.token, outcome, detail)
+
+
+class ProgressTicker:
+    """Reports progress all the time. A commit task may work long on many files, and the committer has its own limits.
+
+    One thread serves all tasks of a slot: to start one takes as long as a short task.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._progress: Callable[[], None] | None = None
+        threading.Thread(target=self._tick, name="progress", daemon=True).start()
+
+    @contextmanager
+    def calling(self, progress: Callable[[], None]) -> Iterator[None]:
+        """Call `progress` every few seconds, and never after the context has ended."""
+        self._progress = progress
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._progress = None
+
+    def _tick(self) -> None:
+        while True:
+            time.sleep(_PROGRESS_S)
+            with self._lock:
+                if self._progress is not None:
+                    self._progress()
+
+
+# --- access ----------------------------------------------------------------------------------------------------------
+# Checks that this host can access a job's paths. Runs in slots, before an attempt and after one that has failed.
+#
+# Path 0 is the output, and path N is `plan.input_paths[N - 1]`. For the output, the committer proves access. For an
+# input, one file must have the size and version that the submitter saw: the same name alone might be a stale copy.
+
+HANG_S = 20.0  # A mount that does not answer for this long counts as missing.
+_FULL = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and another worker would do no better.
+_Check = tuple[int, str, Callable[[], None]]  # The number of the path, a URL in it, and a function that raises.
+
+
+def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
+    """Return the paths among `start.check` that this host cannot access."""
+    wanted = start.check or 0
+    checks = [
+        _input_check(number, plan.inputs[path.file])
+        for number, path in enumerate(plan.input_paths, 1)
+        if wanted >> number & 1
+    ]
+    if wanted >> OUTPUT_PATH & 1 and _can_prove(start, plan):
+        checks.append(_output_check(plan, thorough=False))
+    return _run_checks(checks, plan)
+
+
+def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
+    """Return the paths of a failed attempt that this host cannot access. If there are none, the task is to blame."""
+    spec = next((spec for spec in plan.stages if spec.name == start.attempt.stage), None)
+    files = [piece.file for piece in plan.splits[start.attempt.partition]] if spec and not spec.reads else []
+    if isinstance(error, InputChanged):
+        changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
+        return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
+    name = str(error.filename) if isinstance(error, OSError) and error.filename else None
+    suspects = [file for file in files if name and plan.inputs[file].url.endswith(name)] or files
+    checks = [_input_check(path_of_file(plan.input_paths, file), plan.inputs[file]) for file in suspects[:1]]
+    writes = spec.final if spec else start.kind is not TaskKind.MERGE
+    if writes and _can_prove(start, plan):
+        checks.append(_output_check(plan, thorough=True))
+    return _run_checks(checks, plan)
+
+
+def _can_prove(start: Start, plan: JobPlan) -> bool:
+    """Without a sentinel the proof is the staging directory, which may be absent at set-up and at clean-up."""
+    return plan.output.has_sentinel or start.kind not in (TaskKind.SETUP, TaskKind.CLEANUP)
+
+
+def _output_check(plan: JobPlan, *, thorough: bool) -> _Check:
+    def check() -> None:
+        committer = committer_for(plan)
+        committer.prove_access()
+        if not plan.output.is_on_overlay and plan.output.has_sentinel and is_on_overlay(plan.output.url):
+            raise StageGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
+        committer.check_writable(thorough=thorough)
+
+    return OUTPUT_PATH, plan.output.url, check
+
+
+def _input_check(path: int, file: InputFile) -> _Check:
+    def check() -> None:
+        check_unchanged(file)
+        if is_local(file.url):
+            os.close(os.open(local_path(file.url), os.O_RDONLY))
+
+    return path, file.url, check
+
+
+def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
+    """Run checks of network mounts in threads, because a system call on a dead mount never returns.
+
+    The others run in this thread: stores have timeouts, and fsspec would open a new session per thread.
+    """
+    results: dict[int, Denial | None] = {}
+
+    def run(path: int, check: Callable[[], None], tries: int) -> None:
+        results[path] = _try(path, check, tries, plan.retry_ms / 1000)
+
+    mounts = read_mounts()
+    risky = {path: check for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)}
+    threads = [threading.Thread(target=run, args=(*one, 1), name="access", daemon=True) for one in risky.items()]
+    deadline = time.monotonic() + HANG_S
+    for thread in threads:
+        thread.start()
+    for path, url, check in checks:
+        if path not in risky:
+            run(path, check, 1 if is_local(url) else plan.publish_tries_max)
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no answer for {HANG_S:g} s") for path, url, _ in checks}
+    return tuple(denial for _, denial in sorted((hung | results).items()) if denial is not None)
+
+
+def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> Denial | None:
+    """Run a check, and retry it after errors that may be temporary."""
+    while True:
+        try:
+            check()
+            return None
+        except Exception as error:  # Each store has errors of its own.
+            if isinstance(error, OSError) and error.errno in _FULL:
+                return None
+            denial, tries = _denial(path, error), tries - 1
+            if denial.kind is not DenialKind.TEMPORARY or not tries:
+                return denial
+        time.sleep(pause_s)
+
+
+def _denial(path: int, error: Exception) -> Denial:
+    if isinstance(error, InputChanged):
+        return Denial(
+            path, DenialKind.MISSING if error.fields["is_missing"] else DenialKind.CHANGED, error.fields["how"]
+        )
+    text, is_definite = str(error), isinstance(error, JobrunnerError | FileNotFoundError | PermissionError)
+    if isinstance(error, OSError):
+        text = f"{error.filename}: {error.strerror}" if error.filename and error.strerror else text
+        is_definite |= error.errno in DEFINITE - {errno.EIO}
+    reason = shown_url(" ".join(text.split())).encode(errors="backslashreplace").decode()
+    return Denial(path, DenialKind.DEFINITE if is_definite else DenialKind.TEMPORARY, reason)

@@ -1,0 +1,388 @@
+"""Fork servers: processes that have imported modules already, so that a slot starts within milliseconds.
+
+    worker ─fork, before it has a loop or thread─► base fork server: imports jobrunner and Arrow
+                                                       ├─fork─► slots for commit tasks
+                                                       ├─fork─► slots that import a job's modules themselves
+                                                       └─fork─► a job's fork server: imports its modules ─fork─► slots
+
+A fork server has one thread. It does what the agent asks for, and reports which children have exited.
+When the agent is gone, a fork server kills all its descendants and exits. When a fork server dies, its children are
+killed. User code never runs in the base fork server.
+"""
+
+import contextlib
+import faulthandler
+import io
+import os
+import selectors
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from jobrunner import system
+from jobrunner.errors import SpecError
+from jobrunner.gc_pause import gc_paused
+from jobrunner.runtime import ipc
+from jobrunner.worker.process import processes
+from jobrunner.worker.resources import MEMORY_SIGNAL
+
+if TYPE_CHECKING:
+    from jobrunner.runtime.job_code import JobCode
+
+_NO_FORK_S = 0.2
+_POLL_S = 5.0  # The loop also wakes when a child dies. This is for user code that has replaced our SIGCHLD handler.
+_ENVIRONMENT = {
+    "OPENBLAS_NUM_THREADS": "1",
+    "OMP_NUM_THREADS": "1",
+    "MKL_NUM_THREADS": "1",
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",
+}
+
+
+class ForkServerHandle(msgspec.Struct, frozen=True):
+    """The agent's end of the base fork server. Any other process that inherits it by a fork must call `close`."""
+
+    socket: socket.socket
+    pid: int
+    one_job: bool
+
+    def close(self) -> None:
+        self.socket.close()
+
+
+def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
+    """Fork the base fork server, which imports its modules while the caller goes on.
+
+    Call this before the process has a loop or a thread. With `one_job`, slots import what only some jobs need.
+    Raises SpecError if the installed pyarrow and numpy do not work together.
+    """
+    _check_numpy()
+    ours, theirs = socket.socketpair()
+    pid = system.start_process(partial(processes.run_child, partial(_base_main, theirs, one_job=one_job)))
+    theirs.close()
+    return ForkServerHandle(ours, pid, one_job)
+
+
+def _check_numpy() -> None:
+    """From version 26 on, pyarrow cannot be imported beside numpy 1, but does not tell installers so."""
+    numpy = find_spec("numpy")
+    if numpy is None or os.path.isdir(os.path.join(os.path.dirname(numpy.origin or ""), "strings")):
+        return  # Only numpy 2 has this package. The import below would slow down every start.
+    from importlib.metadata import PackageNotFoundError, version
+
+    with contextlib.suppress(PackageNotFoundError):
+        if version("numpy").startswith("1.") and int(version("pyarrow").partition(".")[0]) >= 26:
+            raise SpecError(
+                f"pyarrow {version('pyarrow')} does not work with numpy {version('numpy')}: "
+                "pip install 'pyarrow<26', or pip install 'numpy>=2'"
+            )
+
+
+def take_stdio(out: int, err: int) -> None:
+    """Make `out` and `err` the stdout and stderr of this process, and /dev/null its stdin."""
+    null = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(null, 0)
+    os.dup2(out, 1)
+    os.dup2(err, 2)
+    for fd in {null, out, err} - {0, 1, 2}:
+        os.close(fd)
+
+
+def open_stdio() -> None:
+    """Open new stream objects on descriptors 0, 1 and 2: those of the parent may hold text that is not written yet.
+
+    They are flushed at each line, so a crash loses no line.
+    """
+    sys.stdin = io.TextIOWrapper(io.BufferedReader(io.FileIO(0, closefd=False)), encoding="utf-8")
+    for fd, name in ((1, "stdout"), (2, "stderr")):
+        raw = io.BufferedWriter(io.FileIO(fd, "w", closefd=False))
+        setattr(sys, name, io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", line_buffering=True))
+
+
+class ForkServer:
+    """The loop of a fork server."""
+
+    def __init__(
+        self, agent: ipc.MessageSocket[ipc.ToForkServer], handle: Callable[["ForkServer", ipc.ForkServerRequest], None]
+    ) -> None:
+        """`handle` gets each request to fork or import."""
+        self.agent = agent
+        self._handle = handle
+        self._pids: dict[int, int] = {}  # By the number that the agent gave the child.
+        self._orphan_sources: set[int] = set()  # Living children whose orphans come to this process.
+        self._helpers: frozenset[int] = frozenset()  # Processes that the job's modules have started at import.
+        self._wake, self._waker = socket.socketpair()
+        self._wake.setblocking(False)
+        self._waker.setblocking(False)
+
+    def serve(self, agent_pid: int) -> None:
+        """Serve until the agent is gone, then kill all descendants."""
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        selector = selectors.DefaultSelector()
+        selector.register(self.agent.socket, selectors.EVENT_READ, self._handle_requests)
+        selector.register(self._wake, selectors.EVENT_READ, self._drain)
+        watch = system.open_pid(agent_pid)
+        if watch is not None:
+            selector.register(watch, selectors.EVENT_READ, lambda: False)
+        going = self._handle_requests() if self.agent.waiting else True
+        try:
+            while going:
+                going = all(key.data() for key, _ in selector.select(_POLL_S))
+                self._reap()
+        finally:
+            self._kill_all()
+
+    def fork(self, child: int, main: Callable[[], None], fds: Sequence[int], *, leaves_orphans: bool) -> None:
+        """Run `main` in a fork, with the agent's number `child`. Closes `fds` here: they are the child's.
+
+        `leaves_orphans`: the child runs user code, and processes that this code leaves behind come to this process.
+        """
+        try:
+            die_with_parent = system.parent_death_hook()
+            pid = os.fork()
+        except OSError as error:  # The machine or container has reached its limit of processes.
+            failure = ipc.ChildExited(child, 1, 0, f"no process could be started: {error}")
+            with contextlib.suppress(OSError):
+                self.agent.send(failure)
+            for fd in fds:
+                os.close(fd)
+            time.sleep(_NO_FORK_S)  # The agent will soon try again.
+            return
+        if pid == 0:
+
+            def run() -> None:
+                die_with_parent()
+                main()
+
+            processes.run_child(run)
+        with contextlib.suppress(OSError):
+            os.setpgid(pid, pid)
+        self._pids[child] = pid
+        if leaves_orphans:
+            self._orphan_sources.add(child)
+        with contextlib.suppress(OSError):  # The agent has gone, and the loop is about to notice.
+            self.agent.send(ipc.ChildForked(child, pid))
+        for fd in fds:
+            os.close(fd)
+
+    def keep_helpers(self) -> None:
+        """Let the processes live that the job's modules have started: they belong to the job, not to a slot."""
+        self._helpers = frozenset(system.children()) - set(self._pids.values())
+
+    def _handle_requests(self) -> bool:
+        """Handle what the agent has sent. Return False if the agent is gone."""
+        try:
+            requests = self.agent.receive()
+        except ConnectionError:
+            requests = None
+        for request in requests or ():
+            if isinstance(request, ipc.KillChild):
+                if request.child in self._pids:
+                    system.kill_group(self._pids[request.child])
+            elif isinstance(request, ipc.WarnChild):
+                if request.child in self._pids:
+                    os.kill(self._pids[request.child], MEMORY_SIGNAL)
+            elif not isinstance(request, ipc.AgentHello):
+                self._handle(self, request)
+        return requests is not None
+
+    def _drain(self) -> bool:
+        with contextlib.suppress(BlockingIOError):
+            while self._wake.recv(4096):
+                pass
+        return True
+
+    def _reap(self) -> None:
+        """Report exits, and kill orphans of dead children.
+
+        An orphan does not tell whose it was. So orphans are killed when no living child can be their origin. Their own
+        deaths wake this loop again, for the processes that they leave.
+        """
+        exits = processes.reap()
+        for exit_ in exits:
+            child = next((child for child, pid in self._pids.items() if pid == exit_.pid), None)
+            if child is not None:
+                del self._pids[child]
+                self._orphan_sources.discard(child)
+                with contextlib.suppress(OSError):  # The agent has gone, and the loop is about to notice.
+                    self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
+        if exits and not self._orphan_sources:
+            _kill(set(system.children()) - self._helpers - set(self._pids.values()))
+
+    def _kill_all(self) -> None:
+        for pid in self._pids.values():
+            system.kill_group(pid)
+        for _ in range(100):  # The orphans of killed processes become children of this one, and may have children too.
+            processes.reap()
+            rest = system.children()
+            if not rest:
+                return
+            _kill(rest)
+            system.wait_for_child()
+
+
+def _kill(pids: Iterable[int]) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+# --- the base fork server ---------------------------------------------------------------------------------------------
+
+
+def _base_main(sock: socket.socket, *, one_job: bool) -> None:
+    processes.begin_child([sock.fileno()])
+    system.adopt_orphans()
+    processes.keep_freed_memory()
+    os.environ.update(_ENVIRONMENT)
+    agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
+    with gc_paused():
+        if not one_job:
+            import jobrunner.shuffle.reduce_side.fetch  # noqa: F401 - for slots that fetch from other workers
+        _import_modules()
+    hello = agent.receive_one()
+    if hello is not None:
+        assert isinstance(hello, ipc.AgentHello), hello
+        agent_pid = hello.agent
+        ForkServer(agent, lambda server, request: _fork_from_base(server, request, agent_pid)).serve(agent_pid)
+
+
+def _import_modules() -> None:
+    """Import what slots and users' modules need, and call once what is slow at its first call in a process."""
+    import gc
+
+    import msgspec
+    import numpy
+    import pyarrow
+    import pyarrow.compute
+
+    import jobrunner
+    import jobrunner.arrow
+    import jobrunner.runtime.map_task
+    import jobrunner.runtime.reduce_task
+    import jobrunner.worker.process.commit_task
+    import jobrunner.worker.process.slot
+    from jobrunner.protocol.worker import MapOutputs, Winners
+
+    assert jobrunner.Job is not None  # This access imports it. Nearly every job's module does the same.
+    numbers = jobrunner.arrow.number_column(numpy.array([1, 2, 3]))  # From a list, pyarrow would try to import pandas.
+    table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
+    jobrunner.arrow.aggregate(table, [("value", "sum")])
+    pyarrow.compute.cast(table["value"], pyarrow.float64())
+    for kind in (ipc.ExecuteAttempt, MapOutputs, Winners):
+        msgspec.msgpack.Decoder(kind)
+    gc.freeze()
+
+
+def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pid: int) -> None:
+    fds = server.agent.take_fds(3)
+    if isinstance(request, ipc.StartForkServer):
+        server.fork(request.child, lambda: _job_server_main(fds, agent_pid), fds, leaves_orphans=False)
+    else:
+        assert isinstance(request, ipc.ForkSlot), request
+        fds += server.agent.take_fds(1)
+        main = partial(_waiting_slot_main, request) if request.waits else partial(_slot_main, request, fresh=True)
+        server.fork(request.child, lambda: main(fds), fds, leaves_orphans=bool(request.code))
+
+
+# --- a job's fork server ----------------------------------------------------------------------------------------------
+
+
+def _job_server_main(fds: list[int], agent_pid: int) -> None:
+    sock = socket.socket(fileno=fds[0])
+    take_stdio(fds[1], fds[2])
+    processes.begin_child([sock.fileno()])
+    system.adopt_orphans()
+    open_stdio()
+    code: JobCode | None = None
+
+    def handle(server: ForkServer, request: ipc.ForkServerRequest) -> None:
+        nonlocal code
+        if isinstance(request, ipc.ImportModules):
+            code = _import_job(server.agent, request)
+            server.keep_helpers()
+            return
+        assert isinstance(request, ipc.ForkSlot), request
+        slot_fds = server.agent.take_fds(4)
+        server.fork(request.child, lambda: _slot_main(request, slot_fds, code), slot_fds, leaves_orphans=True)
+
+    ForkServer(ipc.MessageSocket(sock, ipc.ToForkServer), handle).serve(agent_pid)
+
+
+def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "JobCode | None":
+    """Import a job's modules and report the result. Return None if the import failed."""
+    from jobrunner.runtime.job_code import load_code
+    from jobrunner.runtime.user_code import describe_failure
+    from jobrunner.worker.process.slot import wait_for_reader
+
+    result: ipc.ModulesImported | ipc.ImportFailed
+    code = None
+    _limit_time(request.import_timeout_ms / 1000)
+    try:
+        code = load_code(request.code, request.plan)
+        result = ipc.ModulesImported(system.thread_count(), code.open_files)
+    except BaseException as error:
+        failure = describe_failure(error)
+        result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
+    _limit_time(0)
+    wait_for_reader()
+    agent.send(result)
+    return code
+
+
+def _limit_time(seconds: float) -> None:
+    """Have SIGALRM kill this process after `seconds`, with a traceback on stderr. 0 removes the limit."""
+    if seconds:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        faulthandler.register(signal.SIGALRM, file=2, all_threads=False, chain=True)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+    if not seconds:
+        faulthandler.unregister(signal.SIGALRM)
+
+
+# --- a slot -----------------------------------------------------------------------------------------------------------
+
+
+def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
+    """Run a slot that waits for a job and then imports the job's modules itself."""
+    from jobrunner.worker.process.slot import SlotProcess, warm_up
+
+    sock, attempts = _begin_slot(fds)
+    system.adopt_orphans()  # They die with the slot, and the base fork server need not ask whose they are.
+    open_stdio()
+    if request.warm_up_directory:
+        warm_up(request.warm_up_directory)
+    agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
+    job = agent.receive_one()
+    if job is None:  # The agent needs it no more.
+        return
+    assert isinstance(job, ipc.ImportModules), job
+    code = _import_job(agent, job)
+    if code is not None:
+        SlotProcess(sock, attempts, code=code).serve()
+
+
+def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = None, *, fresh: bool = False) -> None:
+    """Run a slot. `fresh`: the parent has not opened its own stream objects, as a job's fork server has."""
+    from jobrunner.worker.process.slot import SlotProcess
+
+    sock, attempts = _begin_slot(fds)
+    if fresh:
+        open_stdio()
+    SlotProcess(sock, attempts, code=code, code_file=request.code).serve()
+
+
+def _begin_slot(fds: list[int]) -> tuple[socket.socket, socket.socket]:
+    """Return the slot's sockets: to the agent, and the one that brings attempts."""
+    sock, attempts = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[3])
+    take_stdio(fds[1], fds[2])
+    processes.begin_child([sock.fileno(), attempts.fileno()])
+    return sock, attempts

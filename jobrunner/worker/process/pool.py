@@ -1,0 +1,498 @@
+"""The agent's child processes: forks them, talks to them, kills them, and notices when they have exited.
+
+    base fork server ─┬─► spare fork server ─► a job's fork server ─► slots of the job
+                      ├─► spare slot ─► slot of tiny jobs with the same code, which imports their modules itself
+                      └─► slots for commit tasks
+
+A spare process waits for the next job, so no job has to wait for its fork.
+A slot counts as gone when its fork server has reported its exit, and all that the slot had sent is read: a result that
+was sent just before the exit still counts. When a fork server dies, its slots are killed.
+"""
+
+import asyncio
+import os
+import signal
+import socket
+from enum import Enum
+from typing import Protocol
+
+import msgspec
+
+from jobrunner import system
+from jobrunner.ids import SlotOwner, Token
+from jobrunner.protocol.values import EndCause
+from jobrunner.runtime import ipc
+from jobrunner.worker.logs import AttemptLog
+from jobrunner.worker.process import processes
+from jobrunner.worker.process.child_io import AttemptQueue, ChildOutput, Link, MakeLog
+from jobrunner.worker.process.forkserver import ForkServerHandle
+
+_SPARE_SERVER_S = 0.05  # Delay before the next spare fork server: a job has just begun and needs the processor.
+_SPARE_SLOT_S = 0.15  # Delay after the last one was used: while jobs follow each other, another one slows them down.
+_IMPORT_ALONE_S = 0.5  # After this time a fork server imports the modules too, for the next slots.
+_POLL_S = 0.003  # Between reads of the messages of slots with prefetched attempts.
+
+
+class PoolEvents(Protocol):
+    """The agent, as the pool sees it. All calls come from the loop."""
+
+    def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None: ...
+
+    def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None: ...
+
+    def on_fork_server_lost(self) -> None: ...
+
+    def warn(self, text: str) -> None: ...
+
+
+class ImportFailure(Exception):
+    """A job's modules could not be imported here."""
+
+    def __init__(self, cause: EndCause, message: str, traceback: str = "") -> None:
+        super().__init__(message)
+        self.cause = cause
+        self.message = message
+        self.traceback = traceback
+
+
+class ForkServerState(Enum):
+    SPARE = 0  # Waits for a job.
+    IMPORTING = 1
+    READY = 2  # Slots can be forked from it.
+    UNUSABLE = 3  # The import failed or started threads, which a fork does not copy, or the system cannot fork safely.
+
+
+class _SlotChild(msgspec.Struct, eq=False):
+    child: int  # The number by which its fork server knows it.
+    owner: Link[ipc.FromForkServer]  # To the fork server that forked it. Only that one can kill it.
+    link: Link[ipc.FromSlot]
+    output: ChildOutput
+    attempts: AttemptQueue
+    number: int | None = None  # The agent's number of the slot. None: no attempt was planned for it yet.
+    pid: int | None = None  # None: not yet known.
+    exited: bool = False
+
+    def close(self) -> None:
+        self.link.close()
+        self.attempts.close()
+        self.output.close()
+
+
+class _ForkServerChild(msgspec.Struct, eq=False):
+    child: int
+    link: Link[ipc.FromForkServer]
+    output: ChildOutput
+    state: ForkServerState = ForkServerState.SPARE
+    job: "_LoadedCode | None" = None
+
+    def close(self) -> None:
+        self.link.close()
+        self.output.close()
+
+
+class _LoadedCode(msgspec.Struct, eq=False):
+    """Code whose modules are imported, or being imported, by its own slot, by its fork server, or by both."""
+
+    owner: SlotOwner
+    request: ipc.ImportModules
+    log: AttemptLog
+    imported: asyncio.Future[None]  # Done when the first of the two has imported them.
+    own_slot: _SlotChild | None = None
+    fork_server: _ForkServerChild | None = None
+
+
+class Pool:
+    """All child processes of one agent."""
+
+    def __init__(self, base: ForkServerHandle, events: PoolEvents, trash: str) -> None:
+        self._events = events
+        self._trash = trash
+        self._children: dict[int, _SlotChild | _ForkServerChild] = {}  # By the number in messages.
+        self._child_last = 0
+        self._slots: dict[int, _SlotChild] = {}  # By the agent's number.
+        self._loaded: dict[SlotOwner, _LoadedCode] = {}
+        self._spare_server: _ForkServerChild | None = None
+        self._spare_server_timer: asyncio.TimerHandle | None = None
+        self._spare_slot: _SlotChild | None = None
+        self._spare_slot_timer: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
+        self._closing = False
+        self._one_job = base.one_job
+        self._base: Link[ipc.FromForkServer] = Link(
+            base.socket, ipc.FromForkServer, self._on_child_message, self._on_base_closed
+        )
+        self._base.send(ipc.AgentHello(os.getpid()))
+        self._add_spare_server()
+        if not self._one_job:
+            self._spare_slot_timer = asyncio.get_running_loop().call_later(_SPARE_SLOT_S, self._add_spare_slot)
+
+    # --- imports -----------------------------------------------------------------------------------------------------
+
+    async def import_modules(
+        self, owner: SlotOwner, request: ipc.ImportModules, log: AttemptLog, *, tiny: bool
+    ) -> None:
+        """Wait until the owner's modules are imported. A `tiny` job needs only one slot, which imports them itself.
+
+        Raises ImportFailure. The next call then tries again.
+        """
+        loaded = self._loaded.get(owner)
+        if loaded is None:
+            loaded = self._loaded[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
+            loaded.imported.add_done_callback(_ignore_failure)
+            if tiny and not self._one_job:
+                self._import_in_slot(loaded)
+            else:
+                self._import_in_fork_server(loaded, lambda: log)
+        await asyncio.shield(loaded.imported)
+
+    def forget(self, owner: SlotOwner) -> None:
+        """End the owner's processes, and with them all processes that its user code has left."""
+        loaded = self._loaded.pop(owner, None)
+        if loaded is None:
+            return
+        if loaded.own_slot is not None:
+            self._base.send(ipc.KillChild(loaded.own_slot.child))
+        server = loaded.fork_server
+        if server is not None and server.state is ForkServerState.IMPORTING:
+            self._base.send(ipc.KillChild(server.child))
+        elif server is not None:
+            server.link.finish()  # It kills all its children, then exits.
+
+    def use_plan(self, owner: SlotOwner, plan: str) -> None:
+        """Import with this plan from now on: the file of the last job's plan will go with the job."""
+        loaded = self._loaded.get(owner)
+        if loaded is not None:
+            loaded.request = msgspec.structs.replace(loaded.request, plan=plan)
+
+    def has_imported(self, owner: SlotOwner) -> bool:
+        loaded = self._loaded.get(owner)
+        return loaded is not None and loaded.imported.done() and loaded.imported.exception() is None
+
+    def can_fork(self, owner: SlotOwner) -> bool:
+        """Return whether slots can be forked from the owner's fork server."""
+        loaded = self._loaded.get(owner)
+        server = loaded.fork_server if loaded is not None else None
+        return server is not None and server.state is ForkServerState.READY
+
+    def owners(self) -> list[SlotOwner]:
+        """Owners that have processes here, the longest known first."""
+        return list(self._loaded)
+
+    def _import_in_slot(self, job: _LoadedCode) -> None:
+        job.own_slot, self._spare_slot = self._spare_slot or self._fork_slot(self._base, waits=True), None
+        job.own_slot.output.add_attempt(lambda: job.log)
+        job.own_slot.link.send(job.request)
+        loop = asyncio.get_running_loop()
+        loop.call_later(_IMPORT_ALONE_S, self._help_importing, job)
+        if self._spare_slot_timer is not None:
+            self._spare_slot_timer.cancel()
+        self._spare_slot_timer = loop.call_later(_SPARE_SLOT_S, self._add_spare_slot)
+
+    def _help_importing(self, job: _LoadedCode) -> None:
+        """Import in a fork server too, if the import takes long: the next slot should not take as long again.
+
+        The log has the output of the slot's import. Of the second import only the end is kept, to tell why it failed.
+        """
+        if self._loaded.get(job.owner) is job and not job.imported.done():
+            self._import_in_fork_server(job, job.log.tail_only)
+
+    def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
+        """Give the job a fork server, unless it has one."""
+        if job.fork_server is not None:
+            return
+        job.fork_server, self._spare_server = self._spare_server or self._fork_server(), None
+        job.fork_server.job, job.fork_server.state = job, ForkServerState.IMPORTING
+        job.fork_server.output.add_attempt(make_log)
+        job.fork_server.link.send(job.request)
+        if self._spare_server_timer is None and not self._one_job:
+            self._spare_server_timer = asyncio.get_running_loop().call_later(_SPARE_SERVER_S, self._add_spare_server)
+
+    def _on_fork_server_message(self, server: _ForkServerChild, message: ipc.FromForkServer) -> None:
+        if isinstance(message, ipc.ChildForked | ipc.ChildExited):
+            self._on_child_message(message)
+            return
+        assert server.job is not None
+        server.state = ForkServerState.UNUSABLE
+        if isinstance(message, ipc.ModulesImported):
+            if message.threads <= 1 and not message.open_files and system.CAN_FORK_USER_CODE:
+                server.state = ForkServerState.READY
+            elif system.CAN_FORK_USER_CODE:
+                threads = f"start threads at import ({message.threads} run)"
+                what = threads if message.threads > 1 else "leave files or connections open at import"
+                self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports for itself")
+        server.output.drain()
+        self._end_import(server.job, message)
+
+    def _end_import(self, job: _LoadedCode, result: ipc.ModulesImported | ipc.ImportFailed) -> None:
+        if isinstance(result, ipc.ImportFailed):
+            self._fail_import(job, ImportFailure(result.cause, result.message, result.traceback))
+        elif not job.imported.done():
+            job.imported.set_result(None)
+
+    def _fail_import(self, job: _LoadedCode, failure: ImportFailure) -> None:
+        if not job.imported.done():
+            job.imported.set_exception(failure)
+            if self._loaded.get(job.owner) is job:
+                self.forget(job.owner)
+
+    # --- forks -------------------------------------------------------------------------------------------------------
+
+    def _add_spare_server(self) -> None:
+        self._spare_server_timer = None
+        if self._spare_server is None and self._base.open:
+            self._spare_server = self._fork_server()
+
+    def _add_spare_slot(self) -> None:
+        self._spare_slot_timer = None
+        if self._spare_slot is None and self._base.open:
+            self._spare_slot = self._fork_slot(self._base, waits=True, warm_up_directory=self._trash)
+
+    def _fork_server(self) -> _ForkServerChild:
+        self._child_last += 1
+        ours, output, fds = _make_pipes()
+        link: Link[ipc.FromForkServer] = Link(
+            ours, ipc.FromForkServer, lambda message: self._on_fork_server_message(server, message), lambda: None
+        )
+        server = self._children[self._child_last] = _ForkServerChild(self._child_last, link, output)
+        self._base.send(ipc.StartForkServer(server.child), fds)
+        return server
+
+    def _fork_slot(
+        self,
+        owner: Link[ipc.FromForkServer],
+        *,
+        code: str = "",
+        waits: bool = False,
+        warm_up_directory: str = "",
+    ) -> _SlotChild:
+        self._child_last += 1
+        ours, output, fds = _make_pipes()
+        attempts = AttemptQueue()
+        link: Link[ipc.FromSlot] = Link(
+            ours,
+            ipc.FromSlot,
+            lambda message: self._on_slot_message(slot, message),
+            lambda: self._on_slot_closed(slot),
+        )
+        output.read_messages = link.drain
+        slot = self._children[self._child_last] = _SlotChild(self._child_last, owner, link, output, attempts)
+        owner.send(ipc.ForkSlot(slot.child, code, waits, warm_up_directory), [*fds, attempts.other_end()])
+        return slot
+
+    # --- slots -------------------------------------------------------------------------------------------------------
+
+    def start_slot(self, number: int, owner: SlotOwner | None) -> None:
+        """Start a slot for an owner, or for commit tasks if `owner` is None."""
+        loaded = self._loaded.get(owner) if owner is not None else None
+        if loaded is not None and loaded.own_slot is not None and loaded.own_slot.number is None:
+            slot = loaded.own_slot
+        elif loaded is None:
+            slot = self._fork_slot(self._base)
+        elif loaded.fork_server is not None and loaded.fork_server.state is ForkServerState.READY:
+            slot = self._fork_slot(loaded.fork_server.link)
+        else:
+            self._import_in_fork_server(loaded, loaded.log.tail_only)  # For the slots after this one.
+            slot = self._fork_slot(self._base, code=loaded.request.code)
+        slot.number, self._slots[number] = number, slot
+        if not slot.owner.open:
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._bury_slots_of, slot.owner, "its fork server was gone")
+
+    def run(self, number: int, run: ipc.ExecuteAttempt, make_log: MakeLog) -> None:
+        """Send an attempt to a slot, which runs it after those that it already has."""
+        slot = self._slots[number]
+        slot.output.add_attempt(make_log)
+        slot.attempts.send(run)
+        if slot.output.attempts > 1 and not run.start.reads:  # Short maps: read many ends at once, a little late.
+            slot.link.listen(False)
+            if self._poll_timer is None:
+                self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
+
+    def recall(self, number: int) -> list[Token]:
+        """Take back the attempts that a slot has not begun, then read its messages. At most one attempt is left."""
+        slot = self._slots.get(number)
+        if slot is None:
+            return []
+        tokens = slot.attempts.take_back()
+        slot.output.remove_last(len(tokens))
+        slot.link.drain()
+        return tokens
+
+    def read_messages(self) -> None:
+        """Read the messages of slots that have prefetched attempts. Those of other slots are read as they arrive."""
+        for slot in list(self._slots.values()):
+            if slot.output.attempts > 1:
+                slot.link.drain()
+            if slot.output.attempts <= 1:
+                slot.link.listen(True)
+
+    def slot_count(self) -> int:
+        """Number of slots whose process has not exited."""
+        return len(self._slots)
+
+    def log(self, number: int) -> AttemptLog | None:
+        """The log of the attempt that a slot runs."""
+        slot = self._slots.get(number)
+        return slot.output.log() if slot is not None else None
+
+    def tail(self, number: int) -> str:
+        """The end of that log."""
+        return self._slots[number].output.tail()
+
+    def pid(self, number: int) -> int | None:
+        slot = self._slots.get(number)
+        return slot.pid if slot is not None else None
+
+    def kill_slot(self, number: int) -> None:
+        slot = self._slots.get(number)
+        if slot is not None:
+            slot.owner.send(ipc.KillChild(slot.child))
+
+    def warn_slot(self, number: int) -> None:
+        """Tell a slot's attempt that it has too much memory."""
+        slot = self._slots.get(number)
+        if slot is not None:
+            slot.owner.send(ipc.WarnChild(slot.child))
+
+    def _poll(self) -> None:
+        self.read_messages()
+        busy = any(slot.output.attempts > 1 for slot in self._slots.values())
+        self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll) if busy else None
+
+    def _on_slot_message(self, slot: _SlotChild, message: ipc.FromSlot) -> None:
+        if isinstance(message, ipc.ModulesImported | ipc.ImportFailed):
+            job = self._job_of(slot)
+            if job is not None:
+                slot.output.end_attempt()
+                self._end_import(job, message)
+            return
+        assert slot.number is not None
+        self._events.on_attempt_event(slot.number, message)
+        if isinstance(message, ipc.Finished | ipc.LostInput):
+            slot.output.end_attempt()
+
+    def _on_slot_closed(self, slot: _SlotChild) -> None:
+        """The slot is dead, or its user code has closed our socket: then it can report nothing any more."""
+        if slot.number is not None:
+            self.kill_slot(slot.number)
+
+    def _job_of(self, slot: _SlotChild) -> _LoadedCode | None:
+        """The job that imports its modules in this slot."""
+        return next((job for job in self._loaded.values() if job.own_slot is slot), None)
+
+    # --- exits -------------------------------------------------------------------------------------------------------
+
+    def _on_child_message(self, message: ipc.FromForkServer) -> None:
+        assert isinstance(message, ipc.ChildForked | ipc.ChildExited), message
+        child = self._children.get(message.child)
+        if child is None:  # A slot whose fork server has died meanwhile.
+            return
+        if isinstance(message, ipc.ChildExited):
+            del self._children[message.child]
+            if isinstance(child, _ForkServerChild):
+                self._on_fork_server_exited(child, message)
+            else:
+                self._on_slot_exited(child, message)
+        elif isinstance(child, _SlotChild):
+            child.pid = message.pid
+
+    def _on_fork_server_exited(self, server: _ForkServerChild, exit_: ipc.ChildExited) -> None:
+        if self._spare_server is server:
+            self._spare_server = None
+        server.link.drain()  # It may have reported a failed import, or how slots ended.
+        tail = server.output.tail()
+        server.close()
+        if server.job is not None:
+            server.job.fork_server = None
+            if server.job.own_slot is None:  # Else the slot tells how the import ended, and the log has its output.
+                self._fail_import(server.job, _import_failure(exit_, tail))
+        self._bury_slots_of(server.link, "its fork server was killed")
+
+    def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
+        if self._spare_slot is slot:
+            self._spare_slot = None
+        slot.link.drain()  # It may have reported a failed import.
+        job = self._job_of(slot)
+        if job is not None:
+            job.own_slot = None
+            self._fail_import(job, _import_failure(exit_, slot.output.tail()))
+        if slot.number is None:
+            slot.close()
+        elif exit_.error:
+            self._bury(slot, slot.number, EndCause.PREEMPTED, exit_.error)
+        elif exit_.signal:
+            name = processes.signal_name(exit_.signal)
+            hint = " (out of memory, or from outside)" if exit_.signal == signal.SIGKILL else ""
+            self._bury(slot, slot.number, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
+        else:
+            text = f"the process exited with status {exit_.status} before the attempt was finished"
+            self._bury(slot, slot.number, EndCause.EXITED, text)
+
+    def _bury_slots_of(self, owner: Link[ipc.FromForkServer], message: str) -> None:
+        """A fork server is gone, and nobody else reports the exits of its slots."""
+        for number, slot in list(self._slots.items()):
+            if slot.owner is owner:
+                self._children.pop(slot.child, None)
+                self._bury(slot, number, EndCause.SIGNAL, message)
+
+    def _bury(self, slot: _SlotChild, number: int, cause: EndCause, message: str) -> None:
+        """Tell the agent that a slot is gone, after all that the slot had sent."""
+        if slot.exited:
+            return
+        slot.exited = True
+        slot.link.drain()  # Before the queue is emptied: the agent may answer a message with another attempt.
+        not_begun = slot.attempts.take_back()
+        slot.output.remove_last(len(not_begun))
+        slot.output.drain()
+        self._events.on_slot_exited(number, cause, message, not_begun)
+        del self._slots[number]
+        slot.close()
+
+    def _on_base_closed(self) -> None:
+        if not self._closing:
+            self._events.on_fork_server_lost()
+
+    async def close(self, timeout_s: float) -> None:
+        """Kill every child, and wait up to `timeout_s` until all slots have exited."""
+        self._closing = True
+        for number in list(self._slots):
+            self.kill_slot(number)
+        for owner in self.owners():
+            self.forget(owner)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while self._base.open and self._slots and asyncio.get_running_loop().time() < deadline:
+            await asyncio.sleep(0.005)
+        for timer in (self._poll_timer, self._spare_server_timer, self._spare_slot_timer):
+            if timer is not None:
+                timer.cancel()
+        for child in self._children.values():
+            child.close()
+        self._base.close()
+
+
+def _import_failure(exit_: ipc.ChildExited, tail: str) -> ImportFailure:
+    """Say why a process exited while it imported a job's modules. `tail` is the end of what it wrote."""
+    if exit_.error:
+        return ImportFailure(EndCause.PREEMPTED, exit_.error)
+    if exit_.signal == signal.SIGALRM:
+        text = "importing the job's modules took longer than worker.import_timeout_ms"
+        return ImportFailure(EndCause.TIMEOUT, text, tail)
+    if exit_.signal:
+        name = processes.signal_name(exit_.signal)
+        return ImportFailure(EndCause.SIGNAL, f"importing the job's modules ended by {name}", tail)
+    text = f"importing the job's modules ended the process with status {exit_.status}"
+    return ImportFailure(EndCause.EXITED, text, tail)
+
+
+def _make_pipes() -> tuple[socket.socket, ChildOutput, list[int]]:
+    """Return our ends of a new child's socket and output, and the child's descriptors: socket, stdout, stderr."""
+    ours, theirs = socket.socketpair()
+    out_read, out_write = os.pipe()
+    err_read, err_write = os.pipe()
+    return ours, ChildOutput(out_read, err_read), [theirs.detach(), out_write, err_write]
+
+
+def _ignore_failure(future: "asyncio.Future[None]") -> None:
+    """Keep asyncio from logging a failed import for which nobody waits any more."""
+    if not future.cancelled():
+        future.exception()

@@ -1,0 +1,171 @@
+"""One reader a format: a function of a record, a batch function, run_inline and a second step see the same values of
+the same file, wherever it is cut.
+
+A value is compared with its type: 1, 1.0 and True are three keys.
+"""
+
+import csv
+import io
+import itertools
+import json
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jobrunner import Csv, Job, JsonLines, Parquet, Step, batch
+from jobrunner.arrow import python_values
+from jobrunner.errors import BadInput
+from jobrunner.formats.input_formats import open_batches, open_records
+from jobrunner.spec.formats import InputFormat
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.testing import run_inline
+
+NAMES = ("a", "b", "ç")
+borders = st.lists(st.integers(0, 999), max_size=4)
+texts = st.text(st.sampled_from('a1,;"\\\t\r\n é中\x00\udcff'), max_size=5) | st.sampled_from(["2024-05-01", "007"])
+numbers = st.sampled_from([0, 1, (1 << 53) + 1, (1 << 63) - 1, 1 << 63, (1 << 64) - 1]) | st.integers(-9, 9)
+floats = st.sampled_from([0.0, 1.0, 1.5, 1e300]) | st.floats(allow_nan=False, allow_infinity=False)
+json_values = (
+    st.none() | st.booleans() | numbers | floats | texts
+    | st.lists(st.integers(-9, 9), max_size=3) | st.dictionaries(st.sampled_from("xy"), st.booleans(), max_size=2)
+)  # fmt: skip
+moments = st.datetimes(datetime(1, 1, 2), datetime(9999, 12, 30))
+near = st.datetimes(datetime(1700, 1, 1), datetime(2200, 1, 1))
+COLUMNS: dict[Any, Any] = {
+    pa.string(): st.text(max_size=3),
+    pa.int64(): numbers.filter(lambda number: number < 1 << 63),
+    pa.uint64(): numbers.filter(lambda number: number >= 0),
+    pa.float64(): floats,
+    pa.binary(): st.binary(max_size=4),
+    pa.date32(): st.dates(),
+    pa.timestamp("us"): moments,
+    pa.timestamp("ns"): near,
+    pa.timestamp("us", "+02:00"): moments.map(lambda moment: moment.replace(tzinfo=UTC)),
+    pa.decimal128(38, 18): st.decimals(-9, 9, places=18),
+    pa.list_(pa.timestamp("ns")): st.lists(near, max_size=2),
+}
+
+
+def exactly(value: Any) -> Any:
+    """A value with its type, without the keys that are None: a column has a null where a dict lacks a key."""
+    if isinstance(value, dict):
+        return {name: exactly(item) for name, item in value.items() if item is not None}
+    if isinstance(value, list | tuple):
+        return list(map(exactly, value))
+    if isinstance(value, datetime) and value.tzinfo:
+        return value.replace(tzinfo=None), value.utcoffset()
+    return type(value).__name__, str(value) if isinstance(value, Decimal) else value
+
+
+def rows_of(batches: Iterator[Any]) -> list[Any]:
+    """Rows of batches, as the shuffle understands them."""
+    found: list[Any] = []
+    for some in batches:
+        names = some.schema.names
+        found += [{} for _ in range(len(some)) if not names]
+        found += [dict(zip(names, row, strict=True)) for row in zip(*map(python_values, some.columns), strict=True)]
+    return found
+
+
+def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[Any]:
+    """Records of a file in pieces. Fails if any way to read it gives others."""
+    found = path.stat()
+    files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
+    ends = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts)})
+    pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
+    words = InputPlan(shape, "surrogateescape", 1 << 20)
+    records = [record for piece in pieces for some in open_records(words, files, [piece], {}) for record in some]
+    expected = exactly(records)
+    batches = (some for piece in pieces for some in open_batches(words, files, [piece], {}).batches())
+    assert exactly(rows_of(batches)) == expected
+
+    seen: list[Any] = []
+
+    def one(record: Any) -> Iterator[Any]:
+        seen.append(record)
+        yield len(seen), record
+
+    def later(pair: Any) -> Iterator[Any]:
+        seen.append(pair[1])
+        yield 0, 0
+
+    @batch
+    def many(some: pa.RecordBatch) -> None:
+        seen.extend(rows_of(iter([some])))
+
+    @batch
+    def many_later(some: pa.RecordBatch) -> None:
+        seen.extend(row["value"] for row in rows_of(iter([some])))
+
+    ways: list[tuple[Callable[..., Any], ...]] = [(many,), (one, later), (one, many_later)]
+    for way in ways:
+        run_inline(Job(steps=[Step(map=function) for function in way]), records, mappers=1)
+        assert exactly(seen[len(records) * (len(way) - 1) :]) == expected, way
+        seen.clear()
+    return records
+
+
+@settings(max_examples=30, deadline=None)
+@given(st.lists(st.dictionaries(st.sampled_from(NAMES), json_values, max_size=3), max_size=8), borders)
+def test_json_lines(tmp_path_factory: pytest.TempPathFactory, rows: list[dict[str, Any]], cuts: list[int]) -> None:
+    """A date was text or a timestamp, and an id a float, as its neighbours in the same piece of the file were."""
+    path = tmp_path_factory.getbasetemp() / "alike.jsonl"
+    text = "".join(json.dumps(row, ensure_ascii=number % 2 == 0) + "\n" for number, row in enumerate(rows))
+    path.write_bytes(text.encode("utf-8", "surrogateescape"))
+    assert exactly(same_in_all_ways(path, JsonLines(), cuts)) == exactly(rows)
+
+
+@settings(max_examples=30, deadline=None)
+@given(st.data(), borders)
+def test_parquet(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, cuts: list[int]) -> None:
+    """Types that Python lacks, or has only with pandas, were others for functions of a record."""
+    path = tmp_path_factory.getbasetemp() / "alike.parquet"
+    kinds = data.draw(st.lists(st.sampled_from(list(COLUMNS)), min_size=1, max_size=3))
+    count = data.draw(st.integers(0, 5))
+    columns = [data.draw(st.lists(st.none() | COLUMNS[kind], min_size=count, max_size=count)) for kind in kinds]
+    table = pa.table({name: pa.array(column, kind) for name, column, kind in zip(NAMES, columns, kinds, strict=False)})
+    int96 = data.draw(st.booleans()) and not any(getattr(kind, "tz", None) for kind in kinds)  # It has no zones.
+    int96 &= int(pa.__version__.partition(".")[0]) >= 23  # Older versions write times before 1970 wrongly.
+    pa.parquet.write_table(table, path, row_group_size=2, use_deprecated_int96_timestamps=int96)
+    records = same_in_all_ways(path, Parquet(), cuts)
+    assert [[record[name] for record in records] for name in table.schema.names] == columns
+
+
+@settings(max_examples=50, deadline=None)
+@given(
+    st.integers(1, 3).flatmap(lambda width: st.lists(st.lists(texts, min_size=width, max_size=width), max_size=8)),
+    borders,
+    st.sampled_from([
+        (Csv(), {}),
+        (Csv(delimiter="\t", quote="'"), {"delimiter": "\t", "quotechar": "'"}),
+        (Csv(escape="\\"), {"escapechar": "\\", "doublequote": False}),
+    ]),
+    st.sampled_from(["\n", "\r\n", "\r"]),
+)  # fmt: skip
+def test_csv(
+    tmp_path_factory: pytest.TempPathFactory, rows: list[list[str]], cuts: list[int], dialect: Any, end: str
+) -> None:
+    """What is in a field comes out, or the file is refused, where a cut goes through a quoted field."""
+    path = tmp_path_factory.getbasetemp() / "alike.csv"
+    shape, words = dialect
+    names = NAMES[: len(rows[0])] if rows else NAMES
+    lines = []
+    for row in (names, *rows):  # Python puts only fields in quotes that hold a character of its line end.
+        line = io.StringIO()
+        csv.writer(line, lineterminator="\r\n", **words).writerow(row)
+        lines.append(line.getvalue().removesuffix("\r\n") + end)
+    path.write_bytes("".join(lines).encode("utf-8", "surrogateescape"))
+    expected = [dict(zip(names, row, strict=True)) for row in rows]
+    assert same_in_all_ways(path, shape, []) == expected
+    try:
+        assert same_in_all_ways(path, shape, cuts) == expected
+    except BadInput:
+        assert any(character in text for row in rows for text in row for character in "\r\n")

@@ -1,0 +1,80 @@
+"""What a daemon's port may be sent that no daemon of ours sends: by strangers, and by who holds the cluster's token."""
+
+import asyncio
+import os
+import pickle
+import socket
+from pathlib import Path
+
+import aiohttp
+import msgspec
+
+from jobrunner.rpc.channel import PROTOCOL, Hello
+
+ANSWER_S = 30.0
+
+
+class _Bomb:
+    """Unpickled, it leaves a file behind."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return (open, (str(self._path), "w"))
+
+
+def send_raw(address: str, data: bytes) -> bytes:
+    """The beginning of the answer; b"" if the connection is closed without one."""
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host, int(port)), timeout=ANSWER_S) as stranger:
+        stranger.sendall(data)
+        stranger.shutdown(socket.SHUT_WR)
+        return stranger.recv(200)
+
+
+def strangers() -> list[bytes]:
+    """Without the token."""
+    return [
+        os.urandom(4096),
+        b"\x16\x03\x01\x02\x00" + os.urandom(500),  # As TLS begins.
+        b"GET /rpc HTTP/1.1\r\nHost: local",  # Cut off.
+        b"GET /rpc HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer no\r\n\r\n",
+        b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: " + b"a" * 100_000 + b"\r\n\r\n",
+    ]
+
+
+def insiders(cluster_id: str, member: str, bomb: Path, frame_bytes_max: int) -> list[list[bytes]]:
+    """With the token: a first frame, and one after it that must end the connection."""
+    encode = msgspec.msgpack.encode
+    pickled = pickle.dumps(_Bomb(bomb))
+    client = encode(Hello(PROTOCOL, cluster_id, "client", "", "hostile"))
+    peer = encode(Hello(PROTOCOL, cluster_id, "master", member, "hostile"))
+    return [
+        [os.urandom(100)],
+        [pickled],
+        [encode(Hello(PROTOCOL + 1, cluster_id, "client", "", "of tomorrow"))],
+        [encode(Hello(PROTOCOL, "another", "master", member, "of another cluster"))],
+        [client, b"\xc1" + os.urandom(300)],
+        [client, pickled],
+        [client, b"x" * (frame_bytes_max + 1)],
+        [client, encode([[3, {"type": "no such message"}]])],
+        [peer, encode([[3, "no message of Raft's"]])],
+        [peer, encode([[3, msgspec.Raw(b"\xc1")]])],
+    ]
+
+
+async def send_frames(address: str, token: str, frames: list[bytes]) -> None:
+    """Until the daemon ends the connection. Raises TimeoutError if it does not."""
+    async with (
+        asyncio.timeout(ANSWER_S),
+        aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}) as session,
+        session.ws_connect(f"http://{address}/rpc", max_msg_size=0) as wire,
+    ):
+        await wire.send_bytes(frames[0])
+        for frame in frames[1:]:
+            assert (await wire.receive()).type is aiohttp.WSMsgType.BINARY, "not let in"
+            await wire.send_bytes(frame)
+        while (await wire.receive()).type is aiohttp.WSMsgType.BINARY:
+            pass

@@ -1,0 +1,46 @@
+"""A master whose state is not what the log says is found by the others and stops, for good; the cluster goes on."""
+
+from pathlib import Path
+
+import pytest
+
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.support.crash_cluster import SETTINGS, check_output, make_text
+from tests.support.crash_faults import Faults
+from tests.support.crash_jobs import slow_reduce
+
+
+def log_of(cluster: LocalCluster, slot: int) -> str:
+    return (cluster.directory / f"master-{slot}" / "master.log").read_text(errors="replace")
+
+
+@pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+def test_a_master_whose_state_was_altered_stops_and_stays_stopped(leads: bool, tmp_path: Path) -> None:
+    """It would answer wrongly, and as leader, or by a snapshot, make the others wrong too.
+
+    The job cannot end before: what an altered leader has published until it is found is not what the log says.
+    """
+    text, faults = make_text(tmp_path / "in", files=2, lines=20, slow=0), Faults(tmp_path / "faults")
+    settings, gate = {**SETTINGS, "raft.check_ms": 50}, tmp_path / "gate"
+    with LocalCluster(settings=settings, directory=tmp_path / "cluster", env=faults.env) as cluster:
+        try:
+            leader = cluster.leader().id
+            slot = leader if leads else (leader + 1) % 3
+            faults.arm("master.state.altered", "error", pid=cluster.cluster.master(slot).pid)
+            handle = cluster.client.submit(
+                slow_reduce, input=[text.directory], output=tmp_path / "out", reducers=2,
+                params={"reduce_gate": str(gate)},
+            )  # fmt: skip
+            faults.wait_struck("master.state.altered")
+            wait_until(lambda: not cluster.masters[slot].alive, what="the end of the altered master")
+            assert "state differs from the other masters' since entry" in log_of(cluster, slot)
+            gate.touch()
+            check_output(cluster, handle.ended(120, tidy=True), text)
+            before = log_of(cluster, slot).count("must not run on this directory again")
+            cluster.start_missing(wait=False)
+            wait_until(lambda: log_of(cluster, slot).count("must not run on this directory again") > before,
+                       what="the second refusal")  # fmt: skip
+            wait_until(lambda: not cluster.masters[slot].alive, what="the end of the second start")
+        except BaseException:
+            print(cluster.logs())
+            raise

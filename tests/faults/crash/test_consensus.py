@@ -1,0 +1,365 @@
+"""Masters, locks and values under single faults of processes, networks and disks: what each must come to.
+
+tests/faults/linearizability plays them all at random; here each has a name and an expected end.
+"""
+
+import asyncio
+import resource
+import signal
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from jobrunner import Client, Compacted, JobrunnerError, Unavailable, Unknown
+from jobrunner.api.kv import Delete, Put
+from jobrunner.testing.local import wait_until
+from tests.faults.crash import hostile
+from tests.faults.linearizability import faults
+from tests.faults.linearizability.proxy import OTHERS
+from tests.faults.linearizability.world import World, end_of, world
+
+ELECTION_S = 1.0  # Twice the default: no busy machine is to replace a leader that the test has left alone.
+FEW_S = 30.0  # Long enough for a busy machine; an election takes two or three seconds.
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    settings = {"locks.history_bytes_max": 16_384, "raft.segment_bytes_max": 1_048_576,
+                "raft.snapshot_piece_bytes": 65_536, "raft.election_ms": int(1000 * ELECTION_S)}  # fmt: skip
+    with world(tmp_path_factory.mktemp("consensus"), seed="consensus", workers=0, settings=settings) as made:
+        yield made
+
+
+@pytest.fixture
+def running(shared: World) -> World:
+    """Three masters that know the same, whatever the test before has done."""
+    shared.network.mend()
+    shared.cluster.start_missing(wait=False)
+    shared.wait_whole()
+    return shared
+
+
+@contextmanager
+def new_client(running: World, *slots: int, past_proxy: bool = False) -> Iterator[Client]:
+    """A client that was told of these masters only."""
+    masters = [running.cluster.masters[slot] for slot in slots or (0, 1, 2)]
+    addresses = [daemon.listen if past_proxy else daemon.address for daemon in masters]
+    settings = {"limits.reach_timeout_ms": 60_000, "limits.call_timeout_ms": 30_000}
+    with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
+        yield client
+
+
+def put(client: Client, key: str, value: str) -> int:
+    item = client.kv.put(key, value)
+    assert item is not None
+    return item.modified
+
+
+# --- the leader stopped, cut off, replaced ---------------------------------------------------------------------------
+
+
+def test_a_leader_that_wakes_answers_no_read_with_what_was(running: World) -> None:
+    """It believes that it leads, and the requests of two seconds are in its socket. At once or never: never stale."""
+    leader = running.leader()
+    found: list[bytes | None] = []
+
+    def read(near: Client) -> None:
+        for _ in range(25):
+            try:
+                item = near.kv.get("x")
+            except Unavailable:
+                continue
+            found.append(item.value if item is not None else None)
+
+    with new_client(running) as client, new_client(running, leader) as near:
+        put(client, "x", "1")
+        assert near.kv.get("x") is not None
+        pids = running.cluster.pause(running.cluster.masters[leader])
+        readers = [threading.Thread(target=read, args=(near,)) for _ in range(8)]
+        try:
+            stopped_at = time.monotonic()
+            put(client, "x", "2")
+            assert time.monotonic() - stopped_at < FEW_S
+            for reader in readers:
+                reader.start()
+            time.sleep(0.2)
+        finally:
+            running.cluster.resume(pids)
+        for reader in readers:
+            reader.join(120)
+    assert len(found) > 100
+    assert set(found) == {b"2"}
+
+
+@pytest.mark.parametrize("fault", [faults.leader_isolated, faults.leader_deaf, faults.leader_mute])
+def test_a_leader_that_is_cut_off_is_replaced(running: World, fault: faults.Fault) -> None:
+    """Also one way: who is heard by all and hears nobody would otherwise lead for ever, and commit nothing."""
+    before = running.leader()
+    with new_client(running) as client:
+        put(client, "cut", "before")
+        with faults.under(running, fault):
+            cut_at = time.monotonic()
+            put(client, "cut", "after")
+            assert time.monotonic() - cut_at < FEW_S
+            assert running.leader() != before
+        running.wait_whole()
+        item = client.kv.get("cut")
+        assert item is not None and item.value == b"after"
+
+
+def test_transfers_under_load_lose_nothing_and_cost_less_than_an_election(running: World) -> None:
+    """An operator moves the leadership about while programs count."""
+    stop = threading.Event()
+    acked: list[float] = []
+    unknown: list[JobrunnerError] = []
+
+    def count(number: int) -> None:
+        with new_client(running) as client:
+            done = 0
+            while not stop.is_set():
+                try:
+                    put(client, f"count/{number}/{done}", "1")
+                except JobrunnerError as error:
+                    unknown.append(error)
+                acked.append(time.monotonic())
+                done += 1
+
+    threads = [threading.Thread(target=count, args=(number,)) for number in range(4)]
+    for thread in threads:
+        thread.start()
+    moved: list[float] = []
+    with new_client(running) as operator:
+        for _ in range(10):
+            enough = len(acked) + 100
+            wait_until(lambda enough=enough: len(acked) > enough, what="a hundred writes")  # type: ignore[misc]
+            moved.append(time.monotonic())
+            operator.transfer()
+        time.sleep(ELECTION_S)
+        stop.set()
+        for thread in threads:
+            thread.join(120)
+        assert not unknown
+        assert len(operator.kv.list("count/")) == len(acked)
+    times = sorted(acked)
+    gaps = [max(b - a for a, b in pairwise(times) if b > at and a < at + ELECTION_S) for at in moved]
+    print(f"longest pause after each transfer: {[round(1000 * gap) for gap in gaps]} ms")
+    assert statistics.median(gaps) < ELECTION_S
+
+
+# --- snapshots -------------------------------------------------------------------------------------------------------
+
+
+def test_a_follower_that_was_away_for_longer_than_the_log_is_kept_catches_up_and_may_lead(running: World) -> None:
+    """It gets a snapshot while the others go on writing, and knows then what they know."""
+    slot = next(daemon.id for daemon in running.cluster.masters if daemon.id != running.leader())
+    with new_client(running) as client:
+        running.cluster.kill_master(slot)
+        for number in range(130):
+            put(client, f"away/{number % 50}", f"{number}")
+        running.cluster.start_missing(wait=False)
+        for number in range(130, 160):
+            put(client, f"away/{number % 50}", f"{number}")
+        running.wait_whole()
+        assert client.transfer(slot) == slot
+        values = {item.key: item.value for item in client.kv.list("away/")}
+        assert values == {f"away/{number % 50}": str(number).encode() for number in range(110, 160)}
+
+
+def test_large_snapshots_disturb_nobodys_leadership(running: World) -> None:
+    """Twelve megabytes, taken again and again and sent to a follower, while heartbeats and writes go on."""
+    with new_client(running) as client:
+        for part in range(20):
+            values = [Put(f"large/{part}/{number}", bytes([97 + number]) * 60_000) for number in range(10)]
+            client.kv.transact([], values)  # type: ignore[arg-type]
+        leader = running.leader()
+        epoch = max(info.epoch for info in running.infos())
+        slot = next(daemon.id for daemon in running.cluster.masters if daemon.id != leader)
+        running.cluster.kill_master(slot)
+        for number in range(120):
+            put(client, "small", str(number))
+        running.cluster.start_missing(wait=False)
+        for number in range(20):
+            put(client, "small", str(number))
+        running.wait_whole()
+        assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
+        for part in range(20):
+            client.kv.transact([], [Delete(f"large/{part}/{number}") for number in range(10)])
+
+
+# --- disks -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_master_with_a_full_disk_ends_and_comes_back(running: World) -> None:
+    """With its own exit status and a line that says so; the others go on, and its log is whole when there is room."""
+    leader = running.leader()
+    daemon = running.cluster.masters[leader]
+    told = running.cluster.directory / f"master-{leader}" / "master.log"
+    faults.fill_disk(daemon, max(16_384, 2 * told.stat().st_size))
+    with new_client(running) as client:
+        for number in range(60):
+            put(client, f"full/{number}", "x" * 8000)
+        assert end_of(daemon.pid, timeout_s=FEW_S) == 6
+        assert any("CRITICAL" in line and "StorageFailed" in line for line in told.read_text().splitlines())
+        running.cluster.start_missing(wait=False)
+        running.wait_whole()
+        assert len(client.kv.list("full/")) == 60
+
+
+def test_a_damaged_follower_refuses_to_start_and_the_others_go_on(running: World) -> None:
+    """It would vote with a memory that is not its own."""
+    with faults.under(running, faults.follower_damaged), new_client(running) as client:
+        put(client, "damaged", "others")
+    running.wait_whole()
+
+
+# --- locks and values ------------------------------------------------------------------------------------------------
+
+BELIEVER = """
+import sys, time
+from jobrunner import Client, LockLost
+with Client(sys.argv[1], token=sys.argv[2]) as client:
+    while True:
+        try:
+            lock = client.lock("believed", ttl=2, delay=0)
+            lock.acquire()
+            break
+        except LockLost:  # On a machine that was busy for the whole ttl.
+            pass
+    while True:
+        now = time.monotonic()
+        print(now, lock.state.value.replace(" ", "-"), lock.token, flush=True)
+        time.sleep(0.002)
+"""
+
+
+def test_a_holder_that_was_stopped_does_not_believe_that_it_holds(running: World, tmp_path: Path) -> None:
+    """Not for an instant after it wakes: whoever waited has the lock by then."""
+    addresses = ",".join(daemon.address for daemon in running.cluster.masters)
+    command = [sys.executable, "-c", BELIEVER, addresses, running.cluster.cluster.token]
+    with open(tmp_path / "lines", "wb") as lines, new_client(running) as client:
+        holder = subprocess.Popen(command, stdout=lines)
+        try:
+            wait_until(lambda: b"held" in (tmp_path / "lines").read_bytes(), what="the holder's grant")
+            holder.send_signal(signal.SIGSTOP)
+            with client.lock("believed", ttl=5, wait=30) as lock:
+                granted_at = time.monotonic()
+                holder.send_signal(signal.SIGCONT)
+                wait_until(lambda: b"lost" in (tmp_path / "lines").read_bytes(), what="the holder's knowledge")
+                lock.check()
+        finally:
+            holder.kill()
+            holder.wait()
+    seen = [line.split() for line in (tmp_path / "lines").read_text().splitlines()[:-1]]
+    after = [state for at, state, _ in seen if float(at) > granted_at]
+    assert after and "held" not in after
+    assert int(seen[0][2]) < lock.token
+
+
+def test_a_grant_whose_answer_was_lost_is_given_once(running: World) -> None:
+    """The new leader answers the repeated request with the same token, and nobody stands in line."""
+    leader = running.leader()
+    with new_client(running) as client, new_client(running, leader, past_proxy=True) as witness:
+        client.lock("warm", ttl=20).acquire()  # Its session serves the next, too.
+        witness.cluster()
+        running.network.cut((leader, OTHERS))
+        lock = client.lock("once", ttl=20)
+        acquiring = threading.Thread(target=lock.acquire)
+        acquiring.start()
+        wait_until(lambda: witness.locks("once").locks, what="the grant")
+        (granted,) = witness.locks("once").locks
+        running.cluster.kill_master(leader)
+        running.network.mend(drop=True)
+        acquiring.join(FEW_S)
+        assert lock.token == granted.holders[0].token
+        (held,) = client.locks("once").locks
+        assert [holder.token for holder in held.holders] == [lock.token]
+        assert not held.waiters
+        assert lock.release()
+
+
+def test_a_watch_that_is_too_late_is_told_so_by_every_leader(running: World) -> None:
+    """Changes that are left out in silence are the worst that a watch can do."""
+    with new_client(running) as client:
+        first = put(client, "watched/0", "x" * 1000)
+        for number in range(1, 40):
+            put(client, f"watched/{number}", "x" * 1000)
+        for _ in range(2):
+            with pytest.raises(Compacted) as caught:
+                next(client.kv.watch("watched/", revision=first))
+            assert caught.value.fields["compacted"] >= first
+            client.transfer()
+        items = client.kv.list("watched/")
+        changes = client.kv.watch("watched/", revision=max(item.modified for item in items) + 1)
+        client.transfer()
+        revision = put(client, "watched/next", "y")
+        change = next(changes)
+        assert (change.key, change.revision) == ("watched/next", revision)
+
+
+def test_a_client_that_gets_no_answer_says_unknown_and_the_outcome_is_one_or_the_other(running: World) -> None:
+    """Never "failed" for what may be carried out later."""
+    settings = {"limits.reach_timeout_ms": 600, "limits.call_timeout_ms": 300}
+    addresses = [daemon.address for daemon in running.cluster.masters]
+    with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
+
+        def is_answered() -> bool:
+            try:
+                return bool(put(client, "perhaps", "before"))
+            except Unavailable:  # Not in so short a time, on a busy machine.
+                return False
+
+        wait_until(is_answered, what="an answer in time")
+        running.network.cut(*((each, OTHERS) for each in range(3)))  # Requests arrive, answers do not.
+        with pytest.raises(Unknown):
+            put(client, "perhaps", "after")
+        running.network.mend()
+        running.wait_whole()
+        item = client.kv.get("perhaps")
+        assert item is not None and item.value in (b"before", b"after")
+
+
+# --- hostile frames --------------------------------------------------------------------------------------------------
+
+
+def test_hostile_frames_end_their_connection_and_nothing_else(running: World, tmp_path: Path) -> None:
+    """A stranger, a program of another version, or a damaged one of ours must stop no master, nor run code."""
+    leader, epoch = running.leader(), max(info.epoch for info in running.infos())
+    daemon, token = running.cluster.masters[leader], running.cluster.cluster.token
+    log = running.cluster.directory / f"master-{leader}" / "master.log"
+    bomb, before, resident = tmp_path / "bomb", len(log.read_text()), resident_bytes(daemon.pid)
+    with new_client(running) as client:
+        put(client, "hostile", "before")
+        for data in hostile.strangers():
+            assert hostile.send_raw(daemon.listen, data)[:12] in (b"", b"HTTP/1.0 400", b"HTTP/1.1 401")
+        assert not said_since(log, before), "whoever has no token can fill the disk"
+        other = running.cluster.masters[(leader + 1) % 3].member
+        limit = running.cluster.cluster.settings().limits.frame_bytes_max
+        frames = hostile.insiders(client.cluster().cluster_id, other, bomb, limit)
+        for each in frames:
+            asyncio.run(hostile.send_frames(daemon.listen, token, each))
+        assert put(client, "hostile", "after")
+    lines = said_since(log, before)
+    assert len([line for line in lines if "WARNING jobrunner.rpc" in line]) == len(frames), lines
+    assert not [line for line in lines if "Traceback" in line or "ERROR" in line], lines
+    assert not bomb.exists()
+    assert resident_bytes(daemon.pid) < resident + 16 * limit
+    running.wait_whole()
+    assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
+
+
+def said_since(log: Path, before: int) -> list[str]:
+    """What a master has logged after so many characters, but for its snapshots, which are due whenever they are."""
+    lines = log.read_text()[before:].splitlines()
+    return [line for line in lines if line and " INFO jobrunner.raft.driver: " not in line]
+
+
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize()

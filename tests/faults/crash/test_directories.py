@@ -1,0 +1,216 @@
+"""What people do to directories and processes: interrupted commands, deleted directories, killed runs."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from jobrunner import Client
+from jobrunner.cluster.directory import ClusterDir, add_worker, free_ports
+from jobrunner.spec.settings_file import dump_toml
+from jobrunner.system import process_alive
+from jobrunner.testing.local import wait_until
+from tests.support.crash_cluster import make_text, read_counts
+from tests.support.crash_jobs import slow_reduce, wordcount
+
+SMALL = ("--masters", "1", "--workers", "1", "--slots", "1")
+
+
+def jobrunner(*words: str | Path, status: int = 0, cwd: Path | None = None) -> str:
+    """What a command prints on stderr; it must end with `status`. New clusters may take two minutes to start."""
+    result = subprocess.run(
+        [sys.executable, "-m", "jobrunner", *map(str, words)],
+        capture_output=True, text=True, timeout=250, check=False, cwd=cwd,
+        env={**os.environ, "JOBRUNNER_CLUSTER__START_TIMEOUT_MS": "120000"},
+    )  # fmt: skip
+    assert result.returncode == status, result
+    return result.stderr
+
+
+def processes_of(directory: Path) -> list[int]:
+    """Pids of those whose command line names the directory."""
+    found = []
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit() and int(entry.name) != os.getpid():
+            try:
+                words = (entry / "cmdline").read_bytes()
+            except OSError:
+                continue
+            if str(directory).encode() in words and process_alive(int(entry.name)):
+                found.append(int(entry.name))
+    return found
+
+
+def wait_for_no_processes(directory: Path) -> None:
+    """A worker's children get their SIGKILL when it exits, so they may outlive `cluster down` for a moment."""
+    wait_until(lambda: not processes_of(directory), timeout_s=30, what="the end of all processes")
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    """Of a cluster; whatever a failed test leaves running there is ended."""
+    yield tmp_path / "cluster"
+    for pid in processes_of(tmp_path):
+        os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
+@pytest.mark.parametrize("daemons", [1, 2])
+def test_an_interrupted_start_leaves_no_daemon_that_nobody_finds(
+    home: Path, number: signal.Signals, daemons: int
+) -> None:
+    """The first daemon ran and was not in cluster.json: `up` found its directory in use, `down` found nothing."""
+    words = [sys.executable, "-m", "jobrunner", "cluster", "up", "--dir", str(home), *SMALL]
+    starting = subprocess.Popen(words, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+    children = Path(f"/proc/{starting.pid}/task/{starting.pid}/children")
+    wait_until(lambda: len(children.read_text().split()) >= daemons, what="the first daemon")
+    starting.send_signal(number)
+    starting.wait(60)
+    assert "accepts jobs" in jobrunner("cluster", "up", "--dir", home, *SMALL)
+    jobrunner("cluster", "down", "--dir", home)
+    wait_for_no_processes(home)
+
+
+def test_a_worker_whose_directory_is_deleted_begins_anew(home: Path) -> None:
+    """It stayed live, and every attempt that it got failed, of every later job."""
+    text = make_text(home.parent / "in", files=2, lines=10)
+    jobrunner("cluster", "up", "--dir", home, *SMALL)
+    shutil.rmtree(home / "worker-0")
+    with Client.from_dir(home) as client:
+        client.submit(wordcount, input=[text.directory], output=home.parent / "out").wait()
+    assert read_counts(home.parent / "out") == text.counts
+    assert "was deleted while it was in use" in (home / "worker-0" / "worker.log").read_text()
+    jobrunner("cluster", "down", "--dir", home)
+    wait_for_no_processes(home)
+
+
+def test_a_master_whose_directory_is_deleted_ends_and_says_so(home: Path) -> None:
+    """It went on voting, with a memory that nobody would find again."""
+    jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "0")
+    cluster = ClusterDir.read(home)
+    shutil.rmtree(home / "master-1")
+    wait_until(lambda: not cluster.master(1).alive, timeout_s=20, what="the end of master 1")
+    assert "was deleted, moved or replaced while it was in use" in (home / "master-1" / "master.log").read_text()
+    assert "masters add --replace 1" in jobrunner("cluster", "up", "--dir", home, status=5)
+    jobrunner("masters", "add", "--replace", "1", "--dir", home)
+    jobrunner("cluster", "down", "--dir", home)
+
+
+def test_nothing_runs_on_after_the_clusters_directory_is_deleted(home: Path) -> None:
+    """`rm -rf .jobrunner` left daemons that no command could find."""
+    jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "2", "--slots", "1")
+    while home.exists():
+        shutil.rmtree(home, ignore_errors=True)  # Daemons still write there.
+    wait_until(lambda: not processes_of(home), timeout_s=20, what="the end of all daemons")
+    assert not home.exists()
+
+
+@pytest.mark.parametrize("held", ["map", "reduce"])
+def test_a_deleted_staging_directory_is_called_that(home: Path, held: str) -> None:
+    """ "The job is over, or this host does not see it", said the job: neither was true."""
+    text, gate = make_text(home.parent / "in", files=1, lines=10), home.parent / "gate"
+    jobrunner("cluster", "up", "--dir", home, *SMALL)
+    with Client.from_dir(home) as client:
+        handle = client.submit(
+            slow_reduce, input=[text.directory], output=home.parent / "new" / "out", params={f"{held}_gate": str(gate)}
+        )
+        wait_until(lambda: any(s.running for s in handle.status().stages if s.name == held), what=f"a {held}")
+        [stage] = (home.parent / "new").glob(".out.jr-*")
+        shutil.rmtree(stage)
+        gate.touch()
+        error = handle.ended(120).error
+    assert error is not None and f"the staging directory {stage} is gone: somebody has deleted it" in error.message
+    jobrunner("cluster", "down", "--dir", home)
+
+
+def test_a_run_whose_directory_is_deleted_says_so_within_seconds(tmp_path: Path) -> None:
+    """It waited a minute for masters that had noticed at once, and some named a worker that "does not start"."""
+    text, temporary = make_text(tmp_path / "in", files=1, lines=10), tmp_path / "tmp"
+    temporary.mkdir()
+    (tmp_path / "waits.py").write_text(
+        "import time\nfrom jobrunner import Job\n\ndef forever(line):\n    print('in map', flush=True)\n"
+        "    time.sleep(600)\n    yield line\n\njob = Job(map=forever)\n"
+    )
+    words = [sys.executable, "-m", "jobrunner", "run", "waits.py", text.directory, "--output", "out"]
+    run = subprocess.Popen(
+        words, cwd=tmp_path, env={**os.environ, "TMPDIR": str(temporary)}, stderr=subprocess.PIPE, text=True
+    )
+    try:
+        wait_until(lambda: any(temporary.glob("*/jobs/*/logs/map/*/*/*")), timeout_s=60, what="the map task")
+        [directory] = temporary.glob("jobrunner-*")
+        shutil.rmtree(directory, ignore_errors=True)  # Its processes write there.
+        _, told = run.communicate(timeout=30)  # Masters are waited for twice as long.
+    finally:
+        run.kill()
+    assert run.returncode == 3
+    assert f"\njobrunner: {directory} was deleted" in f"\n{told}"
+    assert not directory.exists()
+
+
+def test_a_moved_cluster_goes_on_and_a_copy_is_refused(home: Path) -> None:
+    """A moved one did not start. Daemons of a copy wrote to the original: whoever deleted that lost it all."""
+    small = ("--masters", "1", "--workers", "0")
+    jobrunner("cluster", "up", "--dir", home, *small)
+    jobrunner("kv", "put", "k", "v", "--dir", home)
+    copy, moved = home.with_name("copy"), home.with_name("moved")
+    shutil.copytree(home, copy)
+    for stopped in (False, True):
+        for words in (("cluster", "up"), ("cluster", "down"), ("masters", "add"), ("masters", "remove", "0")):
+            assert f"is a copy of the cluster directory {home}" in jobrunner(*words, "--dir", copy, status=2)
+        if not stopped:
+            jobrunner("cluster", "down", "--dir", home)
+    home.rename(moved)
+    jobrunner("cluster", "up", "--dir", moved, *small)
+    jobrunner("kv", "get", "k", "--dir", moved)
+    assert not home.exists()
+    jobrunner("cluster", "down", "--dir", moved)
+
+
+def test_a_cluster_with_a_drained_worker_starts_again(home: Path) -> None:
+    """`up` waited for the worker in vain, then stopped all masters: what they knew was out of reach for good."""
+    jobrunner("cluster", "up", "--dir", home, *SMALL)
+    jobrunner("workers", "drain", "0", "--wait", "60", "--dir", home)
+    jobrunner("cluster", "down", "--dir", home)
+    jobrunner("cluster", "up", "--dir", home, *SMALL)
+    jobrunner("workers", "resume", "0", "--dir", home)
+    jobrunner("cluster", "down", "--dir", home)
+
+
+def test_a_worker_that_does_not_start_is_named_and_the_others_stay(home: Path) -> None:
+    """`up` stopped all that it had started, and did not say which log has the reason."""
+    jobrunner("cluster", "up", "--dir", home, "--masters", "1", "--workers", "0", "--slots", "1")
+    cluster = ClusterDir.read(home)
+    for port in free_ports("127.0.0.1", 3):
+        add_worker(cluster, port=port)
+    _, hanging, ending = cluster.file.workers
+    arguments, hanging.argv[1:3] = hanging.argv[1:3], ["-c", "import time; time.sleep(600)"]
+    ending.argv[1:3] = ["-c", "exit('no such library')"]
+    cluster.write()
+    settings = cluster.settings()
+    soon = replace(settings, cluster=replace(settings.cluster, start_timeout_ms=5_000))
+    (home / "cluster.toml").write_text(dump_toml(soon))
+    told = jobrunner("cluster", "up", "--dir", home, status=3)
+    before = ClusterDir.read(home).file.workers
+    assert f"worker 1 (pid {before[1].pid}) has not joined the cluster (see {home}/worker-1/worker.log)" in told
+    assert "worker 2 ended while starting (status 1): no such library" in told
+    assert f"jobrunner cluster up --dir {home}" in told
+    assert before[0].alive
+
+    os.kill(before[1].pid, signal.SIGKILL)
+    cluster = ClusterDir.read(home)
+    for daemon in cluster.file.workers[1:]:
+        daemon.argv[1:3] = arguments
+    cluster.write()
+    (home / "cluster.toml").write_text(dump_toml(settings))
+    jobrunner("cluster", "up", "--dir", home)
+    after = ClusterDir.read(home)
+    assert after.file.masters[0].pid == cluster.file.masters[0].pid
+    assert [old.pid == new.pid for old, new in zip(before, after.file.workers, strict=True)] == [True, False, False]
+    jobrunner("cluster", "down", "--dir", home)
+    wait_for_no_processes(home)

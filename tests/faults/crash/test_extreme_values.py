@@ -1,0 +1,149 @@
+"""Real masters survive extreme values, and start from a log that has some.
+
+`fixtures/counter-overflow` is the directory of a master of commit d6f242f. All three masters of that cluster ended with
+an OverflowError, because the counter `nanoseconds` of a job added up to more than 64 bits.
+"""
+
+import asyncio
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+
+from jobrunner.cluster.local import cluster_down, masters_of
+from jobrunner.errors import JobrunnerError
+from jobrunner.ids import MemberId
+from jobrunner.master.group.backup import decode_backup, state_of
+from jobrunner.protocol.client import JobState, JobStatus, TransferLeadership
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.raft.core.messages import Entry, EntryKind, Member
+from jobrunner.raft.core.ready import HardState, Save
+from jobrunner.raft.storage.store import Store, init_store
+from jobrunner.testing.local import LocalCluster
+from tests.faults.crash import counting_jobs
+from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
+from tests.faults.fuzz.master import FuzzedMaster
+from tests.faults.fuzz.values import ExtremeValues
+from tests.support.crash_cluster import SETTINGS, cluster_for, committed_entries
+
+OLD_LOG = Path(__file__).parents[2] / "data" / "counter-overflow"
+OLD_SUM = 12 * 1_798_200_000_000_000_000
+
+
+def install_old_log(cluster: LocalCluster) -> None:
+    """Give the old commands, byte for byte, to the masters of a stopped cluster, whose ports are different."""
+    old = [entry for entry in committed_entries(OLD_LOG) if entry.kind == EntryKind.DATA]
+    entries = tuple(Entry(index, one.term, one.kind, one.data) for index, one in enumerate(old, 2))
+    members = tuple(Member(MemberId(one.member), one.id, one.address) for one in cluster.masters)
+    for one in members:
+        path = str(cluster.directory / f"master-{one.slot}")
+        shutil.rmtree(path)
+        init_store(path, cluster_id=cluster.cluster.cluster_id, member=one.id, slot=one.slot, members=members)
+        store = Store.open(path, RaftSettings())
+        store.write(Save(HardState(entries[-1].term, None, entries[-1].index), entries))
+        store.sync()
+        store.close()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """A cluster that began with the old log, and takes snapshots and compares hashes often."""
+    settings = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
+    with cluster_for(tmp_path_factory.mktemp("extreme"), settings, workers=1) as cluster:
+        cluster_down(cluster.directory)
+        install_old_log(cluster)
+        cluster.reopen()
+        yield cluster
+
+
+def count(cluster: LocalCluster, directory: Path, *files: list[int]) -> JobStatus:
+    """Run a job with one task for each list of amounts."""
+    (directory / "in").mkdir(parents=True)
+    for number, amounts in enumerate(files):
+        (directory / "in" / f"{number}.txt").write_text("".join(f"{amount}\n" for amount in amounts))
+    handle = cluster.client.submit(counting_jobs.job, input=directory / "in", output=directory / "out")
+    return handle.ended(120, tidy=True)
+
+
+def assert_no_master_failed(cluster: LocalCluster) -> None:
+    answering = {one.address for one in cluster.status().masters if one.role != "down"}
+    assert answering == {one.address for one in cluster.masters}
+    for log in cluster.directory.glob("master-*/master.log"):
+        assert "Traceback" not in log.read_text()
+
+
+def test_masters_start_from_a_log_with_an_overflowing_counter(cluster: LocalCluster) -> None:
+    old = cluster.client.job("j-01maqbfq4h5hrm82ekyrg4915j")
+    assert old.counters()["nanoseconds"] == OLD_SUM
+    assert_no_master_failed(cluster)
+
+
+@pytest.mark.parametrize("amount", [2**64 - 1, -(2**63)])
+def test_counter_sum_beyond_64_bits_is_exact(cluster: LocalCluster, tmp_path: Path, amount: int) -> None:
+    status = count(cluster, tmp_path, [amount], [amount], [1])
+    assert status.state == JobState.COMMITTED, status
+    assert status.counters["nanoseconds"] == 2 * amount + 1
+    assert json.loads((tmp_path / "out" / "_SUCCESS").read_text())["counters"]["nanoseconds"] == 2 * amount + 1
+    assert_no_master_failed(cluster)
+
+
+def test_counter_beyond_64_bits_in_one_task_fails_the_job_by_name(cluster: LocalCluster, tmp_path: Path) -> None:
+    status = count(cluster, tmp_path, [2**63, 2**63])
+    assert status.state == JobState.FAILED and status.error is not None
+    assert "counter 'nanoseconds'" in status.error.message
+    assert status.stages[0].attempts["started"] == 1
+
+
+@pytest.mark.parametrize("chars", [900_000, 2_000_000], ids=["beyond an entry", "beyond a frame"])
+def test_report_that_is_too_large_fails_its_job(cluster: LocalCluster, tmp_path: Path, chars: int) -> None:
+    (tmp_path / "in.txt").write_text(f"{chars}\n")
+    handle = cluster.client.submit(counting_jobs.wide_table, input=tmp_path / "in.txt", output=tmp_path / "out")
+    status = handle.ended(120, tidy=True)
+    assert status.error is not None and "column names" in status.error.message
+
+
+async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
+    """Send the fuzzer's requests, with live values from backups of the real state. Return how many were answered."""
+    rng, mirror, answered = Random(1), FuzzedMaster(), 0
+    peers, values = HonestPeers(mirror, rng), ExtremeValues(rng, lambda: live_values(mirror.state))
+    masters = masters_of(cluster.cluster)
+
+    async def send(message: msgspec.Struct) -> bool:
+        try:
+            await masters.call(message, deadline_s=0.3, timeout_s=0.3)
+        except (JobrunnerError, UnicodeEncodeError):
+            return False
+        return True
+
+    try:
+        for number in range(rounds):
+            backup = await asyncio.to_thread(cluster.client.backup)
+            mirror.state = state_of(decode_backup(backup, "backup"), "backup")
+            messages = [peers.next() for _ in range(4)] + [values.mutate(peers.next()) for _ in range(12)]
+            messages += [values.draw(kind) for kind in REQUESTS[number % 2 :: 2] if kind is not TransferLeadership]
+            answered += sum(await asyncio.gather(*map(send, messages)))
+    finally:
+        await masters.close()
+    return answered
+
+
+def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path) -> None:
+    assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
+    for job in cluster.client.jobs():
+        cluster.client.job(job.id).kill()
+    for one in cluster.status().workers:  # A fuzzed request may have drained the real worker.
+        if one.state == "draining":
+            cluster.client.drain_worker(one.id, on=False)
+    assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
+    assert_no_master_failed(cluster)
+
+
+def test_exact_sum_survives_a_restart_from_snapshots(cluster: LocalCluster) -> None:
+    assert_no_master_failed(cluster)
+    cluster_down(cluster.directory)
+    cluster.reopen()
+    test_masters_start_from_a_log_with_an_overflowing_counter(cluster)

@@ -1,0 +1,73 @@
+"""Real masters in a network of which only some links are cut. The simulator plays many more such networks."""
+
+from pathlib import Path
+
+from jobrunner import Client
+from jobrunner.cluster.directory import add_master_entry
+from jobrunner.cluster.local import start_daemons
+from jobrunner.cluster.members import add_master
+from jobrunner.testing.local import wait_until
+from tests.faults.linearizability.world import World, world
+
+# A busy machine takes its time, and the worker's session must outlast the election.
+SETTINGS = {"session.ttl_ms": 30_000, "raft.snapshot_entries": 10_000}
+
+
+def test_the_only_master_that_reaches_a_majority_gets_what_it_lacks_and_leads(tmp_path: Path) -> None:
+    """Nobody else can win, and nobody votes for a master without the last entries: all would wait for an engineer."""
+    with world(tmp_path, seed="links", masters=5, workers=1, settings=SETTINGS) as running:
+        leader = running.leader()
+        hub, *leaves = [slot for slot in range(5) if slot != leader]
+        addresses = [daemon.address for daemon in running.cluster.masters]
+        with Client(addresses, token=running.cluster.cluster.token) as client:
+            session = [worker.id for worker in client.cluster().workers]
+            running.network.cut((leader, hub), (hub, leader))
+            for number in range(100):
+                client.kv.put("x", str(number))
+            alone = [leader, *leaves]
+            running.network.cut(*((one, other) for one in alone for other in alone if one != other))
+            client.kv.put("y", "after")
+            assert running.leader() == hub
+            item = client.kv.get("x")
+            assert item is not None and item.value == b"99"
+            assert [worker.id for worker in client.cluster().workers] == session
+            running.network.mend()
+            running.wait_whole()
+
+
+def add_behind_proxy(running: World, slot: int) -> None:
+    cluster = running.cluster.cluster
+    daemon = add_master_entry(cluster, slot)
+    daemon.listen = daemon.address
+    daemon.address = running.network.listen(slot, daemon.bound)
+    running.network.know(daemon.member, slot)
+    cluster.write()
+    add_master(cluster.path, slot, reach_s=60, say=print)
+
+
+def test_hub_that_missed_the_addition_of_its_peers_leads(tmp_path: Path) -> None:
+    """The hub's log has neither the names nor the addresses of the two masters that it reaches."""
+    settings = {**SETTINGS, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}
+    with world(tmp_path, seed="links", masters=3, workers=0, settings=settings) as running:
+        cluster = running.cluster
+        hub, *old = sorted(range(3), key=lambda slot: slot == running.leader())
+        running.wait_whole()
+        new = (3, 4)
+        running.network.cut(*(flow for other in (*old, *new) for flow in ((hub, other), (other, hub))))
+        for slot in new:
+            add_behind_proxy(running, slot)
+        with Client([daemon.address for daemon in cluster.masters], token=cluster.cluster.token) as client:
+            for number in range(50):  # The hub will need a snapshot.
+                client.kv.put("x", str(number))
+            for slot in (hub, *old):  # With the hub dead, nothing that the proxy has held back reaches it.
+                cluster.kill_master(slot)
+            running.network.mend(drop=True)
+            running.network.cut(new, new[::-1])
+            directory = cluster.cluster
+            start_daemons(directory, [("master", directory.master(hub))])
+            wait_until(
+                lambda: any(info.id == hub and info.role == "leader" for info in running.infos()), what="the hub"
+            )
+            client.kv.put("y", "after")
+            item = client.kv.get("x")
+            assert item is not None and item.value == b"49"

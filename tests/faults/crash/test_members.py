@@ -1,0 +1,275 @@
+"""What an operator does with masters, on real processes: replace, remove, back up, restore, recover, while jobs run."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from jobrunner.api.handle import JobHandle
+from jobrunner.commit.reader import verify_output
+from jobrunner.errors import MemberRefused
+from jobrunner.protocol.client import JobState, MasterInfo
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.support.crash_cluster import SETTINGS, Text, check_alone, check_output, cluster_for, make_text, read_counts
+from tests.support.crash_faults import make_ready
+from tests.support.crash_jobs import slow_reduce
+
+
+@dataclass(frozen=True)
+class Field:
+    """What the cases share."""
+
+    cluster: LocalCluster
+    text: Text
+    root: Path
+
+    def submit(self) -> tuple[JobHandle, Path]:
+        """A job whose reduces end after the file returned is there; returns when one of them runs."""
+        directory = self.root / f"case-{len(list(self.root.iterdir()))}"
+        directory.mkdir()
+        gate = directory / "gate"
+        handle = self.cluster.client.submit(
+            slow_reduce, input=[self.text.directory], output=directory / "out", reducers=4,
+            params={"reduce_gate": str(gate)},
+        )  # fmt: skip
+        wait_until(lambda: any(s.running for s in handle.status().stages if s.name == "reduce"), what="a reduce")
+        return handle, gate
+
+    def check(self, handle: JobHandle, gate: Path) -> None:
+        gate.touch()
+        check_output(self.cluster, handle.ended(120, tidy=True), self.text)
+
+    def follower(self) -> MasterInfo:
+        info = self.cluster.status()
+        return next(master for master in info.masters if master.role == "follower")
+
+    def roles(self) -> list[str]:
+        return sorted(master.role for master in self.cluster.status().masters)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+    root = tmp_path_factory.mktemp("members")
+    text = make_text(root / "in", files=6, lines=40)
+    with cluster_for(root) as cluster:
+        yield Field(cluster, text, root)
+
+
+@pytest.fixture
+def field(shared: Field) -> Field:
+    make_ready(shared.cluster)
+    assert len(shared.cluster.masters) == 3
+    return shared
+
+
+def jobrunner(directory: Path, *words: str, status: int = 0) -> str:
+    """What a command prints on both streams; it must end with `status`."""
+    result = subprocess.run(
+        [sys.executable, "-m", "jobrunner", *words, "--dir", str(directory)],
+        capture_output=True, text=True, timeout=150, check=False,
+    )  # fmt: skip
+    assert result.returncode == status, (words, result)
+    assert "Traceback" not in result.stderr, result.stderr
+    return result.stdout + result.stderr
+
+
+def test_a_lost_leader_is_replaced_while_a_job_runs(field: Field) -> None:
+    """Its disk is gone with it. The new one counts: the group stands the loss of another of the first."""
+    cluster = field.cluster
+    handle, gate = field.submit()
+    lost = cluster.kill_leader()
+    shutil.rmtree(cluster.directory / f"master-{lost}")
+    text = jobrunner(cluster.directory, "cluster", "up", status=5)
+    assert f"masters add --replace {lost}" in text
+    assert "is removed" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
+    assert field.roles() == ["follower", "follower", "leader"]
+    other = next(master.id for master in cluster.status().masters if master.id != lost)
+    cluster.kill_master(other)
+    field.check(handle, gate)
+    assert "nothing to replace" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
+
+
+def test_a_damaged_log_is_refused_and_its_master_replaced(field: Field) -> None:
+    """Exit 5 with file and offset; the others go on; the operator is told what to do, and that works."""
+    cluster, slot = field.cluster, field.follower().id
+    handle, gate = field.submit()
+    cluster.kill_master(slot)
+    segment = cluster.directory / f"master-{slot}" / "00000001.log"
+    data = bytearray(segment.read_bytes())
+    data[len(data.rstrip(b"\0")) // 2] ^= 0xFF  # Of the records: behind them is room.
+    segment.write_bytes(data)
+    text = jobrunner(cluster.directory, "cluster", "up", status=5)
+    assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {slot}" in text
+    assert field.roles() == ["down", "follower", "leader"]
+    jobrunner(cluster.directory, "masters", "add", "--replace", str(slot))
+    field.check(handle, gate)
+    assert field.roles() == ["follower", "follower", "leader"]
+
+
+def test_a_removed_master_that_wakes_up_disturbs_nobody(field: Field) -> None:
+    """It slept through its removal, and thinks that it is one of three."""
+    cluster, info = field.cluster, field.follower()
+    daemon = cluster.cluster.master(info.id)
+    pids = cluster.pause(daemon)
+    cluster.client.remove_master(info.member)
+    cluster.client.remove_master(info.member)  # Asked again: a reply may be lost.
+    handle, gate = field.submit()
+    epoch = cluster.status().epoch
+    cluster.resume(pids)
+    wait_until(lambda: not daemon.alive, what="the end of the removed master")
+    field.check(handle, gate)
+    assert cluster.status().epoch == epoch
+    log = (cluster.directory / f"master-{info.id}" / "master.log").read_text()
+    assert "was removed from the group" in log
+    jobrunner(cluster.directory, "masters", "remove", str(info.id))  # What is left of it: entry and directory.
+    assert not (cluster.directory / f"master-{info.id}").exists()
+    jobrunner(cluster.directory, "masters", "add", "--slot", str(info.id))
+    assert field.roles() == ["follower", "follower", "leader"]
+
+
+def test_the_leader_is_removed_and_another_master_added(field: Field) -> None:
+    """Another leads before the reply; clients and workers follow the group to an address they were never given."""
+    cluster = field.cluster
+    handle, gate = field.submit()
+    lost = cluster.leader()
+    jobrunner(cluster.directory, "masters", "remove", str(lost.id))
+    assert lost.member not in {master.member for master in cluster.status().masters}
+    jobrunner(cluster.directory, "masters", "add")
+    jobrunner(cluster.directory, "masters", "add", "--slot", str(cluster.masters[-1].id))  # Again: it is done.
+    assert field.roles() == ["follower", "follower", "leader"]
+    field.check(handle, gate)
+    assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
+
+
+def test_the_last_masters_that_make_a_quorum_are_not_removed(field: Field) -> None:
+    """A change that cannot be agreed on would end the group, and nothing could mend it."""
+    cluster, info = field.cluster, field.follower()
+    dead = next(m for m in cluster.status().masters if m.role == "follower" and m.id != info.id)
+    cluster.kill_master(dead.id)
+    with pytest.raises(MemberRefused):
+        cluster.client.remove_master(info.member)
+    assert cluster.client.jobs() is not None
+
+
+def test_a_supervised_master_takes_the_place_of_a_lost_one_by_itself(tmp_path: Path) -> None:
+    """Nobody is awake at night: the supervisor starts `master --join` anew, with an empty disk, and that is all."""
+    settings = {**SETTINGS, "raft.replace_after_ms": 1000}
+    with cluster_of(tmp_path, settings, workers=0) as cluster:
+        lost = next(m for m in cluster.status().masters if m.role == "follower")
+        cluster.kill_master(lost.id)
+        shutil.rmtree(cluster.directory / f"master-{lost.id}")
+        words = ["master", "--config", str(cluster.directory / "cluster.toml"), "--id", str(lost.id), "--join"]
+        with open(cluster.directory / "joined.log", "wb") as log:
+            process = subprocess.Popen([sys.executable, "-m", "jobrunner", *words], stdout=log, stderr=log)
+        try:
+
+            def replaced() -> bool:
+                masters = cluster.status().masters
+                return sorted(m.role for m in masters) == ["follower", "follower", "leader"]
+
+            wait_until(replaced, what="the replacement")
+            assert lost.member not in {m.member for m in cluster.status().masters}
+            assert process.pid in {m.pid for m in cluster.status().masters}
+        finally:
+            process.terminate()
+            process.wait(60)
+
+
+def test_a_backup_becomes_another_cluster_with_jobs_locks_values_and_higher_tokens(tmp_path: Path) -> None:
+    """The whole point of a backup. The job that ran goes on; whoever held a lock must not be believed any more."""
+    text = make_text(tmp_path / "in", files=4, lines=40)
+    gate, file = tmp_path / "gate", tmp_path / "state.backup"
+    with cluster_of(tmp_path, SETTINGS) as cluster:
+        held = cluster.client.lock("orders", ttl=60)
+        held.acquire()
+        token = held.token
+        cluster.client.kv.put("rate", b"7")
+        handle = cluster.client.submit(
+            slow_reduce, input=[text.directory], output=tmp_path / "o" / "out", reducers=2,
+            params={"reduce_gate": str(gate)},
+        )  # fmt: skip
+        wait_until(lambda: any(s.done for s in handle.status().stages), what="a map")
+        jobrunner(cluster.directory, "masters", "backup", str(file))
+        assert (file.stat().st_mode & 0o777) == 0o600
+        kill_all(cluster)
+    new = tmp_path / "new"
+    jobrunner(new, "masters", "restore", str(file))
+    jobrunner(new, "masters", "restore", str(file), status=2)
+    with cluster_of(tmp_path, SETTINGS, directory=new) as restored:
+        found = restored.client.kv.get("rate")
+        assert found is not None and found.value == b"7"
+        with restored.client.lock("orders", wait=30) as lock:
+            assert lock.token > token + (1 << 40)
+        gate.touch()
+        status = restored.client.job(handle.id).ended(120, tidy=True)
+        check_counts(status.state, Path(status.output), text)
+
+
+def test_a_group_goes_on_from_one_of_three_masters(tmp_path: Path) -> None:
+    """Two disks are lost for good. What the third knows is kept, what may be lost is said, and nobody can come back."""
+    text = make_text(tmp_path / "in", files=4, lines=40)
+    gate = tmp_path / "gate"
+    with cluster_of(tmp_path, SETTINGS) as cluster:
+        handle = cluster.client.submit(
+            slow_reduce, input=[text.directory], output=tmp_path / "o" / "out", reducers=2,
+            params={"reduce_gate": str(gate)},
+        )  # fmt: skip
+        wait_until(lambda: any(s.running for s in handle.status().stages if s.name == "reduce"), what="a reduce")
+        with cluster.client.lock("orders") as lock:
+            token = lock.token
+        jobrunner(cluster.directory, "masters", "recover", "--yes", status=2)
+        kill_all(cluster)
+        last = cluster.masters[2]
+        for slot in (0, 1):
+            shutil.rmtree(cluster.directory / f"master-{slot}")
+        said = jobrunner(cluster.directory, "masters", "recover", status=2)
+        assert "1 of 3 masters" in said and "lost" in said and "nothing was changed" in said
+        assert cluster.masters[2] == last
+        jobrunner(cluster.directory, "masters", "recover", "--yes")
+        cluster.reopen()
+        assert sorted(master.role for master in cluster.status().masters) == ["follower", "follower", "leader"]
+        with cluster.client.lock("orders", wait=30) as lock:
+            assert lock.token > token + (1 << 40)
+        gate.touch()
+        status = cluster.client.job(handle.id).ended(120, tidy=True)
+        check_counts(status.state, Path(status.output), text)
+        maps = next(stage for stage in status.stages if stage.name == "map")
+        assert maps.attempts["started"] == maps.tasks, "map output on the workers' disks was not taken again"
+
+
+# --- what the last ones use ------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def cluster_of(
+    tmp_path: Path, settings: dict[str, int], *, workers: int = 1, directory: Path | None = None
+) -> Iterator[LocalCluster]:
+    """A cluster of this test's own, whose logs are printed when it fails."""
+    with LocalCluster(workers=workers, settings=settings, directory=directory or tmp_path / "cluster") as cluster:
+        try:
+            yield cluster
+        except BaseException:
+            print(cluster.logs())
+            raise
+
+
+def kill_all(cluster: LocalCluster) -> None:
+    """The machine loses power."""
+    for daemon in [*cluster.masters, *cluster.workers]:
+        os.kill(daemon.pid, signal.SIGKILL)
+    wait_until(lambda: not any(daemon.alive for daemon in [*cluster.masters, *cluster.workers]), what="their end")
+
+
+def check_counts(state: JobState, output: Path, text: Text) -> None:
+    assert state == JobState.COMMITTED
+    assert read_counts(output) == text.counts
+    report = verify_output(str(output))
+    assert report.ok, report.problems
+    check_alone(output)

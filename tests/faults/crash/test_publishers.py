@@ -1,0 +1,61 @@
+"""A publication of many files that takes long gets a second attempt: two publishers work on one output."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, entries, make_text
+from tests.support.crash_faults import Faults, end_stopped, process_state
+from tests.support.crash_jobs import wordcount
+
+FILES = 40
+# On a busy machine no worker may seem lost, and slow reduces must not use up the job's second attempts.
+PATIENT = SETTINGS | {"session.ttl_ms": 120_000, "attempt.speculation_percent": 100}
+
+
+@pytest.fixture(scope="module")
+def faults(tmp_path_factory: pytest.TempPathFactory) -> Faults:
+    return Faults(tmp_path_factory.mktemp("publishers") / "faults")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, faults: Faults) -> Iterator[LocalCluster]:
+    root = tmp_path_factory.mktemp("publishers")
+    with cluster_for(root, PATIENT, masters=1, workers=2, slots=1, env=faults.env) as running:
+        yield running
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "woken"),
+    [
+        ("commit.move.one", "commit.move.all", ["first"]),
+        ("commit.move.one", "commit.move.all", ["second"]),
+        ("commit.record.after", "commit.move.one", ["first", "second"]),
+        ("commit.move.one", "commit.publish.after", ["first"]),
+    ],
+    ids=["the first wins", "the second wins", "both move files", "the first finds the output published"],
+)
+def test_a_slow_publication_gets_a_second_attempt_and_leaves_one_output(
+    cluster: LocalCluster, faults: Faults, tmp_path: Path, first: str, second: str, woken: list[str]
+) -> None:
+    """One slow machine would hold the job, or a publisher would miss the files that the other one has moved.
+
+    Each publisher pauses at a failpoint while its worker lives. So only speculation can bring the second one.
+    """
+    text, points = make_text(tmp_path / "in", files=2, lines=100), {"first": first, "second": second}
+    faults.clear()
+    for point in points.values():
+        faults.arm(point, "pause")
+    handle = cluster.client.submit(wordcount, input=text.directory, output=tmp_path / "out", reducers=FILES)
+    pids = {name: faults.wait_paused(point) for name, point in points.items()}
+    assert [sum(f"{handle.id}/publish/" in one for one in w.running) for w in cluster.status().workers] == [1, 1]
+    end_stopped([pids[name] for name in woken])
+    status = handle.ended(120, tidy=True)
+    wait_until(lambda: all(process_state(pid) != "T" for pid in pids.values()), what="the end of the slower publisher")
+    wait_until(lambda: not entries(tmp_path, "*.jr-*"), what="the clean-up after a late second set-up")
+    check_output(cluster, status, text)
+    assert len(entries(tmp_path / "out", "part-*")) == FILES
+    events = handle.story().events
+    assert [one.what for one in events if one.stage == "publish"] == ["assigned", "assigned", "superseded", "done"]

@@ -1,0 +1,68 @@
+"""Silent connections to every daemon, more than it has file descriptors: the cluster goes on, and lets its own in."""
+
+import contextlib
+import resource
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+from jobrunner import Client, Job
+from jobrunner.testing.local import LocalCluster
+from tests.support.crash_cluster import cluster_for
+
+FEW = 256
+STRANGERS = 300  # To each daemon: more than it has descriptors.
+HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # Half of one.
+
+
+def descriptors(line: str) -> Iterator[tuple[str, int]]:
+    yield "soft", resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+limits = Job(map=descriptors)
+
+
+@contextlib.contextmanager
+def few_descriptors() -> Iterator[None]:
+    """For what is started meanwhile; it may have more if it asks."""
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (FEW, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@contextlib.contextmanager
+def silent_strangers(cluster: LocalCluster) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for daemon in [*cluster.masters, *cluster.workers]:
+            host, _, port = daemon.address.rpartition(":")
+            for number in range(STRANGERS):
+                stranger = stack.enter_context(socket.create_connection((host, int(port)), timeout=30))
+                if number % 2:
+                    stranger.sendall(HEAD)
+        yield
+
+
+def test_silent_connections_keep_nobody_out_and_cost_no_master(tmp_path: Path) -> None:
+    """They were never closed. Nobody else got in, and a master that needed a new file ended: "too many open files"."""
+    settings = {"raft.segment_bytes_max": 4096, "raft.snapshot_bytes": 16_384, "limits.reach_timeout_ms": 20_000}
+    (tmp_path / "in.txt").write_text("line\n")
+    with few_descriptors():
+        cluster = cluster_for(tmp_path, settings=settings, masters=3, workers=1, slots=1)
+        running = cluster.__enter__()
+    with contextlib.ExitStack() as stack:
+        stack.push(cluster)
+        daemons = [*running.masters, *running.workers]
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        assert [resource.prlimit(each.pid, resource.RLIMIT_NOFILE)[0] for each in daemons] == [most] * 4
+        for each in daemons:
+            resource.prlimit(each.pid, resource.RLIMIT_NOFILE, (FEW, most))
+        stack.enter_context(silent_strangers(running))
+        with Client.from_dir(running.directory, settings=settings) as newcomer:
+            for number in range(100):  # Each needs a new segment, and some a snapshot.
+                newcomer.kv.put(f"key-{number % 7}", bytes(4096))
+            newcomer.submit(limits, input=[tmp_path / "in.txt"], output=tmp_path / "out").wait()
+        assert (tmp_path / "out" / "part-00000.txt").read_text() == f"soft\t{FEW}\n", "user code has another limit"
+        assert all(each.alive for each in daemons)

@@ -1,0 +1,155 @@
+"""A leader without Raft, sockets or a clock, for the fuzzer: real requests, state machine, controller and views."""
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from jobrunner import big_integers
+from jobrunner.errors import JobrunnerError, Refused
+from jobrunner.ids import Epoch, SessionId
+from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.group.corruption_check import START, encode_part
+from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
+from jobrunner.master.scheduling.fair_share import sharing_rules
+from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.server import MasterServer, pass_failpoints
+from jobrunner.master.state.commands import LEVEL, AnyCommand, CommandEntry, decode_entry, encode_entry
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views import jobs
+from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.cluster import MasterList
+from jobrunner.protocol.messages import message_decoder
+from jobrunner.protocol.worker import Instruct
+from jobrunner.rpc.channel import Channel
+from jobrunner.spec.settings import LimitsSection, Settings, SharingSection
+
+SETTINGS = Settings(limits=LimitsSection(tasks_max=1_000, jobs_kept_max=3), sharing=SharingSection(preempt_ms=500))
+FRAME_BYTES = SETTINGS.limits.frame_bytes_max
+
+
+def state_hash(state: MasterState) -> bytes:
+    return encode_part(state, START, 1 << 40)[0]
+
+
+def through_wire(message: msgspec.Struct, *, to_master: bool) -> Any:
+    """Return a message as its receiver gets it. Raises SpecError if it does not fit a frame."""
+    Channel(frame_bytes_max=FRAME_BYTES, queue_bytes_max=FRAME_BYTES, calls_max=1).push(message)
+    return message_decoder(strict=to_master).decode(big_integers.encode(message))
+
+
+class _WorkerConnections:
+    """Stands for the connection to each worker, and keeps the instructions."""
+
+    def __init__(self) -> None:
+        self.pushed: list[Instruct] = []
+
+    def get(self, directory: str) -> "_WorkerConnections":
+        return self
+
+    def push(self, instruct: Instruct) -> None:
+        self.pushed.append(through_wire(instruct, to_master=False))
+
+
+class FuzzedMaster:
+    """`replica` applies the same entries as `state`, and is replaced by a snapshot of it at each `check_replica`."""
+
+    def __init__(self, level: int = LEVEL) -> None:
+        self.settings, self._level = SETTINGS, level
+        self.state, self.replica = MasterState(), MasterState()
+        self.seconds, self.index, self.epoch = 0.0, 0, 0
+        self.applied: set[type] = set()
+        self.requests = Requests(self)  # type: ignore[arg-type]
+        self.membership = SimpleNamespace(answer=self._group)
+        self._workers = _WorkerConnections()
+        self._proposals: list[Proposal] = []
+        self.elect()
+
+    def elect(self) -> None:
+        """Let a new leader begin."""
+        self.epoch += 1
+        limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, sharing=sharing_rules(SETTINGS), gap_s=60)
+        self.controller = Controller(Epoch(self.epoch), self.seconds, limits)
+        self.controller.level = self._level
+
+    def apply(self, command: AnyCommand) -> object:
+        """Apply a command on both masters. Return its result or its refusal."""
+        data = encode_entry(CommandEntry(self.state.level, self.wall_ms(), Epoch(self.epoch), command))
+        if len(data) > self.settings.raft.bulk_bytes_max:
+            return Refused("the proposal is too large")
+        result = apply_entry(self.state, decode_entry(data))
+        assert repr(apply_entry(self.replica, decode_entry(data))) == repr(result)
+        if not isinstance(result, JobrunnerError):
+            pass_failpoints(command, result, self.state)
+        self.index += 1
+        self.applied.add(type(command))
+        self.requests.applied()
+        return result
+
+    def tick(self) -> list[Instruct]:
+        """Run a tick, and apply what it proposes. Return the instructions that it has sent."""
+        self._proposals, instructs = self.controller.tick(self.state, self.seconds)
+        self._workers.pushed = []
+        for instruct in instructs:
+            MasterServer._instruct(self, self.controller, instruct)  # type: ignore[arg-type]
+        self._settle(self._proposals)
+        return self._workers.pushed
+
+    def _propose_for(self, controller: Controller, proposal: Proposal) -> None:
+        self._proposals.append(proposal)
+
+    def _settle(self, proposals: Sequence[Proposal]) -> None:
+        for proposal in proposals:
+            self.apply(proposal.command)
+            self.controller.settled(proposal.key)
+
+    def check_replica(self) -> None:
+        """Check that both masters have the same snapshot and hash, and that the snapshot restores the state."""
+        snapshot, hashed = encode_state(self.state), state_hash(self.state)
+        assert encode_state(self.replica) == snapshot, "the replicas differ"
+        self.replica = decode_state(snapshot)
+        assert encode_state(self.replica) == snapshot, "the snapshot does not restore the state"
+        assert state_hash(self.replica) == hashed, "the restored state has another hash"
+
+    # --- what Requests needs of a master -----------------------------------------------------------------------------
+
+    def now(self) -> float:
+        return self.seconds
+
+    def wall_ms(self) -> int:
+        return 1_800_000_000_000 + int(self.seconds * 1000)
+
+    def leading(self) -> Controller:
+        return self.controller
+
+    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
+        result = self.apply(command)
+        self._settle(then)
+        if isinstance(result, JobrunnerError):
+            raise result
+        return result
+
+    async def barrier(self) -> None:
+        pass
+
+    def wake(self) -> None:
+        pass
+
+    async def transfer(self, slot: int) -> int:
+        raise Refused(f"there is no master {slot} that votes")
+
+    async def _group(self, message: object) -> MasterList:
+        return MasterList(0, [])
+
+    async def member_info(self) -> MemberInfo:
+        return MemberInfo(MasterInfo(0, "m", "127.0.0.1:1", 1, "leader", self.epoch, self.index, self.index))
+
+    def suspects(self) -> set[SessionId]:
+        return set()
+
+    async def cluster_info(self) -> ClusterInfo:
+        avoided = self.controller.health.reasons(self.seconds)
+        workers = jobs.worker_infos(self.state, set(), avoided, self.controller.loads)
+        return ClusterInfo("c", 0, self.epoch, [(await self.member_info()).info], workers, {})

@@ -1,0 +1,50 @@
+"""The fixture `deploy`, which starts clusters on separate hosts: see deployment.py."""
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.faults.hosts.deployment import Deployment
+from tests.faults.hosts.namespaces import NoNamespaces, user_namespace
+
+
+class Deployer(ExitStack):
+    """Starts clusters, and stops them on exit. The report of a failed test includes `logs`."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self._directory = directory
+        self._clusters: list[Deployment] = []
+
+    def __call__(self, **options: Any) -> Deployment:
+        try:
+            user_namespace()
+        except NoNamespaces as error:
+            if os.environ.get("CI") == "true" and os.geteuid() == 0:
+                raise
+            pytest.skip(str(error))
+        cluster = Deployment(self._directory / f"hosts-{len(self._clusters)}")
+        self._clusters.append(cluster)
+        self.callback(cluster.close)
+        cluster.start(**options)
+        return cluster
+
+    def logs(self) -> str:
+        return "".join(cluster.logs() for cluster in self._clusters)
+
+
+@pytest.fixture
+def deploy(tmp_path: Path) -> Iterator[Deployer]:
+    with Deployer(tmp_path) as deployer:
+        yield deployer
+
+
+@pytest.fixture(scope="module")
+def deploy_for_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployer]:
+    """For a cluster that the tests of a file share."""
+    with Deployer(tmp_path_factory.mktemp("hosts")) as deployer:
+        yield deployer

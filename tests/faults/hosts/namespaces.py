@@ -1,0 +1,215 @@
+"""Hosts on one machine, each in its own network, mount, UTS and PID namespaces. Nothing here knows jobrunner.
+
+    test --> switch: user and network namespaces, with a bridge
+               |-- a: eth0 10.77.0.1, its own /etc, /opt, /mnt, /tmp and /usr/local/bin, a firewall
+               '-- b: eth0 10.77.0.2 ...
+
+All other paths are those of the machine. The first process of each namespace reads a pipe from the test, so the
+kernel removes all processes, mounts and links when the test ends, even by SIGKILL.
+"""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import uuid
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+SHARED = "/mnt/shared"  # Where hosts mount the shared directory. On a host without the mount it is an empty directory.
+PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+COMMAND_TIMEOUT_S = 200
+
+_PRIVATE = ("usr/local/bin", "etc", "mnt", "opt", "tmp")
+_MACHINE = "/opt/.machine"  # Where a host finds the machine's /etc, and the shared directory before it is mounted.
+_OWN_IN_ETC = ("hosts", "hostname", "machine-id", "resolv.conf", "passwd", "group", "systemd", "jobrunner")
+_INIT = "exec env --ignore-signal=CHLD cat"  # If SIGCHLD is ignored, the kernel reaps the orphans.
+_USER = ["--user", "--map-root-user"]
+_PROBE = "ip link add name probe type bridge && nft add table inet probe && mount -t tmpfs probe /mnt"
+
+
+class NoNamespaces(Exception):
+    """This machine cannot run hosts."""
+
+
+@cache
+def user_namespace() -> bool:
+    """Return whether hosts run in a user namespace. Root needs none. Raises NoNamespaces if neither way works."""
+    missing = [name for name in ("unshare", "nsenter", "ip", "nft") if not shutil.which(name, path=PATH)]
+    if missing:
+        raise NoNamespaces(f"{', '.join(missing)} not found: install util-linux, iproute2 and nftables")
+    for options in (_USER, []):
+        argv = ["unshare", *options, "--net", "--uts", "--pid", "--fork", "--mount-proc", "sh", "-c", _PROBE]
+        probe = subprocess.run(argv, env={"PATH": PATH}, capture_output=True, text=True, check=False)
+        if probe.returncode == 0:
+            return bool(options)
+    raise NoNamespaces(f"cannot create namespaces with a bridge and a firewall: {probe.stderr.strip()}")
+
+
+def _enter(pid: int, *kinds: str) -> list[str]:
+    user = ["--user", "--preserve-credentials"] if user_namespace() else []
+    return ["nsenter", "--target", str(pid), *user, *kinds]
+
+
+def _start_init(argv: list[str], setup: str) -> "subprocess.Popen[bytes]":
+    """Create namespaces with `argv`, and run `setup` in them. They last until the process's stdin is closed."""
+    pipe = subprocess.PIPE
+    script = f"{setup}\necho ready\n{_INIT}"
+    init = subprocess.Popen(
+        [*argv, "sh", "-ec", script], stdin=pipe, stdout=pipe, stderr=pipe, env={"PATH": PATH}, start_new_session=True
+    )
+    assert init.stdout is not None
+    assert init.stdout.readline() == b"ready\n", init.communicate()[1].decode()
+    return init
+
+
+class Switch:
+    """The network that joins the hosts, and the directory `shared` that they can mount."""
+
+    def __init__(self, directory: Path, names: Sequence[str]) -> None:
+        self.directory = directory
+        self.shared = directory / "shared"
+        self.shared.mkdir(parents=True)
+        self.addresses = {name: f"10.77.0.{number}" for number, name in enumerate(names, 1)}
+        argv = ["unshare", *(_USER if user_namespace() else []), "--net"]
+        self._init = _start_init(argv, "ip link add name switch up type bridge")
+        self.enter = _enter(self._init.pid, "--net")
+
+    def run(self, script: str) -> None:
+        subprocess.run([*self.enter, "sh", "-ec", script], env={"PATH": PATH}, check=True)
+
+    def close(self) -> None:
+        self._init.communicate()
+
+
+class Host:
+    """A host. Its disk survives `power_off`, and so does the choice whether it mounts the shared directory."""
+
+    def __init__(self, switch: Switch, name: str, *, mounted: bool = True) -> None:
+        self.name, self.address, self.mounted = name, switch.addresses[name], mounted
+        self.disk = switch.directory / name  # The host's /etc/x is `disk / "etc/x"` for the test.
+        self._switch = switch
+        self._init: subprocess.Popen[bytes] | None = None
+        self._install()
+
+    @property
+    def is_up(self) -> bool:
+        return self._init is not None
+
+    # --- commands ---
+
+    def popen(self, argv: Sequence[str], *, env: Mapping[str, str] = {}, **options: object) -> "subprocess.Popen[str]":
+        """Start a program on this host, in /tmp/home. `options` are those of Popen."""
+        assert self._init is not None, f"{self.name} is off"
+        pid = self._init.pid
+        enter = _enter(pid, "--net", "--mount", "--uts", f"--pid=/proc/{pid}/ns/pid_for_children")
+        environ = {"PATH": PATH, "HOME": "/tmp/home", "USER": "root", "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT), **env}
+        return subprocess.Popen([*enter, "env", "--chdir=/tmp/home", *argv], env=environ, text=True, **options)
+
+    def run(
+        self, command: str | Sequence[str], *, env: Mapping[str, str] = {}, check: bool = True
+    ) -> "subprocess.CompletedProcess[str]":
+        """Run a shell script or an argument list on this host, and capture its output."""
+        argv = ["bash", "-euo", "pipefail", "-c", command] if isinstance(command, str) else command
+        pipe = subprocess.PIPE
+        process = self.popen(argv, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe)
+        stdout, stderr = process.communicate(timeout=COMMAND_TIMEOUT_S)
+        assert not (check and process.returncode), f"{self.name}: {command}: {process.returncode}\n{stdout}{stderr}"
+        return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
+
+    # --- faults ---
+
+    def mount(self) -> None:
+        """Mount the shared directory, also for the processes that already run."""
+        self.run(f"mount --bind {_MACHINE}/shared {SHARED}")
+        self.mounted = True
+
+    def unmount(self) -> None:
+        """Lose the shared directory. Open files stay usable, and an empty directory remains."""
+        self.run(f"umount --lazy {SHARED}")
+        self.mounted = False
+
+    def block(self, match: str, *, sources: Sequence["Host"] = (), drop: bool = False) -> None:
+        """Reject or silently drop the incoming TCP packets of other hosts that match an nftables expression.
+
+        This also breaks open connections. `sources`: only the packets of these hosts.
+        """
+        source = f"ip saddr {{ {', '.join(host.address for host in sources)} }}" if sources else ""
+        verdict = "drop" if drop else "reject with tcp reset"
+        self.run(["nft", f"add rule inet firewall faults iifname eth0 meta l4proto tcp {source} {match} {verdict}"])
+
+    def unblock(self) -> None:
+        self.run("nft flush chain inet firewall faults")
+
+    def power_off(self) -> None:
+        """Kill all processes. The link goes first, so that other hosts get no reset and notice only silence."""
+        if self._init is not None:
+            self._switch.run(f"ip link delete dev to-{self.name}")
+            self._init.communicate()
+            self._init = None
+
+    def power_on(self) -> None:
+        assert self._init is None, f"{self.name} is on"
+        unshare = ["unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        self._init = _start_init([*self._switch.enter, *unshare], self._boot_script())
+        mac = f"02:00:00:00:00:{int(self.address.rpartition('.')[2]):02x}"  # Constant, for the others' ARP caches.
+        self._switch.run(
+            f"ip link add name to-{self.name} up master switch type veth "
+            f"peer name eth0 address {mac} netns {self._init.pid}"
+        )
+        self.run(f"ip address add {self.address}/24 dev eth0; ip link set dev eth0 up")
+
+    # --- the disk ---
+
+    def _install(self) -> None:
+        for name in (*_PRIVATE, "tmp/home", "etc/systemd/system", SHARED, f"{_MACHINE}/etc", f"{_MACHINE}/shared"):
+            (self.disk / name.lstrip("/")).mkdir(parents=True, exist_ok=True)
+        etc = self.disk / "etc"
+        for entry in Path("/etc").iterdir():
+            if entry.name not in _OWN_IN_ETC:
+                (etc / entry.name).symlink_to(entry.readlink() if entry.is_symlink() else f"{_MACHINE}{entry}")
+        for entry in Path("/usr/local/bin").glob("python*"):  # The base of the tests' virtual environment may be here.
+            shutil.copy(entry, self.disk / "usr/local/bin", follow_symlinks=False)
+        # As on Debian, a host's own name resolves to a loopback address.
+        addresses = {"localhost": "127.0.0.1", **self._switch.addresses, self.name: "127.0.1.1"}
+        (etc / "hosts").write_text("".join(f"{address} {name}\n" for name, address in addresses.items()))
+        (etc / "hostname").write_text(f"{self.name}\n")
+        (etc / "machine-id").write_text(f"{uuid.uuid4().hex}\n")
+        (etc / "resolv.conf").write_text("")
+        (etc / "passwd").write_text("root:x:0:0::/tmp/home:/bin/sh\n")
+        (etc / "group").write_text("root:x:0:\n")
+
+    def _boot_script(self) -> str:
+        (self.disk / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        lines = [
+            f"cd {shlex.quote(str(self.disk))}",
+            f"hostname {self.name}",
+            "mount --bind boot_id /proc/sys/kernel/random/boot_id",
+            "mount -t tmpfs shm /dev/shm",
+            f"mount --rbind /etc .{_MACHINE}/etc",
+            f"mount --bind ../shared .{_MACHINE}/shared",
+        ]
+        for path in map(shlex.quote, _hidden_code()):
+            lines.append(f"mkdir -p .{path}; mount --rbind {path} .{path}")
+        # Relative paths, because the disk itself may be below /tmp.
+        lines += [f"mount --no-canonicalize --rbind {name} /{name}" for name in _PRIVATE]
+        if self.mounted:
+            lines.append(f"mount --bind {_MACHINE}/shared {SHARED}")
+        lines += [
+            "ip link set dev lo up",
+            # The first rule turns connection tracking on, so that later rules know who opened a connection.
+            "nft 'add table inet firewall; add chain inet firewall faults; "
+            "add chain inet firewall input { type filter hook input priority 0; }; "
+            "add rule inet firewall input ct state invalid counter; add rule inet firewall input jump faults'",
+        ]
+        return "\n".join(lines)
+
+
+def _hidden_code() -> list[str]:
+    """Return the directories of Python, its packages and this project that a host's private directories would hide."""
+    paths = {Path(path) for path in (ROOT, sys.prefix, sys.base_prefix, *sys.path) if os.path.isabs(path)}
+    hidden = {path for path in paths if path.is_dir() and any(Path("/", name) in path.parents for name in _PRIVATE)}
+    return sorted(str(path) for path in hidden if not hidden.intersection(path.parents))

@@ -1,0 +1,262 @@
+"""What may befall a cluster: each fault strikes, lasts, and is over. Drawn from a seed, every kind in turn.
+
+A fault is a generator: up to its `yield` it strikes, after it the damage is made good.
+"""
+
+import random
+import resource
+import shutil
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from jobrunner.cluster.directory import Daemon
+from jobrunner.errors import JobrunnerError
+from jobrunner.testing.local import wait_until
+from tests.faults.linearizability.client import LOCK_TTL_S
+from tests.faults.linearizability.proxy import OTHERS
+from tests.faults.linearizability.world import World, end_of
+
+Fault = Callable[[World, random.Random], Iterator[None]]
+
+
+def _follower(world: World, chance: random.Random) -> int:
+    return chance.choice([daemon.id for daemon in world.cluster.masters if daemon.id != world.leader()])
+
+
+def everybody_but(slot: int) -> list[int]:
+    return [*({0, 1, 2} - {slot}), OTHERS]
+
+
+# --- processes -------------------------------------------------------------------------------------------------------
+
+
+def _killed(world: World, slot: int) -> Iterator[None]:
+    world.cluster.kill_master(slot)
+    yield
+    world.cluster.start_missing(wait=False)
+
+
+def leader_killed(world: World, chance: random.Random) -> Iterator[None]:
+    return _killed(world, world.leader())
+
+
+def follower_killed(world: World, chance: random.Random) -> Iterator[None]:
+    return _killed(world, _follower(world, chance))
+
+
+def _stopped(world: World, slot: int) -> Iterator[None]:
+    pids = world.cluster.pause(world.cluster.masters[slot])
+    yield
+    world.cluster.resume(pids)
+
+
+def leader_stopped(world: World, chance: random.Random) -> Iterator[None]:
+    return _stopped(world, world.leader())
+
+
+def follower_stopped(world: World, chance: random.Random) -> Iterator[None]:
+    return _stopped(world, _follower(world, chance))
+
+
+def leader_killed_while_another_is_stopped(world: World, chance: random.Random) -> Iterator[None]:
+    """No quorum for a while; what the stopped one has is needed."""
+    follower = _follower(world, chance)
+    pids = world.cluster.pause(world.cluster.masters[follower])
+    leader = world.leader()
+    world.cluster.kill_master(leader)
+    yield
+    world.cluster.resume(pids)
+    world.cluster.start_missing(wait=False)
+
+
+def worker_killed(world: World, chance: random.Random) -> Iterator[None]:
+    world.cluster.kill_worker(0)
+    yield
+    world.cluster.start_missing(wait=False)
+
+
+# --- the network -----------------------------------------------------------------------------------------------------
+
+
+def leader_isolated(world: World, chance: random.Random) -> Iterator[None]:
+    """From everybody, both ways."""
+    leader = world.leader()
+    world.network.cut(*((leader, each) for each in everybody_but(leader)))
+    world.network.cut(*((each, leader) for each in everybody_but(leader)))
+    yield
+    world.network.mend(drop=chance.random() < 0.5)
+
+
+def leader_cut_from_masters(world: World, chance: random.Random) -> Iterator[None]:
+    """Clients still reach the deposed leader, and may not be told what it remembers."""
+    leader = world.leader()
+    for each in {0, 1, 2} - {leader}:
+        world.network.cut((leader, each), (each, leader))
+    yield
+    world.network.mend(drop=chance.random() < 0.5)
+
+
+def leader_deaf(world: World, chance: random.Random) -> Iterator[None]:
+    """It is heard, and hears nobody."""
+    leader = world.leader()
+    world.network.cut(*((each, leader) for each in everybody_but(leader)))
+    yield
+    world.network.mend(drop=chance.random() < 0.5)
+
+
+def leader_mute(world: World, chance: random.Random) -> Iterator[None]:
+    """It hears everybody, and is not heard: what it is asked, it may carry out, and cannot say so."""
+    leader = world.leader()
+    world.network.cut(*((leader, each) for each in everybody_but(leader)))
+    yield
+    world.network.mend(drop=chance.random() < 0.5)
+
+
+def one_link_cut(world: World, chance: random.Random) -> Iterator[None]:
+    """Two masters reach each other only through the third, which passes nothing on. Sometimes one still hears."""
+    one, other = chance.sample([0, 1, 2], 2)
+    world.network.cut((one, other), *([(other, one)] if chance.random() < 0.7 else []))
+    yield
+    world.network.mend(drop=chance.random() < 0.5)
+
+
+def clients_cut_from_leader(world: World, chance: random.Random) -> Iterator[None]:
+    leader = world.leader()
+    world.network.cut((OTHERS, leader), (leader, OTHERS))
+    yield
+    world.network.mend()
+
+
+# --- disks -----------------------------------------------------------------------------------------------------------
+
+
+def leader_disk_full(world: World, chance: random.Random) -> Iterator[None]:
+    """No file of the leader may grow past what its log is about to reach: it ends, with status 6."""
+    daemon = world.cluster.masters[world.leader()]
+    size = _written(_newest_log(world.cluster.directory / f"master-{daemon.id}").read_bytes())
+    fill_disk(daemon, min(size + 4096, 60_000))  # Less than a segment.
+    status = end_of(daemon.pid, timeout_s=60)
+    assert status == 6, f"a master whose log cannot be written ended with {status}"
+    yield
+    world.cluster.start_missing(wait=False)
+
+
+def fill_disk(daemon: Daemon, limit: int) -> None:
+    """No file of this process may grow past `limit` bytes: what a write then meets is what a full disk answers."""
+    resource.prlimit(daemon.pid, resource.RLIMIT_FSIZE, (limit, limit))
+
+
+def follower_damaged(world: World, chance: random.Random) -> Iterator[None]:
+    """A bit of its log is flipped while it is down: it refuses to start, with status 5, and the others go on."""
+    slot = _follower(world, chance)
+    world.cluster.kill_master(slot)
+    path = _largest_log(world.cluster.directory / f"master-{slot}")
+    good = path.read_bytes()
+    place = _written(good) // 2
+    path.write_bytes(good[:place] + bytes([good[place] ^ 0x10]) + good[place + 1 :])
+    world.cluster.start_missing(wait=False)
+    status = end_of(world.cluster.masters[slot].pid, timeout_s=60)
+    assert status == 5, f"a master with a damaged log ended with {status}"
+    assert world.leader() != slot
+    yield
+    path.write_bytes(good)
+    world.cluster.start_missing(wait=False)
+
+
+def follower_disk_lost(world: World, chance: random.Random) -> Iterator[None]:
+    """It comes back with an empty disk, by the command line that made its directory: as a new member."""
+    slot = _follower(world, chance)
+    world.cluster.kill_master(slot)
+    shutil.rmtree(world.cluster.directory / f"master-{slot}")
+    yield
+    world.replace_disk(slot)
+
+
+def _written(log: bytes) -> int:
+    """Without the zeros that a running master, or a killed one, has behind its last record."""
+    return len(log.rstrip(b"\0"))
+
+
+def _newest_log(directory: Path) -> Path:
+    return max((path for path in directory.glob("*.log") if path.stem.isdigit()), key=lambda path: int(path.stem))
+
+
+def _largest_log(directory: Path) -> Path:
+    return max((path for path in directory.glob("*.log") if path.stem.isdigit()), key=lambda path: path.stat().st_size)
+
+
+# --- operators and clients -------------------------------------------------------------------------------------------
+
+
+def leadership_transferred(world: World, chance: random.Random) -> Iterator[None]:
+    """Several times, under load."""
+    for _ in range(3):
+        try:
+            world.cluster.client.transfer()
+        except JobrunnerError:
+            pass  # Refused while it is under way.
+        time.sleep(0.1)
+    yield
+
+
+def client_stopped(world: World, chance: random.Random) -> Iterator[None]:
+    """For longer than its leases: awake, it must not believe that it holds what it held."""
+    process = world.clients[chance.choice(sorted(world.clients))]
+    process.send_signal(signal.SIGSTOP)
+    time.sleep(LOCK_TTL_S + 0.5)
+    yield
+    process.send_signal(signal.SIGCONT)
+
+
+def client_killed(world: World, chance: random.Random) -> Iterator[None]:
+    world.kill_client(chance.choice(sorted(world.clients)))
+    yield
+    world.start_client()
+
+
+FAULTS: list[Fault] = [
+    leader_killed, follower_killed, leader_stopped, follower_stopped, leader_killed_while_another_is_stopped,
+    worker_killed, leader_isolated, leader_cut_from_masters, leader_deaf, leader_mute, one_link_cut,
+    clients_cut_from_leader, leader_disk_full, follower_damaged, follower_disk_lost, leadership_transferred,
+    client_stopped, client_killed,
+]  # fmt: skip
+
+
+@contextmanager
+def under(world: World, fault: Fault) -> Iterator[None]:
+    """While one fault lasts; the damage is made good however the body ends."""
+    course = fault(world, random.Random(1))
+    next(course)
+    try:
+        yield
+    finally:
+        assert not list(course)
+
+
+def strike(world: World, fault: Fault, chance: random.Random, *, hold_s: float) -> None:
+    """One fault from start to end, and until the masters are whole again."""
+    course = fault(world, chance)
+    next(course)
+    time.sleep(hold_s)
+    for _ in course:
+        raise AssertionError("a fault yields once")
+    wait_until(lambda: len(world.infos()) == len(world.cluster.masters), what="all masters")
+
+
+def chaos(world: World, chance: random.Random, *, until: float) -> Counter[str]:
+    """Faults in a random order, each kind once before any comes again, until that time; how often each struck."""
+    struck: Counter[str] = Counter()
+    deck: list[Fault] = []
+    while time.monotonic() < until or deck:
+        if not deck:
+            deck = chance.sample(FAULTS, len(FAULTS))
+        fault = deck.pop()
+        print(f"{time.monotonic():.3f} {fault.__name__}")
+        strike(world, fault, chance, hold_s=chance.uniform(0.3, 2.0))
+        struck[fault.__name__] += 1
+        time.sleep(chance.uniform(0, 0.7))
+    return struck

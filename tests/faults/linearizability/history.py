@@ -1,0 +1,119 @@
+"""What client processes did, as they write it down and as the checker reads it.
+
+One JSON line when a call begins, one when its answer is here; a call without an answer stays open for ever. Lines are
+appended by single writes, so that a process may be killed at any moment. Times are of CLOCK_MONOTONIC, which is one
+for all processes of a machine.
+"""
+
+import itertools
+import json
+import os
+import time
+from collections.abc import Callable, Hashable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from tests.faults.linearizability.checker import OPEN, Operation
+
+T = TypeVar("T")
+
+KEYS, LOCKS, WINNERS, JOBS = "key", "lock", "winner", "job"  # Families: each has a model of its own.
+LINES = "line"  # Who stands in line for a lock.
+
+
+class Recorder:
+    """Of one process; safe to use from several threads."""
+
+    def __init__(self, path: Path, process: str) -> None:
+        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        self._process = process
+        self._numbers = itertools.count()
+
+    def call(
+        self, family: str, key: str, kind: str, given: Any, work: Callable[[], T], *, no_effect: tuple[type, ...] = ()
+    ) -> T:
+        """Do `work`, recorded. Whatever it raises leaves the outcome open, except for errors that say: no effect."""
+        number = next(self._numbers)
+        self._write(id=number, family=family, key=key, kind=kind, input=given, call=time.monotonic())
+        try:
+            output = work()
+        except no_effect:
+            self._write(id=number, dropped=True)
+            raise
+        self._write(id=number, output=output, returned=time.monotonic())
+        return output
+
+    def seen(self, family: str, key: str, kind: str, output: Any, started: float) -> None:
+        """A part of what an earlier call, begun at `started`, has just answered."""
+        number = next(self._numbers)
+        self._write(id=number, family=family, key=key, kind=kind, input=None, call=started)
+        self._write(id=number, output=output, returned=time.monotonic())
+
+    def holds(self, key: str, token: int, since: float) -> None:
+        """At some moment after `since` this process was told that it holds the lock."""
+        self._write(held=token, key=key, since=since)
+
+    def _write(self, **fields: Any) -> None:
+        os.write(self._fd, json.dumps({"process": self._process, **fields}).encode() + b"\n")
+
+
+class History:
+    """All that was recorded in a directory, by family."""
+
+    def __init__(self, directory: Path) -> None:
+        self.operations: dict[str, list[Operation]] = {family: [] for family in (KEYS, LOCKS, WINNERS, JOBS, LINES)}
+        self.held: dict[tuple[str, int], list[float]] = {}  # By lock and token: when its holder knew that it held.
+        for path in sorted(directory.glob("*.jsonl")):
+            self._read(path)
+        self._end_holds()
+
+    def _read(self, path: Path) -> None:
+        calls: dict[int, dict[str, Any]] = {}
+        for text in path.read_bytes().split(b"\n")[:-1]:
+            line = json.loads(text)
+            if "held" in line:
+                self.held.setdefault((line["key"], line["held"]), []).append(line["since"])
+            elif "call" in line:
+                calls[line["id"]] = line
+            elif "dropped" in line:
+                del calls[line["id"]]
+            else:
+                calls[line["id"]].update(line)
+        for line in calls.values():
+            self._add(line)
+
+    def _add(self, line: dict[str, Any]) -> None:
+        operation = Operation(
+            line["process"], line["key"], line["kind"], _value(line["input"]), _value(line.get("output")),
+            line["call"], line.get("returned", OPEN),
+        )  # fmt: skip
+        reads_only = operation.kind in ("get", "seen", "status")
+        if operation.is_open and (reads_only or operation.kind == "acquire"):
+            return  # It told nothing and changed nothing; or it got a token that nobody has seen, and lost it again.
+        self.operations[line["family"]].append(operation)
+
+    def _end_holds(self) -> None:
+        """A grant that was not given back for certain may end at any time after its holder last knew of it."""
+        locks = self.operations[LOCKS]
+        released = {each.input for each in locks if each.kind == "release" and each.output is True}
+        ends = []
+        for grant in [each for each in locks if each.kind == "acquire" and each.output not in released]:
+            assert isinstance(grant.output, int)
+            known = max([grant.call, *self.held.get((grant.key, grant.output), [])])
+            ends.append(Operation(grant.process, grant.key, "expire", grant.output, None, known, OPEN))
+        self.operations[LOCKS] = [each for each in locks if each.kind == "acquire" or each.output is True] + ends
+
+    def beliefs(self) -> dict[str, list[tuple[float, float, int, bool]]]:
+        """By lock: from and to when a holder knew that it held, its token, and whether it shares; by time."""
+        found: dict[str, list[tuple[float, float, int, bool]]] = {}
+        for grant in self.operations[LOCKS]:
+            if grant.kind == "acquire":
+                assert isinstance(grant.output, int)
+                end = max(self.held.get((grant.key, grant.output), [grant.returned]))
+                if end > grant.returned:
+                    found.setdefault(grant.key, []).append((grant.returned, end, grant.output, grant.input == "shared"))
+        return {key: sorted(intervals) for key, intervals in found.items()}
+
+
+def _value(value: Any) -> Hashable:
+    return tuple(value) if isinstance(value, list) else value

@@ -1,0 +1,134 @@
+"""The network between masters, and between them and all others: TCP through this process, cut at will.
+
+Every master is reached at a port of the proxy. Who dialled is read from the handshake, so that each direction between
+any two can be cut alone: then nothing passes, nobody is told, and what was sent comes later.
+"""
+
+import asyncio
+from collections.abc import Mapping
+
+import msgspec
+
+from jobrunner.rpc.channel import Hello
+from tests.support.loop_thread import LoopThread
+
+OTHERS = -1  # Clients and workers, as a source.
+
+Flow = tuple[int, int]  # From whom to whom: slots of masters, or OTHERS.
+
+
+class Network:
+    """`members`: the slot of every master, by its uuid."""
+
+    def __init__(self, members: dict[str, int]) -> None:
+        self.cut_flows: set[Flow] = set()
+        self._members = members
+        self._loop = LoopThread("proxy")
+        self._mended = asyncio.Event()  # Replaced whenever something is mended.
+        self._links: set[_Link] = set()
+
+    def listen(self, slot: int, target: tuple[str, int]) -> str:
+        """The address at which master `slot`, which binds `target`, is reached from now on."""
+        return self._loop.run(self._listen(slot, target))
+
+    def know(self, member: str, slot: int) -> None:
+        """Master `slot` is another member from now on."""
+        self._members[member] = slot
+
+    def cut(self, *flows: Flow) -> None:
+        self._loop.call(lambda: self.cut_flows.update(flows))
+
+    def mend(self, *, drop: bool = False) -> None:
+        """Everything passes again. `drop`: connections that were cut are lost, as after a long time they would be."""
+
+        def mend() -> None:
+            for link in list(self._links):
+                if drop and {link.there, link.back} & self.cut_flows:
+                    link.abort()
+            self.cut_flows.clear()
+            self._mended.set()
+            self._mended = asyncio.Event()
+
+        self._loop.call(mend)
+
+    def close(self) -> None:
+        self._loop.close()
+
+    async def _listen(self, slot: int, target: tuple[str, int]) -> str:
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            try:
+                there_reader, there_writer = await asyncio.open_connection(*target)
+            except OSError:
+                writer.transport.abort()
+                return
+            link = _Link(slot, writer, there_writer)
+            self._links.add(link)
+            await asyncio.gather(
+                self._pump(link, reader, there_writer, is_back=False),
+                self._pump(link, there_reader, writer, is_back=True),
+            )
+            self._links.discard(link)
+
+        server = await asyncio.start_server(serve, target[0], 0)
+        host, port = server.sockets[0].getsockname()[:2]
+        return f"{host}:{port}"
+
+    async def _pump(
+        self, link: "_Link", reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_back: bool
+    ) -> None:
+        try:
+            while data := await reader.read(65_536):
+                if not is_back:
+                    link.learn(data, self._members)
+                await self._pass(link, is_back)
+                writer.write(data)
+                await writer.drain()
+        except OSError:
+            pass
+        finally:
+            await self._pass(link, is_back)  # The end of a connection is a message like any other.
+            writer.close()
+
+    async def _pass(self, link: "_Link", is_back: bool) -> None:
+        while (link.back if is_back else link.there) in self.cut_flows:
+            await self._mended.wait()
+
+
+class _Link:
+    """One connection to master `slot`. Until it is known who dialled, everything passes."""
+
+    def __init__(self, slot: int, *writers: asyncio.StreamWriter) -> None:
+        self.source: int | None = None
+        self._slot = slot
+        self._writers = writers
+        self._start = bytearray()
+
+    @property
+    def there(self) -> Flow | None:
+        return (self.source, self._slot) if self.source is not None else None
+
+    @property
+    def back(self) -> Flow | None:
+        return (self._slot, self.source) if self.source is not None else None
+
+    def abort(self) -> None:
+        for writer in self._writers:
+            writer.transport.abort()
+
+    def learn(self, data: bytes, members: Mapping[str, int]) -> None:
+        """Who dialled, from the request's head and the first WebSocket message, which is masked."""
+        if self.source is not None:
+            return
+        self._start += data
+        head, _, rest = self._start.partition(b"\r\n\r\n")
+        if b"upgrade: websocket" not in head.lower():
+            self.source = OTHERS
+            return
+        long = len(rest) > 1 and rest[1] & 0x7F == 126
+        size = int.from_bytes(rest[2:4], "big") if long else rest[1] & 0x7F if len(rest) > 1 else 0
+        begin = 4 if long else 2
+        if size == 0 or len(rest) < begin + 4 + size:
+            return
+        mask, masked = rest[begin : begin + 4], rest[begin + 4 : begin + 4 + size]
+        hello = msgspec.msgpack.decode(bytes(byte ^ mask[n % 4] for n, byte in enumerate(masked)), type=Hello)
+        self.source = members.get(hello.identity, OTHERS)

@@ -1,0 +1,48 @@
+"""One minute of everything at once: real masters, workers and clients under faults that are drawn from a seed.
+
+    JOBRUNNER_SEED=7 JOBRUNNER_CHAOS_SECONDS=3600 pytest tests/faults/linearizability/test_chaos.py -s
+
+What clients were told is held against the models; what a watch was told, against what was written; and jobs that run
+meanwhile end right.
+"""
+
+import os
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.faults.linearizability.background import Jobs, Watch
+from tests.faults.linearizability.faults import FAULTS, chaos
+from tests.faults.linearizability.world import world
+from tests.support.crash_cluster import make_text
+
+SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "60"))
+SEED = os.environ.get("JOBRUNNER_SEED") or str(random.SystemRandom().randrange(1_000_000))
+
+
+@pytest.mark.timeout(SECONDS * 2 + 240)
+def test_a_minute_of_chaos_breaks_no_promise(tmp_path: Path) -> None:
+    """All that the faults' own tests prove one by one, together, as in life."""
+    again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest {Path(__file__).name}"
+    print(f"to repeat: {again}")
+    text = make_text(tmp_path / "in", files=8, lines=60, slow=2)
+    with world(tmp_path, seed=SEED) as running:
+        for _ in range(3):
+            running.start_client()
+        watch, jobs = Watch(running.cluster.directory), Jobs(running.cluster.directory, text, tmp_path)
+        watch.start()
+        jobs.start()
+        struck = chaos(running, random.Random(SEED), until=time.monotonic() + SECONDS)
+        running.wait_whole()
+        done = jobs.end()
+        running.stop_clients()
+        kinds = running.check()
+        watch.end(running.history)
+    print(f"faults {dict(struck)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
+    assert set(struck) == {fault.__name__ for fault in FAULTS}
+    for kind in ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line"):
+        assert kinds[kind] > 5, f"hardly any {kind} was answered: {kinds}"
+    assert running.waited > 5, "hardly anybody was seen in line"
+    assert done >= 1

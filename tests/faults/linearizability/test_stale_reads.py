@@ -1,0 +1,124 @@
+"""A leader that was replaced, and cannot know it, is asked by a client that knows nobody else.
+
+It was cut off from its peers and stopped meanwhile, so nothing tells it of its successor when it wakes. For the few
+beats in which it still takes itself for the leader only the read barrier keeps it from answering with what was.
+"""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jobrunner import Client, JobrunnerError
+from jobrunner.protocol.locks import Keys, ReadKeys
+from jobrunner.protocol.messages import message_decoder
+from jobrunner.rpc.connection import Connection
+from jobrunner.rpc.dialing import connect
+from jobrunner.spec.settings import Settings
+from tests.faults.linearizability.checker import NotLinearizable, Operation, check
+from tests.faults.linearizability.models import KeyModel
+from tests.faults.linearizability.world import World, world
+from tests.support.loop_thread import LoopThread
+
+# With this file there is no barrier: the bug that is planted into the masters.
+WITHOUT_BARRIER = """
+import os
+from jobrunner.master.service.server import MasterServer
+right = MasterServer.barrier
+async def barrier(self):
+    if os.path.exists({path!r}):
+        self.leading()
+    else:
+        await right(self)
+MasterServer.barrier = barrier
+"""
+SETTINGS = {"raft.election_ms": 300, "raft.heartbeat_ms": 30}
+KEY = "x"
+CALL_S = 60.0
+
+
+class Near:
+    """A caller with one connection, to one master: it is told of others, and does not go there."""
+
+    def __init__(self, running: World, slot: int) -> None:
+        self._loop = LoopThread("near")
+        address, token = running.cluster.masters[slot].listen, running.cluster.cluster.token
+        self._connection: Connection = self._loop.run(
+            connect(
+                address, cluster_id="", cluster_token=token, role="client", decode=message_decoder().decode,
+                settings=Settings(), timeout_s=CALL_S,
+            )
+        )  # fmt: skip
+
+    def ask(self, times: int) -> "list[Any]":
+        """So many reads at once; each a future of an Operation, or of None if it was refused."""
+        return [self._loop.spawn(self._read(f"near {number}")) for number in range(times)]
+
+    async def _read(self, process: str) -> Operation | None:
+        called = time.monotonic()
+        try:
+            answer = await self._connection.call(ReadKeys(KEY, exact=True), timeout_s=CALL_S)
+        except JobrunnerError:
+            return None
+        assert isinstance(answer, Keys)
+        found = [(item.value.decode(), item.modified) for item in answer.items]
+        return Operation(process, KEY, "get", None, found[0] if found else None, called, time.monotonic())
+
+    def close(self) -> None:
+        self._loop.run(self._connection.close())
+        self._loop.close()
+
+
+@contextmanager
+def near(running: World, slot: int) -> Iterator[Near]:
+    made = Near(running, slot)
+    try:
+        yield made
+    finally:
+        made.close()
+
+
+def put(client: Client, value: str) -> Operation:
+    called = time.monotonic()
+    item = client.kv.put(KEY, value)
+    assert item is not None
+    return Operation("far", KEY, "put", value, item.modified, called, time.monotonic())
+
+
+def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Operation]:
+    """The leader is replaced unheard, wakes, and finds questions in its socket. What it and others answered."""
+    leader = running.leader()
+    others = [slot for slot in range(3) if slot != leader]
+    addresses = [daemon.address for daemon in running.cluster.masters]
+    with Client(addresses, token=running.cluster.cluster.token) as far, near(running, leader) as caller:
+        operations = [put(far, values[0]), *(future.result(CALL_S) for future in caller.ask(1))]
+        running.network.cut(*((leader, each) for each in others), *((each, leader) for each in others))
+        pids = running.cluster.pause(running.cluster.masters[leader])
+        try:
+            operations.append(put(far, values[1]))
+            asked = caller.ask(20)
+            time.sleep(0.1)  # They are on their way, and stay in its socket.
+        finally:
+            running.cluster.resume(pids)
+        operations += [future.result(CALL_S) for future in asked]
+        running.network.mend(drop=True)
+    running.wait_whole()
+    return [each for each in operations if each is not None]
+
+
+def test_a_leader_that_was_replaced_unheard_answers_no_read_with_what_was(tmp_path: Path) -> None:
+    """And without the barrier it does, and the checker says so: else this test could not fail."""
+    planted = tmp_path / "no-barrier"
+    program = WITHOUT_BARRIER.format(path=str(planted))
+    with world(tmp_path, seed="stale", workers=0, settings=SETTINGS, program=program) as running:
+        right = replace_while_stopped(running, ("a", "b"))
+        assert any(each.kind == "get" for each in right)
+        check(KeyModel(), right)
+        planted.touch()
+        wrong = replace_while_stopped(running, ("c", "d"))
+    with pytest.raises(NotLinearizable) as caught:
+        check(KeyModel(), [*right, *wrong])
+    assert [each.output for each in caught.value.operations if each.kind == "get"][-1][0] == "c"

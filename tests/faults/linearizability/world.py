@@ -1,0 +1,244 @@
+"""A cluster of real processes whose network can be cut, and clients that record what they do to it."""
+
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.api.prepare import resolve_settings
+from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
+from jobrunner.protocol.client import MasterInfo
+from jobrunner.system import process_started
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.faults.linearizability.checker import Operation, check
+from tests.faults.linearizability.client import STOP
+from tests.faults.linearizability.history import JOBS, KEYS, LINES, LOCKS, WINNERS, History
+from tests.faults.linearizability.models import JobModel, KeyModel, LockModel, WinnerModel
+from tests.faults.linearizability.proxy import Network
+
+ROOT = Path(__file__).parents[3]
+# Short leases; snapshots and new segments all the time, and a follower that was away for a moment needs a snapshot.
+SETTINGS: dict[str, object] = {
+    "session.ttl_ms": 2000, "session.beat_ms": 200, "input.split_files_max": 1,
+    "cluster.start_timeout_ms": 120_000,
+    "raft.snapshot_entries": 100, "raft.trailing_entries": 20, "raft.segment_bytes_max": 65_536,
+    "raft.snapshot_piece_bytes": 4096,
+}  # fmt: skip
+
+
+@dataclass
+class World:
+    cluster: LocalCluster
+    network: Network
+    history: Path
+    seed: str
+    clients: dict[str, "subprocess.Popen[bytes]"] = field(default_factory=dict)
+    started: int = 0
+    waited: int = 0  # Waiters that were seen to wait, and to keep their place.
+
+    # --- masters -----------------------------------------------------------------------------------------------------
+
+    def infos(self) -> list[MasterInfo]:
+        """What each master that answers says of itself, past the proxy."""
+        found = []
+        for daemon in self.cluster.masters:
+            url = f"http://{daemon.listen}/member"
+            request = urllib.request.Request(url, headers={"Authorization": f"Bearer {self.cluster.cluster.token}"})
+            try:
+                with urllib.request.urlopen(request, timeout=0.5) as answer:
+                    found.append(msgspec.json.decode(answer.read(), type=MasterInfo))
+            except (OSError, urllib.error.URLError):
+                continue
+        return found
+
+    def leader(self) -> int:
+        """Slot of who leads in the highest epoch. Waits for one."""
+        found: list[MasterInfo] = []
+
+        def leads() -> bool:
+            found[:] = sorted((info for info in self.infos() if info.role == "leader"), key=lambda info: info.epoch)
+            return bool(found)
+
+        wait_until(leads, what="a leader")
+        return found[-1].id
+
+    def wait_whole(self) -> None:
+        """All masters run, one of them leads, and all have applied what it had."""
+        wait_until(lambda: len(self.infos()) == len(self.cluster.masters), what="all masters")
+        index = next(info.commit_index for info in self.infos() if info.id == self.leader())
+        wait_until(lambda: all(info.applied_index >= index for info in self.infos()), what="catching up")
+
+    def replace_disk(self, slot: int) -> None:
+        """Start a master whose directory is gone as a supervisor does that knows nothing of it; return when the new
+        member has the place of the lost one."""
+        directory = self.cluster.directory
+        lost = self.cluster.cluster.master(slot)
+        with (directory / f"new-{slot}.log").open("ab") as log:
+            process = subprocess.Popen([*lost.argv, "--init"], stdout=log, stderr=log, start_new_session=True)
+
+        def has_joined() -> bool:
+            info = self.cluster.status()
+            roles = sorted(one.role for one in info.masters)
+            return lost.member not in {one.member for one in info.masters} and roles[-1] == "leader" and len(roles) == 3
+
+        wait_until(lambda: self.cluster.cluster.master(slot).member != lost.member, what="a new member's directory")
+        self.network.know(self.cluster.cluster.master(slot).member, slot)
+        wait_until(has_joined, what="a new member in the place of the lost one")
+        with locked(directory, wait_s=10):
+            cluster = self.cluster.cluster
+            daemon = cluster.master(slot)
+            daemon.pid, daemon.started = process.pid, process_started(process.pid)
+            cluster.write()
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+
+    def start_client(self) -> str:
+        name = f"c{self.started}"
+        self.started += 1
+        words = [str(self.cluster.directory), str(self.history), name, self.seed]
+        log = open(self.history / f"{name}.log", "wb")  # noqa: SIM115 - the process's own.
+        command = [sys.executable, "-m", "tests.faults.linearizability.client", *words]
+        self.clients[name] = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log)
+        log.close()
+        return name
+
+    def kill_client(self, name: str) -> None:
+        process = self.clients.pop(name)
+        process.kill()
+        process.wait()
+
+    def stop_clients(self) -> None:
+        (self.history / STOP).touch()
+        for name, process in self.clients.items():
+            try:
+                process.send_signal(signal.SIGCONT)
+                process.wait(90)
+            except subprocess.TimeoutExpired:
+                self.kill_client(name)
+                raise
+            assert process.returncode == 0, (self.history / f"{name}.log").read_text()
+        self.clients.clear()
+
+    # --- the proof ---------------------------------------------------------------------------------------------------
+
+    def check(self) -> Counter[str]:
+        """Hold all that was recorded against the models; how many operations of each kind there were."""
+        history = History(self.history)
+        for family, model in ((KEYS, KeyModel()), (LOCKS, LockModel()), (WINNERS, WinnerModel()), (JOBS, JobModel())):
+            check(model, history.operations[family])
+        check_exclusion(history)
+        looks = sorted(history.operations[LINES], key=lambda each: each.key)
+        self.waited = sum(check_lines(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
+        kinds: Counter[str] = Counter()
+        for operations in history.operations.values():
+            kinds.update(f"{each.kind}{' unknown' if each.is_open else ''}" for each in operations)
+        return kinds
+
+
+def check_exclusion(history: History) -> None:
+    """Never did two believe at once that they hold one lock, unless both shared it; the later has the higher token."""
+    for name, intervals in history.beliefs().items():
+        for one, other in itertools.combinations(intervals, 2):
+            (_, until, token, shared), (since, _, later, also) = one, other
+            if not (shared and also):
+                assert until <= since, f"{name}: tokens {token} and {later} both believed to hold at {since:.6f}"
+                assert token < later, f"{name}: token {later} was granted after {token}"
+
+
+def check_lines(looks: Iterable[Operation]) -> int:
+    """First come, first served, of one lock: of two looks at its line, who is in both has kept the order, and nobody
+    new holds the lock but who stood before them. How many waiters were seen twice.
+    """
+    seen, ordered = 0, sorted(looks, key=lambda each: each.call)
+    for number, later in enumerate(ordered):
+        before = [one for one in ordered[:number] if one.returned <= later.call]
+        if not before:
+            continue
+        earlier = max(before, key=lambda one: one.returned)
+        (line, holders), (then, now) = _line(earlier), _line(later)
+        staying = [waiter for waiter in line if waiter in then]
+        seen += len(staying)
+        assert staying == [waiter for waiter in then if waiter in line], f"waiters changed places: {earlier}, {later}"
+        ahead = {client for client, _ in line[: line.index(staying[0])]} if staying else set()
+        overtook = [client for client, token in now if token not in dict(holders).values() and client not in ahead]
+        assert not (staying and overtook), f"{overtook} overtook {staying}: {earlier}, {later}"
+    return seen
+
+
+def _line(look: Operation) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+    """Waiters as (client, since), holders as (client, token)."""
+    assert isinstance(look.output, tuple)
+    waiters, holders = look.output
+    return [tuple(each) for each in waiters], [tuple(each) for each in holders]
+
+
+@contextmanager
+def world(
+    path: Path, *, seed: str, masters: int = 3, workers: int = 1, settings: Mapping[str, object] | None = None,
+    program: str = "",
+) -> Iterator[World]:  # fmt: skip
+    """A cluster behind a network of its own. The logs are printed when the test fails.
+
+    `program`: Python source that every daemon runs before the program, and changes it.
+    """
+    directory, history = path / "cluster", path / "history"
+    history.mkdir(parents=True)
+    resolved = resolve_settings({**SETTINGS, **(settings or {}), "cluster.masters": masters})
+    made = create_cluster_dir(directory, resolved, workers=workers, slots=2)
+    network = Network({daemon.member: daemon.id for daemon in made.file.masters})
+    for daemon in made.file.masters:
+        daemon.listen = daemon.address
+        daemon.address = network.listen(daemon.id, daemon.bound)
+    if program:
+        run_program(made, program)
+    made.write()
+    cluster = LocalCluster(masters, workers, settings=resolved, directory=directory)
+    running = World(cluster, network, history, seed)
+    try:
+        cluster.up()
+        yield running
+    except BaseException:
+        print(f"seed {seed}")
+        print(cluster.logs())
+        for log in sorted(history.glob("*.log")):
+            print(f"--- {log.name}\n{log.read_text()[-1000:]}")
+        raise
+    finally:
+        network.mend()
+        for name in list(running.clients):
+            running.kill_client(name)
+        cluster.close()
+        network.close()
+
+
+def run_program(made: ClusterDir, program: str) -> None:
+    """Have every daemon of a cluster that is not yet started run this source first."""
+    for daemon in (*made.file.masters, *made.file.workers):
+        python, module = daemon.argv[0], daemon.argv[1:3]
+        assert module == ["-m", "jobrunner"], daemon.argv
+        daemon.argv = [python, "-c", f"{program}\nfrom jobrunner.cli import main\nmain()\n", *daemon.argv[3:]]
+
+
+def end_of(pid: int, *, timeout_s: float) -> int | None:
+    """Exit status of a daemon that this process started (negative: the signal); None if it still runs."""
+
+    def status() -> "os.waitid_result | None":
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+
+    try:
+        wait_until(status, timeout_s=timeout_s)
+    except TimeoutError:
+        return None
+    found = status()
+    assert found is not None
+    return found.si_status if found.si_code == os.CLD_EXITED else -found.si_status

@@ -1,0 +1,146 @@
+"""Who may look from where: viewers, proxies, many tabs, files, and people who use a keyboard or a screen reader."""
+
+import re
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from aiohttp import ClientSession, ClientTimeout, web
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Browser, expect
+
+from jobrunner.testing import LocalCluster
+from tests.integration.browser.conftest import Visit
+from tests.integration.browser.jobs import EMPTY, FAILS, WAITS, WORDS, write_input
+from tests.support.loop_thread import LoopThread
+
+
+@pytest.fixture(scope="module")
+def jobs(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Ids of a job that has failed and of one that is committed."""
+    home = tmp_path_factory.mktemp("jobs")
+    failed = cluster.client.submit(
+        FAILS, input=write_input(home, "1", "BAD"), output=home / "failed", reducers=1, name="proxied"
+    )
+    done = cluster.client.submit(
+        WORDS, input=write_input(home, *["a b c"] * 6, name="words"), output=home / "done", reducers=4
+    )
+    return {"failed": failed.ended(60, tidy=True).id, "done": done.ended(60, tidy=True).id}
+
+
+VIEWS = ["", "?job={failed}", "?job={done}", "?job={failed}&attempt=map/1/1", "?view=cluster", "?view=locks"]
+
+
+@pytest.mark.parametrize("query", VIEWS)
+def test_a_view_has_no_fault_that_axe_knows(jobs: dict[str, str], visit: Visit, query: str) -> None:
+    """Contrast, names of controls, headings, tables: by the rules of WCAG."""
+    page = visit().open(query.format(**jobs))
+    expect(page.get_by_role("heading").first).to_be_attached()
+    if "job=" in query:
+        expect(page.locator("job-timeline canvas, log-text pre").first).to_be_visible()
+    for theme, options in (("light", {}), ("dark", {"runOnly": ["color-contrast"]})):
+        page.emulate_media(color_scheme=theme)
+        found = Axe().run(page, options=options)
+        assert found.violations_count == 0, found.generate_report()
+
+
+def test_many_tabs_share_one_stream_of_events(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    """A browser opens six connections to a host: with a stream in each, the seventh tab would never load."""
+    visitor = visit()
+    streams: list[str] = []
+    visitor.context.on("request", lambda request: streams.append(request.url) if "/events" in request.url else None)
+    pages = [visitor.open() for _ in range(8)]
+    for page in pages:
+        expect(page.get_by_role("heading", name="Jobs")).to_be_attached()
+    handle = cluster.client.submit(
+        EMPTY, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1, name="tabs"
+    )
+    handle.ended(60, tidy=True)
+    for page in pages:
+        expect(page.locator("tr", has_text="tabs")).to_contain_text("committed")
+    assert len(streams) == 1
+
+
+def test_a_viewer_sees_no_buttons_and_may_not_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    gate = tmp_path / "gate"
+    handle = cluster.client.submit(
+        WAITS, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1, params={"gate": str(gate)}
+    )
+    made = subprocess.run(
+        [sys.executable, "-m", "jobrunner", "token", "create", "ana", "--role", "view", "--dir", cluster.directory],
+        capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    viewer, operator = visit(token=made.stdout.strip()), visit()
+    page = viewer.open(f"?job={handle.id}")
+    expect(page.locator(".now")).to_contain_text("running")
+    expect(page.get_by_role("button", name="Kill")).to_have_count(0)
+    answer = viewer.context.request.post(f"{viewer.url}api/v1/jobs/{handle.id}/kill", data={"reason": ""})
+    assert answer.status == 403
+    page = operator.open(f"?job={handle.id}")
+    page.get_by_role("button", name="Kill…").click()
+    page.get_by_label("Reason").fill("wrong input")
+    page.get_by_role("button", name="Kill the job").click()
+    expect(page.locator(".now")).to_contain_text("killed")
+    expect(page.get_by_text("wrong input").first).to_be_visible()
+    gate.touch()
+
+
+def test_a_proxy_may_serve_the_page_at_any_path(cluster: LocalCluster, jobs: dict[str, str], visit: Visit) -> None:
+    visitor = visit()
+
+    async def forward(request: web.Request) -> web.StreamResponse:
+        path = request.match_info["path"]
+        headers = {
+            name: value for name, value in request.headers.items() if name not in ("Connection", "Accept-Encoding")
+        }
+        async with ClientSession(timeout=ClientTimeout(total=None), auto_decompress=False) as session:
+            url = f"{visitor.url}{path}?{request.query_string}"
+            async with session.request(request.method, url, headers=headers, data=await request.read()) as answer:
+                own = {
+                    name: value for name, value in answer.headers.items() if name not in ("Transfer-Encoding", "Date")
+                }
+                response = web.StreamResponse(status=answer.status, headers=own)
+                await response.prepare(request)
+                async for data in answer.content.iter_any():
+                    await response.write(data)
+                return response
+
+    async def start() -> tuple[web.AppRunner, int]:
+        app = web.Application()
+        app.router.add_route("*", "/a/b/{path:.*}", forward)
+        runner = web.AppRunner(app, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        return runner, runner.addresses[0][1]
+
+    with closing(LoopThread("proxy")) as loop:
+        runner, port = loop.run(start())
+        page = visitor.context.new_page()
+        page.goto(f"http://127.0.0.1:{port}/a/b/")
+        page.locator("tr", has_text="proxied").get_by_role("link").click()
+        expect(page.get_by_role("region", name="ValueError")).to_be_visible()
+        expect(page).to_have_url(re.compile(r"/a/b/\?job=j-"))
+        page.close()
+        loop.run(runner.cleanup())
+
+
+def test_a_report_opens_from_a_file_without_network(
+    cluster: LocalCluster, jobs: dict[str, str], tmp_path: Path, browser: Browser
+) -> None:
+    file = tmp_path / "report.html"
+    argv = ["report", jobs["failed"], "--html", file, "--dir", cluster.directory]
+    subprocess.run([sys.executable, "-m", "jobrunner", *argv], check=True)
+    context = browser.new_context(offline=True)
+    wrong: list[str] = []
+    context.on("console", lambda message: wrong.append(message.text))
+    context.on("weberror", lambda error: wrong.append(str(error.error)))
+    page = context.new_page()
+    page.goto(file.as_uri())
+    expect(page.get_by_role("region", name="ValueError")).to_be_visible()
+    expect(page.locator("job-timeline canvas").first).to_be_visible()
+    page.get_by_role("link", name="Log of").click()
+    expect(page.locator("log-text pre")).to_contain_text("read BAD")
+    context.close()
+    assert not wrong

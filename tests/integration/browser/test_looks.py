@@ -1,0 +1,132 @@
+"""What people see of real jobs: the cause of a failure without a click, progress without a reload, logs that stay."""
+
+import re
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from jobrunner.testing import LocalCluster
+from tests.integration.browser.conftest import Visit
+from tests.integration.browser.jobs import EVIL, FAILS, LOOKS_LIKE_MARKUP, WAITS, WORDS, write_input
+
+RECORD = "BAD row 501"
+
+
+@pytest.fixture(scope="module")
+def failed(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The id of a job that has failed at RECORD."""
+    home = tmp_path_factory.mktemp("failed")
+    handle = cluster.client.submit(
+        FAILS, input=write_input(home, "1", RECORD, "3"), output=home / "out", reducers=1, name="numbers"
+    )
+    handle.ended(60, tidy=True)
+    return handle.id
+
+
+def test_why_a_job_failed_is_readable_without_a_click(cluster: LocalCluster, failed: str, visit: Visit) -> None:
+    """People look at a list of jobs because one of them has failed."""
+    row = visit().open().locator("tr", has_text="numbers")
+    expect(row).to_contain_text("failed")
+    expect(row).to_contain_text("ValueError: invalid literal for int() with base 10: 'BAD row 501'")
+    expect(row).to_contain_text("jobs.py line")
+    expect(row).to_contain_text("1.txt byte 0")
+
+
+def test_a_job_says_which_record_it_was_and_how_to_run_it_again(failed: str, visit: Visit) -> None:
+    page = visit(master=1).open(f"?job={failed}")
+    cause = page.get_by_role("region", name="ValueError")
+    expect(cause.get_by_text(RECORD, exact=True)).to_be_visible()
+    expect(cause).to_contain_text('yield "sum", int(line)')
+    expect(cause).to_contain_text(f"jobrunner replay {failed}/map/1/1 --pdb")
+    expect(cause).to_contain_text("2 attempts on")
+    page.keyboard.press("f")
+    expect(page.locator("log-text pre")).to_contain_text(f"read {RECORD}")
+    expect(page.locator("log-text pre")).to_contain_text("Traceback")
+
+
+def test_a_job_is_watched_from_start_to_end_without_a_reload(
+    cluster: LocalCluster, tmp_path: Path, visit: Visit
+) -> None:
+    page = visit().open()
+    expect(page.get_by_role("table")).to_be_visible()
+    page.evaluate("window.first = true")
+    cluster.client.submit(
+        WAITS, input=write_input(tmp_path, "a", "b"), output=tmp_path / "out", reducers=1,
+        params={"gate": str(tmp_path / "gate")}, name="watched",
+    )  # fmt: skip
+    row = page.locator("tr", has_text="watched")
+    expect(row).to_contain_text("running")
+    row.get_by_role("link").click()
+    expect(page.locator(".now")).to_contain_text("running")
+    (tmp_path / "gate").touch()
+    expect(page.locator(".now")).to_contain_text("committed")
+    expect(page.get_by_text("2 records")).to_be_visible()
+    page.get_by_role("link", name="Jobs").click()
+    expect(page.locator("tr", has_text="watched")).to_contain_text("committed")
+    assert page.evaluate("window.first")
+
+
+def test_text_of_users_is_never_markup(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    home = tmp_path / EVIL.replace("/", "")
+    handle = cluster.client.submit(
+        LOOKS_LIKE_MARKUP,
+        input=write_input(home, "good", "bad", name=EVIL.replace("/", "")),
+        output=home / "out",
+        reducers=1,
+    )
+    handle.ended(60, tidy=True)
+    visitor = visit()
+    visitor.context.on("dialog", lambda dialog: visitor.wrong.append(dialog.message))
+    page = visitor.open(f"?job={handle.id}")
+    expect(page.get_by_role("heading", name=EVIL, exact=True)).to_be_visible()
+    expect(page.get_by_role("region", name="ValueError")).to_contain_text(EVIL)
+    page.get_by_role("link", name="Log of").click()
+    expect(page.locator("log-text pre")).to_contain_text(EVIL)
+    assert page.locator("body script").count() == 0
+
+
+def test_times_follow_one_switch(failed: str, visit: Visit) -> None:
+    """Who compares a page with a log needs both in one time zone."""
+    page = visit(timezone_id="Asia/Kolkata").open(f"?job={failed}")
+    time = page.locator(".meta time")
+    expect(time).to_have_attribute("title", re.compile(r"GMT\+5:30"))
+    page.keyboard.press("t")
+    expect(time).to_have_attribute("title", re.compile("UTC"))
+    assert "tz=utc" in page.url
+
+
+def test_everything_is_reached_by_keyboard(failed: str, visit: Visit) -> None:
+    page = visit().open()
+    expect(page.locator("tr", has_text="numbers")).to_be_visible()
+    page.keyboard.press("/")
+    page.keyboard.type("numbers")
+    page.keyboard.press("Enter")
+    expect(page.locator("[data-row]")).to_have_count(1)
+    page.keyboard.press("Escape")
+    page.keyboard.press("j")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("region", name="ValueError")).to_be_visible()
+    page.keyboard.press("f")
+    expect(page.get_by_role("heading", name="map/1/1")).to_be_visible()
+    page.keyboard.press("u")
+    page.keyboard.press("u")
+    expect(page.locator("tr", has_text="numbers")).to_be_visible()
+
+
+def test_a_link_shows_the_same_to_somebody_else(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    handle = cluster.client.submit(WORDS, input=write_input(tmp_path, "a b", "b"), output=tmp_path / "out", reducers=1)
+    handle.ended(60, tidy=True)
+    page = visit().open(f"?job={handle.id}")
+    canvas = page.locator("job-timeline .u-over").first
+    box = canvas.bounding_box()
+    assert box
+    page.mouse.move(box["x"] + box["width"] * 0.2, box["y"] + 5)
+    page.mouse.down()
+    page.mouse.move(box["x"] + box["width"] * 0.6, box["y"] + 5, steps=4)
+    page.mouse.up()
+    expect(page.get_by_role("link", name="Show all of it")).to_be_visible()
+    query = "?" + page.url.split("?")[1]
+    other = visit(master=2).open(query)
+    expect(other.get_by_role("link", name="Show all of it")).to_be_visible()
+    expect(other.locator("job-timeline canvas").first).to_be_visible()

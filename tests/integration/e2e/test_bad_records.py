@@ -1,0 +1,143 @@
+"""Bad records beside an output: a job of hours goes on, and what was left out can be mended and run again."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from jobrunner import Csv, Job, Sum, TaskError, TotalOrder, open_output
+from jobrunner.commit.reader import verify_output
+from jobrunner.spec.load import load_settings
+from jobrunner.testing import LocalCluster, run_inline
+
+ROWS = [f"{number},{'n/a' if number % 50 == 7 else number}" for number in range(200)]
+ROWS[60] = "60"  # Its reader refuses it, the map function those with n/a.
+
+
+def prices(row: dict[str, str]) -> Iterator[tuple[str, int]]:
+    yield "seen", 1  # Does not count for a record that raises.
+    yield "sum", int(row["price"])
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    settings = load_settings(None, ["input.bad_records=keep", "input.bad_records_max=5", "input.split_bytes=300"])
+    with LocalCluster(masters=1, workers=2, settings=settings) as started:
+        yield started
+
+
+def kept_in(output: Path) -> list[dict[str, Any]]:
+    files = sorted((output / "_bad_records").iterdir())
+    assert [f"_bad_records/{file.name}" for file in files] == [
+        part.name for part in open_output(str(output)).manifest.bad_records
+    ]
+    return [json.loads(line) for file in files for line in file.read_text().splitlines()]
+
+
+@pytest.mark.parametrize("reduce", [Sum(), None], ids=["reduce", "map only"])
+def test_bad_records_are_kept_beside_the_output(cluster: LocalCluster, tmp_path: Path, reduce: Any) -> None:
+    """Each is there once, with its place and reason, whatever the number of tasks; and is no part of the result."""
+    source, output = tmp_path / "in.csv", tmp_path / "out"
+    source.write_text("id,price\n" + "\n".join(ROWS) + "\n")
+    job = Job(map=prices, reduce=reduce, input_format=Csv(), on_error="keep")
+    for if_exists in ("error", "replace"):
+        result = cluster.client.submit(job, input=source, output=output, if_exists=if_exists).wait()
+    good = [number for number, row in enumerate(ROWS) if row != "60" and "n/a" not in row]
+    found: dict[str, int] = {}
+    for key, value in open_output(str(output)):
+        found[key] = found.get(key, 0) + value
+    assert found == {"seen": len(good), "sum": sum(good)}
+    assert result.counters["input.bad_records"] == result.counters["input.bad_records_kept"] == 5
+    kept = kept_in(output)
+    assert {one["file"] for one in kept} == {str(source)}
+    assert [one["line"] - 2 for one in kept] == [7, 57, 60, 107, 157]
+    assert kept[2]["record"] == "60" and kept[2]["reason"].startswith("1 fields, expected 2")
+    assert kept[3]["record"] == {"id": "107", "price": "n/a"} and kept[3]["reason"].startswith("ValueError: invalid")
+    text = source.read_text()
+    assert all(text[one["byte"] :].startswith(str(one["line"] - 2)) for one in kept)
+    assert verify_output(str(output)).problems == []
+
+
+def test_more_than_the_maximum_fail_the_job(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Each task has fewer; all of them together have too many."""
+    source = tmp_path / "in.csv"
+    source.write_text("id,price\n" + "\n".join([*ROWS, "201"]) + "\n")
+    job = Job(map=prices, reduce=Sum(), input_format=Csv(), on_error="skip")
+    with pytest.raises(TaskError, match=r"6 bad records .*in\.csv.*, more than input.bad_records_max = 5"):
+        cluster.client.submit(job, input=source, output=tmp_path / "out").wait()
+    assert not (tmp_path / "out").exists()
+
+
+def test_run_inline_leaves_out_what_a_cluster_does(capsys: pytest.CaptureFixture[str]) -> None:
+    """One record that raises took the whole test, and only there."""
+    rows = [{"price": text} for text in ("1", "n/a", "3")]
+    assert run_inline(Job(map=prices, reduce=Sum(), on_error="skip"), rows) == [("seen", 2), ("sum", 4)]
+    assert "left out: a record of no file: ValueError" in capsys.readouterr().err
+    with pytest.raises(ValueError, match="invalid literal"):
+        run_inline(Job(map=prices, reduce=Sum()), rows)
+
+
+def tags(record: str) -> Iterator[tuple[str, dict[str, str]]]:
+    entry = {}
+    for tag in record:
+        entry["tag"] = tag
+        yield "", entry
+
+
+def test_a_value_may_be_filled_anew_for_each_pair() -> None:
+    """The pairs of a record wait until map is done with it, and all had the value of the last one."""
+    for on_error in ("fail", "skip"):
+        job = Job(map=tags, on_error=cast(Any, on_error))
+        assert run_inline(job, ["ab"]) == [("", {"tag": "a"}), ("", {"tag": "b"})]
+
+
+def import_what_is_missing(record: str) -> None:
+    import no_such_module  # noqa: F401
+
+
+def test_a_missing_module_is_no_bad_record() -> None:
+    """Its worker lacks something. The result would lack every record that the worker read."""
+    with pytest.raises(ModuleNotFoundError):
+        run_inline(Job(map=import_what_is_missing, on_error="skip"), ["a"])
+
+
+def take_apart(row: dict[str, str]) -> Iterator[tuple[str, int]]:
+    price = row.pop("price")
+    yield row["id"], int(price)
+
+
+def test_a_record_is_kept_as_it_was_read(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The map function may have changed it by the time it raises."""
+    source, output = tmp_path / "in.csv", tmp_path / "out"
+    source.write_text("id,price\n1,2\n2,n/a\n")
+    job = Job(map=take_apart, reduce=Sum(), input_format=Csv(), on_error="keep")
+    cluster.client.submit(job, input=source, output=output).wait()
+    assert [one["record"] for one in kept_in(output)] == [{"id": "2", "price": "n/a"}]
+
+
+def by_price(row: dict[str, str]) -> list[tuple[int, int]]:
+    return [(int(row["price"]), 1)]
+
+
+def test_a_total_order_is_sampled_without_bad_records(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The sample is taken before the job is there, and would end it."""
+    source = tmp_path / "in.csv"
+    source.write_text("id,price\n" + "\n".join(ROWS) + "\n")
+    job = Job(map=by_price, reduce=Sum(), partition=TotalOrder(), input_format=Csv(), on_error="skip")
+    cluster.client.submit(job, input=source, output=tmp_path / "out", reducers=3).wait()
+    keys = [key for key, _ in open_output(str(tmp_path / "out"))]
+    assert keys == sorted(keys) and len(keys) == 195
+
+
+def ratio(key: str, values: Iterator[int]) -> list[tuple[str, float]]:
+    return [(key, 1 / (sum(values) - 2))]
+
+
+def test_the_failing_reduce_names_its_key(cluster: LocalCluster, tmp_path: Path) -> None:
+    """One key of a million, and a traceback without it."""
+    (tmp_path / "in").write_text("a b b c c c")
+    job = Job(map=lambda line: [(word, 1) for word in line.split()], reduce=ratio)
+    with pytest.raises(TaskError, match=r"ZeroDivisionError: .*\n\(at key 'b'\)"):
+        cluster.client.submit(job, input=tmp_path / "in", output=tmp_path / "out").wait()

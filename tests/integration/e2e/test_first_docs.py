@@ -1,0 +1,14 @@
+"""A newcomer types what README and tutorial say."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.documentation import FIRST_PAGES, read
+
+pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
+
+
+@pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)
+def test_a_page_does_what_it_says(page: Path, tmp_path: Path) -> None:
+    read(page, tmp_path)

@@ -1,0 +1,256 @@
+"""What we write, others read: the same values in pandas, pyarrow, DuckDB and Polars, and in jobrunner itself.
+
+Each output has a part without rows, one with nothing but None, and two whose values alone would make other columns.
+"""
+
+import datetime as dt
+import itertools
+import json
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.dataset
+import pytest
+
+from jobrunner.commit.directory.paths import part_name
+from jobrunner.commit.reader import open_output
+from jobrunner.errors import SpecError
+from jobrunner.formats.input_formats import open_records
+from jobrunner.formats.output_formats import describe, writing
+from jobrunner.formats.text import BadOutput
+from jobrunner.functions.keys import UnsupportedKey, encode_key
+from jobrunner.ids import Token
+from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.spec.column_types import merge_schemas
+from jobrunner.spec.formats import EXTENSIONS, Arrow, Csv, InputFormat, JsonLines, Parquet, Text
+from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
+from tests.support.commit_fixtures import make_commit
+
+NOON = dt.datetime(2020, 1, 2, 12, 0, 0, 6)
+INDIA = dt.timezone(dt.timedelta(hours=5, minutes=30))
+VALUES: dict[str, tuple[list[Any], list[Any]]] = {
+    "bool": ([True], [False]),
+    "int": ([1, -5], [2**62 + 1]),
+    "int of any size": ([-1], [2**63, 10**37]),
+    "int and float": ([1], [2.5]),
+    "str": (["a", "2020-01-01", "x,y"], ["é", 'say "hi"', "two\r\nlines\t\\"]),
+    "bytes": ([b"\x00\xff\\x41"], [b"a"]),
+    "date": ([dt.date(2020, 1, 2)], [dt.date(9999, 12, 31)]),
+    "datetime": ([NOON], [dt.datetime(1, 1, 1)]),
+    "zoned datetime": ([NOON.replace(tzinfo=ZoneInfo("Europe/Berlin"))], [NOON.replace(tzinfo=INDIA)]),
+    "time": ([dt.time(1, 2, 3)], [dt.time(23, 59, 59, 999999)]),
+    "decimal": ([Decimal("1.5")], [Decimal("1.55"), Decimal("12345678901.123456789012345678")]),
+    "small decimal": ([Decimal("1.5")], [Decimal("1E-30")]),
+    "tuple": ([("a", 1)], [("b", None)]),
+    "tuple of dates": ([("a", dt.date(2020, 1, 2), Decimal("1.5"))], [("b", None, Decimal(2))]),
+    "list": ([[1, 2]], [[2.5], []]),
+    "dict": ([{"a": 1, "b": None}], [{"a": 2, "b": "x"}]),
+}  # fmt: skip
+WITHOUT_NONE = [name for name, (one, two) in VALUES.items() if not isinstance(one[0], tuple | list | dict)]
+
+
+def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
+    """Commit pairs of each value with itself, as workers and masters do: until all parts have one schema."""
+    plan, schema, before = OutputPlan("", "error", shape, EXTENSIONS[type(shape)]), "", None
+    commit = make_commit(directory)
+    commit.set_up()
+    winners: list[Winner] = []
+    tokens = itertools.count(1)
+    while schema != before:
+        before = schema
+        winners.clear()
+        for partition, values in enumerate(parts):
+            token = next(tokens)
+            with commit.open_attempt(partition, token, token) as attempt:
+                file = attempt.create(part_name(partition, plan.extension))
+                with writing(plan, file, schema) as writer:  # type: ignore[arg-type]
+                    writer.write_pairs([(value, value) for value in values])
+                describe(file, writer)
+                schema = merge_schemas(schema, file.schema) or ""
+                winners.append(Winner(partition, token, Token(token), attempt.seal()))
+    commit.publish(Winners(winners, {}))
+    return directory
+
+
+def pandas_table(table: Any) -> list[Any]:
+    return pa.Table.from_pandas(table, preserve_index=False).to_pylist()
+
+
+def read_again(directory: Path, shape: InputFormat) -> list[Any]:
+    """Records of the parts, as a job's map function gets them that has this output for its input."""
+    paths = sorted(directory.glob("part-*"))
+    files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
+    pieces = [Piece(number, 0, file.bytes) for number, file in enumerate(files)]
+    return [row for some in open_records(InputPlan(shape, "strict", 1 << 20), files, pieces, {}) for row in some]
+
+
+def read_rows(directory: Path, kind: str) -> Iterator[tuple[str, Callable[[], list[Any]]]]:
+    """Rows as each library reads the whole output."""
+    parts = f"{directory}/part-*"
+    if kind == "parquet":
+        yield "jobrunner", lambda: read_again(directory, Parquet())
+        yield "pandas", lambda: pandas_table(pd.read_parquet(directory, dtype_backend="pyarrow"))
+        yield "pyarrow", lambda: pa.parquet.read_table(directory).to_pylist()
+        yield "polars", lambda: pl.read_parquet(parts).rows(named=True)
+        yield "duckdb", lambda: duckdb.sql(f"from read_parquet('{parts}')").to_arrow_table().to_pylist()
+    else:
+        yield "pyarrow", lambda: pa.dataset.dataset(directory, format="ipc").to_table().to_pylist()
+        yield "polars", lambda: pl.read_ipc(parts).rows(named=True)
+
+
+def plain(value: Any) -> Any:
+    """A tuple as tables have it: fields by their place."""
+    if isinstance(value, dict) and "f0" in value:
+        return [plain(item) for item in value.values()]
+    return list(value) if isinstance(value, tuple) else value
+
+
+@pytest.mark.parametrize("kind", VALUES)
+@pytest.mark.parametrize("shape", [Parquet(), Arrow()])
+def test_tables_are_read_by_others_as_they_were_written(tmp_path: Path, shape: Any, kind: str) -> None:
+    """Readers take the schema of the first part: others would fail, or be rounded without a word."""
+    one, two = VALUES[kind]
+    directory = write_output(tmp_path / "out", shape, [[], [None], one, two])
+    expected = [None, *one, *two]
+    for reader, rows in read_rows(directory, "parquet" if isinstance(shape, Parquet) else "arrow"):
+        found = rows()
+        for column in ("key", "value"):
+            assert [plain(row[column]) for row in found] == list(map(plain, expected)), reader
+    schemas = {str(open_output(str(directory)).arrow(schema=None).schema)}
+    schemas |= {str(pa.dataset.dataset(part, format=_arrow_name(shape)).schema) for part in directory.glob("part-*")}
+    assert len(schemas) == 1
+
+
+def _arrow_name(shape: Any) -> str:
+    return "parquet" if isinstance(shape, Parquet) else "ipc"
+
+
+@pytest.mark.parametrize("kind", WITHOUT_NONE)
+def test_json_lines_are_read_by_others_as_they_were_written(tmp_path: Path, kind: str) -> None:
+    """What JSON has no type for is the text of ISO 8601, or a decimal number's own."""
+    two, one = VALUES[kind]  # Polars and Arrow take the types of the first part.
+    directory = write_output(tmp_path / "out", JsonLines(), [one, [], two, [None]])
+    expected = [value if isinstance(value, bool | int | float) else text_of(value) for value in [*one, *two]]
+    texts = [line for part in sorted(directory.glob("part-*")) for line in part.read_text().split("\n") if line]
+    assert [json.loads(line)["value"] for line in texts] == [*expected, None]
+    assert [row["value"] for row in read_again(directory, JsonLines())] == [*expected, None]
+    parts = f"{directory}/part-*"
+    columns = "{key: 'JSON', value: 'JSON'}"
+    found = duckdb.sql(f"select value from read_json('{parts}', columns={columns})").fetchall()
+    assert [json.loads(value) if value else None for (value,) in found] == [*expected, None]
+    assert pl.read_ndjson(parts)["value"].to_list() == [*expected, None]
+    if kind != "int of any size":  # pandas refuses those, Arrow makes floats of them.
+        frames = [pd.read_json(part, lines=True, dtype=False) for part in sorted(directory.glob("part-*"))]
+        values = [value for frame in frames if len(frame) for value in frame["value"].tolist()]
+        assert values[:-1] == expected
+
+
+def text_of(value: Any) -> str:
+    """The text that stands for a value in JSON and CSV."""
+    if isinstance(value, bytes):
+        return "".join(chr(byte) if 32 <= byte < 127 and byte != 92 else "\\\\" if byte == 92 else f"\\x{byte:02x}"
+                       for byte in value)  # fmt: skip
+    if isinstance(value, bool):
+        return str(value).lower()
+    return value.isoformat() if isinstance(value, dt.date | dt.time) else str(value)
+
+
+@pytest.mark.parametrize("kind", WITHOUT_NONE)
+def test_csv_is_read_by_others_as_it_was_written(tmp_path: Path, kind: str) -> None:
+    """Quotes within quotes, a line end in a field, or an empty text that is taken for None."""
+    one, two = VALUES[kind]
+    empty = [""] if kind == "str" else []
+    directory = write_output(tmp_path / "out", Csv(), [one, [], two, [None], empty])
+    expected = [*map(text_of, [*one, *two]), None, *empty]
+    parts = f"{directory}/part-*"
+    as_text = "header=false, all_varchar=true, allow_quoted_nulls=false, quote='\"', escape='\"', delim=','"
+    assert [row[1] for row in duckdb.sql(f"from read_csv('{parts}', {as_text})").fetchall()] == expected
+    assert pl.read_csv(parts, has_header=False, infer_schema=False).to_series(1).to_list() == expected
+    frames = [pd.read_csv(part, header=None, dtype=str, keep_default_na=False)
+              for part in sorted(directory.glob("part-*")) if part.stat().st_size]  # fmt: skip
+    assert [value for frame in frames for value in frame[1].tolist()] == [value or "" for value in expected]
+    rows = read_again(directory, Csv(header=False))
+    assert [row["f1"] for row in rows] == [value or "" for value in expected]
+    assert open_output(str(directory)).arrow().to_table().column("f1").to_pylist() == [
+        value or "" for value in expected
+    ]
+
+
+@pytest.mark.parametrize("kind", VALUES)
+@pytest.mark.parametrize("shape", [Text(), Csv(), Csv(delimiter=";"), JsonLines(), Parquet(), Arrow()])
+def test_an_output_gives_back_the_pairs_with_their_types(tmp_path: Path, shape: Any, kind: str) -> None:
+    """`for word, count in output` gave texts, and of a Parquet file pieces of its bytes."""
+    one, two = VALUES[kind]
+    parts = [[], one, two]
+    if isinstance(shape, Csv) and kind == "list":  # A field each: a row has as many as the others.
+        parts = [one, [[2.5, 1]]]
+    elif not (isinstance(shape, Csv) and isinstance(one[0], tuple)):
+        parts.append([None])
+    found = list(open_output(str(write_output(tmp_path / "out", shape, parts))))
+    expected = [value for part in parts for value in part]
+    assert found == [(value, value) for value in expected]
+    kinds = [type(value) for value, _ in found]
+    assert kinds == [type(value) for value in expected] or kind == "int and float"
+
+
+@pytest.mark.parametrize(
+    ("shape", "values"), [(Text(), [1, "1"]), (Text(), ["", None]), (Csv(), ["a", b"a"]), (JsonLines(), [b"a", "a"])]
+)
+def test_pairs_that_nobody_can_tell_apart_are_refused(tmp_path: Path, shape: Any, values: list[Any]) -> None:
+    """A guess would be right until it is not."""
+    output = open_output(str(write_output(tmp_path / "out", shape, [values])))
+    with pytest.raises(SpecError, match=r"its keys are of several types.* read lines\(\) or arrow\(\)"):
+        list(output)
+    assert len(list(output.lines())) == 2
+
+
+@pytest.mark.parametrize("shape", [JsonLines(), Parquet(), Arrow()])
+@pytest.mark.parametrize("value", ["M\udcfcller", [{"name": ["M\udcfcller"]}], {"M\udcfcller": 1}])
+def test_bytes_that_are_no_text_are_refused_with_their_key_and_the_setting(
+    tmp_path: Path, shape: Any, value: Any
+) -> None:
+    """One value of a million: without its key nobody finds it."""
+    plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)])
+    empty = type(value)()
+    with (
+        pytest.raises(BadOutput, match=r"shop 7.*'M.*holds bytes that were no text in the input.*input\.encoding"),
+        (tmp_path / "part").open("wb") as file,
+        writing(plan, file, "") as writer,
+    ):
+        writer.write_pairs([("shop 6", empty), ("shop 7", value)])
+
+
+@pytest.mark.parametrize(
+    ("shape", "values", "said"),
+    [
+        (Parquet(), [1, "a"], r"a column has one type: 'a' \(str\), 1 \(int\)"),
+        (Parquet(), [dt.date(2020, 1, 1), NOON], "a column has one type"),
+        (Parquet(), [dt.timedelta(1)], "Parquet has no type for a timedelta"),
+        (Parquet(), [Decimal("NaN")], r"Decimal\('NaN'\) is no value of type decimal"),
+        (Parquet(), [10**38], "is no value of type bigint"),
+        (Parquet(), [2.5, 2**53 + 1], "9007199254740993 is no value of type float"),
+        (Parquet(), ["\udcff"], r"bytes that were no text in the input.*input\.encoding"),
+        (Parquet(), [pd.Timestamp("2020-01-01 00:00:00.000000001")], "has nanoseconds"),
+        (Csv(), ["a", ("a", "b")], "makes a row of 4 fields, those before it 2"),
+        (JsonLines(), [dt.timedelta(1)], "has no JSON"),
+    ],
+)
+def test_what_a_format_cannot_hold_is_refused_by_name(tmp_path: Path, shape: Any, values: list[Any], said: str) -> None:
+    """Else it would be another value, and nobody would look again."""
+    with pytest.raises(BadOutput, match=said):
+        write_output(tmp_path / "out", shape, [values])
+
+
+def test_a_timestamp_of_pandas_is_a_datetime() -> None:
+    """A job that worked stopped working where pandas was installed: Arrow then gives these for nanoseconds."""
+    moment = pd.Timestamp("2023-11-14 22:13:20")
+    assert encode_key(moment) == encode_key(dt.datetime(2023, 11, 14, 22, 13, 20))
+    with pytest.raises(UnsupportedKey):
+        encode_key(moment + pd.Timedelta(1, "ns"))

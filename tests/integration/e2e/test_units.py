@@ -1,0 +1,96 @@
+"""The commands of conf/*.service and conf/kubernetes.yaml, as they stand there, each with a directory of its own."""
+
+import os
+import signal
+import ssl
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+import yaml
+
+from jobrunner.api.client import Client
+from jobrunner.cluster.certificates import make_certificates
+from jobrunner.cluster.directory import free_ports
+from jobrunner.testing.local import wait_until
+from tests.support.crash_cluster import make_text, read_counts
+from tests.support.service_units import CONF, ROOT, daemon, exec_start, machines, start_pod
+
+WORDCOUNT = ROOT / "examples" / "wordcount.py"
+
+
+def check_runs(home: Path, directory: Path, daemons: list["subprocess.Popen[bytes]"]) -> None:
+    """A job on these daemons ends well; SIGTERM ends each of them with status 0."""
+    try:
+        text = make_text(home / "in", files=2)
+        with Client.from_dir(directory) as client:
+            wait_until(lambda: len(client.cluster().workers) == 1, what="a worker")
+        argv = [sys.executable, "-m", "jobrunner", "submit", str(WORDCOUNT), str(text.directory)]
+        argv += ["--output", str(home / "out"), "--dir", str(directory)]
+        environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+        job = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=150, check=True).stdout.strip()
+        with Client.from_dir(directory) as client:
+            client.job(job).wait(120)
+        assert read_counts(home / "out") == text.counts
+        for one in reversed(daemons):
+            one.send_signal(signal.SIGTERM)
+        assert [one.wait(90) for one in daemons] == [0] * len(daemons)
+    finally:
+        for one in daemons:
+            if one.poll() is None:
+                os.killpg(one.pid, signal.SIGKILL)
+
+
+def probes() -> list[str]:
+    sets = yaml.safe_load_all((CONF / "kubernetes.yaml").read_text())
+    (container,) = next(one for one in sets if one["kind"] == "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    return [container[name]["httpGet"]["path"] for name in ("startupProbe", "livenessProbe", "readinessProbe")]
+
+
+def probe(path: str, address: str) -> bool:
+    """Ask as the kubelet does, which has no certificate and checks none."""
+    try:
+        with urllib.request.urlopen(f"https://{address}{path}", context=ssl._create_unverified_context()) as answer:
+            return bool(answer.status == 200)
+    except OSError:
+        return False
+
+
+def test_the_systemd_units_run_a_cluster(tmp_path: Path) -> None:
+    """An option that is no more would be found out on somebody's machines."""
+    with machines(tmp_path, []) as files:
+        daemons = []
+        for name in ("0", "1", "2", "w"):
+            machine = tmp_path / f"machine-{name}"
+            subprocess.run(["cp", "-r", str(files), str(machine)], check=True)
+            if name == "w":
+                argv = exec_start("jobrunner-worker.service", machine, JOBRUNNER_WORKER="0", JOBRUNNER_HOST="127.0.0.1")
+            else:
+                argv = exec_start("jobrunner-master@.service", machine, instance=name)
+            daemons.append(daemon(tmp_path, name, argv, {}))
+        check_runs(tmp_path, files, daemons)
+
+
+def test_the_commands_of_the_kubernetes_manifest_run_a_cluster(tmp_path: Path) -> None:
+    """The same, with TLS, and a directory that is made from the secret's files."""
+    pytest.importorskip("cryptography")
+    secret = tmp_path / "secret"
+    made = make_certificates(tmp_path / "tls")
+    paths = {"tls_ca": made.ca, "tls_cert": made.cert, "tls_key": made.key}
+    address = f"127.0.0.1:{free_ports('127.0.0.1', 1)[0]}"
+    settings = [f"cluster.{key}={path}" for key, path in paths.items()]
+    settings += [f"web.listen={address}", f"web.tls_cert={made.cert}", f"web.tls_key={made.key}"]
+    with machines(tmp_path, settings) as files:
+        secret.mkdir()
+        for name in ("cluster.toml", "cluster.json", "token"):
+            (secret / name).write_bytes((files / name).read_bytes())
+        daemons = []
+        pods = [("jobrunner-master", 0), ("jobrunner-master", 1), ("jobrunner-master", 2), ("jobrunner-worker", 0)]
+        for name, number in pods:
+            data = tmp_path / f"{name}-{number}"
+            data.mkdir()
+            daemons.append(start_pod(tmp_path, name, number, data.name, secret=secret, data=data))
+        wait_until(lambda: all(probe(path, address) for path in probes()), what="a good probe")
+        check_runs(tmp_path, files, daemons)

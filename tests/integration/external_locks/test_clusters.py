@@ -1,0 +1,155 @@
+"""Jobs on a real cluster beside other tools that take the same locks."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from jobrunner import Client, Job, JobHandle, Sum
+from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
+from tests.integration.external_locks.servers import KINDS, Etcd, Guard, missing
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(masters=3, workers=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module", params=KINDS)
+def guard(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guard]:
+    guard = request.param(tmp_path_factory.mktemp("guard"))
+    yield guard
+    guard.kill()
+
+
+def count(line: str) -> Iterator[tuple[str, int]]:
+    """Wait until the file that the line names is there."""
+    while not Path(line).exists():
+        time.sleep(0.02)
+    yield "lines", 1
+
+
+class Life:
+    """A job that ends its map when `go` is called. `lock` is the name that a person would write."""
+
+    def __init__(self, cluster: LocalCluster, guard: Guard, tmp_path: Path) -> None:
+        self._gate = tmp_path / "gate"
+        (tmp_path / "input").write_text(f"{self._gate}\n")
+        self.output = tmp_path / "out"
+        self.lock = f"{'' if guard.kind == 'consul' else '/'}jobs/{str(self.output).replace('/', ':')}"
+        self._cluster, self._guard = cluster, guard
+
+    def submit(self) -> JobHandle:
+        with Client.from_dir(self._cluster.directory, settings={"output.guard": self._guard.url}) as client:
+            id = client.submit(Job(map=count, reduce=Sum()), input=self.output.parent / "input", output=self.output).id
+        return self._cluster.client.job(id)
+
+    def go(self) -> None:
+        self._gate.touch()
+
+
+def runs(handle: JobHandle) -> bool:
+    stage = handle.status().stages[0]
+    return stage.running == 1
+
+
+def waits(handle: JobHandle) -> str:
+    """Return why the job waits, if it waits for its lock."""
+    waiting = handle.status().waiting_for or ""
+    return waiting.partition(", ")[2] if waiting.startswith("the lock") else ""
+
+
+def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guard: Guard, tmp_path: Path) -> None:
+    life = Life(cluster, guard, tmp_path)
+    first = guard.want(life.lock)
+    wait_until(lambda: first.is_held, what="the other tool's lock")
+    handle = life.submit()
+    wait_until(lambda: waits(handle).startswith(f"held by {guard.holder}"), what="the reason")
+    assert handle.status().state == "queued" and [path.name for path in tmp_path.glob("*out*")] == [
+        f".out.jr-{handle.id}-check"
+    ]
+    first.release()
+    wait_until(lambda: runs(handle), what="the map")
+    second = guard.want(life.lock)
+    wait_until(lambda: second.has_asked, what="the other tool")
+    assert not second.is_held
+    life.go()
+    wait_until(lambda: second.is_held, what="the other tool's turn")
+    assert handle.status().state == "committed"
+    second.release()
+    assert not guard.names(life.lock)
+
+
+def test_a_job_keeps_its_lock_when_its_leader_and_then_the_guard_is_killed(
+    cluster: LocalCluster, guard: Guard, tmp_path: Path
+) -> None:
+    """A new leader would wait for the session of the old one."""
+    life = Life(cluster, guard, tmp_path)
+    handle = life.submit()
+    wait_until(lambda: runs(handle), what="the map")
+    names = guard.names(life.lock)
+    cluster.kill_leader()
+    wait_until(lambda: (lock := handle.status().lock) and lock.state == "held", what="the new leader's lock")
+    assert guard.names(life.lock) == names
+    cluster.start_missing()
+    guard.kill()
+    wait_until(lambda: (lock := handle.status().lock) and lock.state == "in doubt", what="the doubt")
+    life.go()
+    wait_until(lambda: waits(handle) == "which cannot be reached: Connection refused", what="the reason")
+    assert [stage.done for stage in handle.status().stages] == [1, handle.status().stages[1].tasks]
+    assert not life.output.exists()
+    guard.start()
+    handle.wait()
+    wait_until(lambda: handle.status().lock is None, what="the release")
+    assert not guard.names(life.lock)
+
+
+def test_who_has_the_lock_meanwhile_and_writes_the_output_is_not_overwritten(
+    cluster: LocalCluster, guard: Guard, tmp_path: Path
+) -> None:
+    life = Life(cluster, guard, tmp_path)
+    handle = life.submit()
+    wait_until(lambda: runs(handle), what="the map")
+    other = guard.want(life.lock)
+    wait_until(lambda: other.has_asked, what="the other tool")
+    guard.take_away(life.lock)
+    wait_until(lambda: other.is_held, what="the other tool's lock")
+    wait_until(lambda: (lock := handle.status().lock) and lock.state == "waiting", what="the loss")
+    life.go()
+    wait_until(lambda: waits(handle).startswith(f"held by {guard.holder}"), what="the reason")
+    life.output.mkdir()
+    (life.output / "theirs").write_text("precious")
+    other.release()
+    status = handle.ended(60)
+    assert status.error is not None and "is not an output of jobrunner" in status.error.message
+    assert (life.output / "theirs").read_text() == "precious"
+
+
+@pytest.mark.skipif(bool(missing(Etcd)), reason=missing(Etcd))
+def test_a_run_on_this_machine_releases_its_lock_and_says_what_is_wrong_with_a_guard(tmp_path: Path) -> None:
+    """Without a release, the next cron job waits for half a minute."""
+    etcd = Etcd(tmp_path)
+    (tmp_path / "job.py").write_text("from jobrunner import Job\njob = Job(map=lambda line: [(line, 1)])\n")
+
+    def run(url: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "jobrunner", "run", "job.py", "job.py", "--output", "out", "--if-exists",
+                   "replace", "--set", f"output.guard={url}"]  # fmt: skip
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    try:
+        etcd.ask("user", "add", "root:pin1234")
+        etcd.ask("auth", "enable")
+        secret = tmp_path / "secret"
+        secret.write_text("root:wrong")
+        refused = run(f"{etcd.url}?auth={secret}")
+        assert refused.returncode == 1 and "authentication failed" in refused.stderr and "wrong" not in refused.stderr
+        secret.write_text("root:pin1234\n")
+        assert run(f"{etcd.url}?auth={secret}").returncode == 0
+        assert etcd.ask("--user", "root:pin1234", "get", "/jobs/", "--prefix", "--keys-only") == []
+    finally:
+        etcd.kill()

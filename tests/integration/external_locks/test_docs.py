@@ -1,0 +1,31 @@
+"""docs/external-locks.md beside real servers."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.external_locks.servers import Etcd, ZooKeeper, missing
+from tests.support.documentation import ROOT, read
+
+MISSING = missing(Etcd) or missing(ZooKeeper)
+
+
+@pytest.mark.skipif(bool(MISSING), reason=MISSING)
+def test_the_page_does_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    guards = []
+    for kind in (Etcd, ZooKeeper):
+        directory = tmp_path / kind.kind
+        directory.mkdir()
+        guards.append(kind(directory))
+    addresses = [f"127.0.0.1:{guard.port}" for guard in guards]
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", addresses[0])
+    try:
+        (tmp_path / "page").mkdir()
+        read(
+            ROOT / "docs/external-locks.md",
+            tmp_path / "page",
+            dict(zip(("127.0.0.1:2379", "127.0.0.1:2181"), addresses, strict=True)),
+        )
+    finally:
+        for guard in guards:
+            guard.kill()

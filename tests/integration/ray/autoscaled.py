@@ -1,0 +1,88 @@
+"""A Ray whose own autoscaler makes and ends nodes, by the provider that Ray has for tests: each node is a raylet here.
+
+Ray's `AutoscalingCluster` is not used: it ends every Ray on the machine, and reads a file that Ray's wheel lacks.
+"""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from jobrunner.cluster.directory import free_ports
+from jobrunner.testing.local import wait_until
+from tests.integration.ray.nodes import MIB, ask_ray
+
+_NODE = "ray.worker.small"
+
+
+class AutoscaledRay:
+    """A head with room for a master, and up to `nodes` nodes with one processor each."""
+
+    def __init__(self, nodes: int) -> None:
+        self._home = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Ray's sockets are below it: a short path.
+        # The node's own address, which Ray gives to nodes that its provider starts.
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect(("192.0.2.1", 9))
+            host = probe.getsockname()[0]
+        port = free_ports(host, 1)[0]
+        self.address = f"{host}:{port}"
+        config = self._home / "autoscaler.json"
+        config.write_text(json.dumps(_config(self.address, nodes)))
+        argv = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
+                "--num-cpus=1", "--include-dashboard=false", "--disable-usage-stats", f"--node-ip-address={host}",
+                f"--temp-dir={self._home / 'ray'}", f"--object-store-memory={80 * MIB}",
+                f"--autoscaling-config={config}"]  # fmt: skip
+        env = {
+            **os.environ,
+            "RAY_FAKE_CLUSTER": "1",
+            "AUTOSCALER_UPDATE_INTERVAL_S": "1",
+            "RAY_enable_autoscaler_v2": "0",
+        }
+        with (self._home / "log").open("wb") as log:
+            self._process = subprocess.Popen(argv, env=env, stdout=log, stderr=log, start_new_session=True)
+        wait_until(self._listens, timeout_s=120, what="a Ray with an autoscaler")
+
+    def _listens(self) -> bool:
+        host, _, port = self.address.rpartition(":")
+        with socket.socket() as probe:
+            return probe.connect_ex((host, int(port))) == 0
+
+    def nodes(self) -> int:
+        """How many live, beside the head."""
+        return int(ask_ray(self.address, "print(sum(node['Alive'] for node in ray.nodes()) - 1)"))
+
+    def close(self) -> None:
+        self._process.send_signal(signal.SIGTERM)  # It ends its own processes.
+        try:
+            self._process.wait(30)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+        shutil.rmtree(self._home, ignore_errors=True)
+
+
+def _config(address: str, nodes: int) -> dict[str, object]:
+    kinds = {
+        "ray.head.default": {"resources": {"CPU": 1}, "node_config": {}, "max_workers": 0},
+        _NODE: {
+            "resources": {"CPU": 1, "object_store_memory": 80 * MIB}, "node_config": {}, "min_workers": 0,
+            "max_workers": nodes,
+        },
+    }  # fmt: skip
+    provider = {
+        "type": "fake_multinode", "use_node_id_as_ip": True, "disable_node_updaters": True,
+        "disable_launch_config_check": True, "gcs_address": address,
+    }  # fmt: skip
+    nothing: dict[str, object] = {
+        "file_mounts": {}, "cluster_synced_files": [], "file_mounts_sync_continuously": False, "rsync_exclude": [],
+        "rsync_filter": [], "initialization_commands": [], "setup_commands": [], "head_setup_commands": [],
+        "worker_setup_commands": [], "head_start_ray_commands": [], "worker_start_ray_commands": [],
+    }  # fmt: skip
+    return nothing | {
+        "cluster_name": "fake_multinode", "max_workers": nodes, "idle_timeout_minutes": 0.05, "upscaling_speed": 10,
+        "provider": provider, "available_node_types": kinds, "head_node_type": "ray.head.default", "auth": {},
+    }  # fmt: skip

@@ -1,0 +1,81 @@
+"""Workers that come with the queue and go when they are idle; a Ray and a cluster that live for one job."""
+
+import json
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from jobrunner.testing.local import wait_until
+from tests.integration.ray.nodes import Nodes, RayCluster, command
+from tests.support.crash_cluster import check_alone, make_text, read_counts
+
+pytestmark = pytest.mark.timeout(300)
+WORDCOUNT = str(Path(__file__).parents[3] / "examples" / "wordcount.py")
+
+
+@pytest.fixture
+def elastic(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayCluster]:
+    settings: dict[str, object] = {"ray.workers_max": 2, "ray.idle_ms": 500, "ray.scale_ms": 200}
+    settings |= {"ray.worker_resources": '{"ssd": 1}', "ray.worker_labels": '{"zone": "a"}'}
+    home = tmp_path_factory.mktemp("elastic")
+    cluster = RayCluster(home, nodes.address, masters=1, workers=0, settings=settings)
+    try:
+        assert "warning" not in cluster.up().stderr
+        yield cluster
+    finally:
+        cluster.down()
+
+
+def test_workers_come_with_the_queue_and_go_when_they_are_idle(elastic: RayCluster) -> None:
+    """A cluster would cost its most all night; or a job would wait for workers that nobody makes."""
+    assert elastic.live_workers() == []
+    run = elastic.submit("map")
+    run.wait_at("map", 2)  # One slot each: two workers.
+    assert len(elastic.live_workers()) == 2
+    run.gate.open("map")
+    run.check()
+    wait_until(lambda: not elastic.live_workers(), timeout_s=120, what="the end of idle workers")
+    only = ["master-0"]
+    wait_until(
+        lambda: [one["name"][-8:] for one in elastic.status()["ray"]["actors"]] == only,
+        timeout_s=120, what="the end of their actors",
+    )  # fmt: skip
+
+
+def test_a_job_on_a_ray_of_its_own_leaves_only_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What was started for one job must end with it: Ray by its pid, whatever other Ray runs here. And whoever has a
+    token, of any Ray ever started here, could start none: the head asks for it."""
+    monkeypatch.delenv("RAY_AUTH_MODE")
+    token = tmp_path / "token"
+    token.write_text("0" * 64)
+    text = make_text(tmp_path / "in", files=2)
+    nodes = tmp_path / "nodes"
+    words = ["run", WORDCOUNT, str(text.directory), "--output", str(tmp_path / "out"), "--ray", "--workers", "1"]
+    words += ["--set", f"ray.directory={nodes}", "--set", "cluster.start_timeout_ms=120000", "--json"]
+    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Ray's sockets are below it: a short path.
+    try:
+        places = {"RAY_ADDRESS": "127.0.0.1:1", "TMPDIR": str(temporary), "RAY_AUTH_TOKEN_PATH": str(token)}
+        found = command(*words, env=places)  # No Ray is at that address.
+        assert not list(temporary.glob("jobrunner-ray-*"))
+        wait_until(lambda: not _started_with(f"TMPDIR={temporary}"), what="the end of what it started")
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
+    assert json.loads(found.stdout)["state"] == "committed"
+    assert "warning: 1 nodes for 3 masters" in found.stderr
+    assert read_counts(tmp_path / "out") == text.counts
+    check_alone(tmp_path / "out")
+    assert not list(nodes.glob("*"))
+
+
+def _started_with(word: str) -> list[str]:
+    """Processes whose environment says so."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/environ"):
+        try:
+            found += [path.parent.name] if word.encode() in path.read_bytes() else []
+        except OSError:  # Of somebody else, or gone.
+            continue
+    return found

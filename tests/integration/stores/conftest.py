@@ -1,0 +1,39 @@
+"""One server of each kind for all tests here: starting SeaweedFS takes four seconds."""
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.stores.servers import StoreServer, azurite, fake_gcs, moto, seaweed
+
+
+@pytest.fixture(scope="session")
+def seaweed_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
+    with seaweed(tmp_path_factory.mktemp("seaweed") / "server") as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def moto_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
+    with moto(tmp_path_factory.mktemp("moto") / "server") as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def fake_gcs_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
+    with fake_gcs(tmp_path_factory.mktemp("fake-gcs") / "server") as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def azurite_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreServer]:
+    with azurite(tmp_path_factory.mktemp("azurite") / "server") as server:
+        yield server
+
+
+@pytest.fixture
+def no_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing of the machine's own profiles reaches a test."""
+    for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
+        monkeypatch.delenv(name)

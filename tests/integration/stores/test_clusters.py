@@ -1,0 +1,238 @@
+"""Two clusters at one output on a real S3 server: they share nothing but the store, and one of them wins.
+
+Their publishers are threads here; what a request finds that was held on its way, a proxy shows.
+"""
+
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from jobrunner.commit.committer import ObjectStoreCommitter
+from jobrunner.commit.object_store.checks import check_store_output
+from jobrunner.commit.recovery import RecoveryOutcome, open_location
+from jobrunner.errors import CommitRefused, CorruptData, SpecError, StageGone
+from jobrunner.protocol.worker import Winners
+from jobrunner.storage.capabilities import probe
+from jobrunner.storage.object_store import ObjectStore
+from jobrunner.storage.s3 import S3Store
+from tests.support.commit_fixtures import prepare, run_job
+from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
+from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before
+from tests.support.stores.servers import KEY, SECRET, StoreServer
+
+ROUNDS = 12  # Without the lock both win in a third of them.
+
+
+def store_at(endpoint: str, kind: type[S3Store] = S3Store) -> ObjectStore:
+    """A client of its own, with its own connections, that sends nothing twice."""
+    import s3fs
+
+    options = {"retries": {"max_attempts": 0}, "read_timeout": 90}
+    return kind(
+        s3fs.S3FileSystem(
+            key=KEY, secret=SECRET, endpoint_url=endpoint, config_kwargs=options, skip_instance_cache=True,
+            use_listings_cache=False,
+        )
+    )  # fmt: skip
+
+
+@pytest.fixture
+def store(seaweed_server: StoreServer) -> ObjectStore:
+    return store_at(seaweed_server.endpoint)
+
+
+@pytest.fixture
+def slow(seaweed_server: StoreServer) -> Iterator[tuple[ObjectStore, Proxy]]:
+    """The same server behind a proxy."""
+    with proxy_before(seaweed_server.endpoint) as (endpoint, proxy):
+        yield store_at(endpoint), proxy
+
+
+class Publisher:
+    """A worker of another cluster that publishes in a thread."""
+
+    def __init__(self, commit: ObjectStoreCommitter, winners: Winners) -> None:
+        self.error: Exception | None = None
+        self._commit, self._winners = commit, winners
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self._commit.publish(self._winners)
+        except (CommitRefused, CorruptData, StageGone) as error:
+            self.error = error
+
+    def end(self) -> Exception | None:
+        self._thread.join(90)
+        assert not self._thread.is_alive()
+        return self.error
+
+
+def completes(path: str) -> Matches:
+    """The completion of an upload on that name."""
+    return lambda request: (
+        request.command == "POST" and request.path.split("?")[0].endswith(path) and ("uploadId=" in request.path)
+    )
+
+
+def test_of_two_clusters_that_publish_at_once_one_wins(store: ObjectStore, seaweed_server: StoreServer) -> None:
+    """SeaweedFS 4.48 answers two conditional completions at once with 200 each: both jobs would report a commit."""
+    other = store_at(seaweed_server.endpoint)
+    for number in range(ROUNDS):
+        path = f"test/at-once/{number}/out"
+        commits = [make_commit(each, 1 + n, path=path, if_exists="error") for n, each in enumerate((store, other))]
+        winners = [prepare(commit, 1) for commit in commits]
+        publishers = [Publisher(*each) for each in zip(commits, winners, strict=True)]
+        won = [commit for commit, publisher in zip(commits, publishers, strict=True) if publisher.end() is None]
+        assert len(won) == 1, number
+        for commit in commits:
+            if commit not in won:
+                assert commit.retract() == "withdrawn"
+            commit.clean_up()
+        assert seen_by_readers(store, path) == expected(won[0], 1)
+        assert len(files(store, path)) == 2
+
+
+def test_a_late_completion_of_another_cluster_replaces_no_committed_part(
+    store: ObjectStore, slow: tuple[ObjectStore, Proxy]
+) -> None:
+    """Parts are completed without a condition: an output that was committed would hold another job's part."""
+    path = "test/late-part/out"
+    late = make_commit(slow[0], 1, path=path, if_exists="error")
+    held = slow[1].hold(completes("part-00000.txt"))
+    publisher = Publisher(late, prepare(late, 1))
+    held.wait()
+    second = make_commit(store, 2, path=path, if_exists="error")
+    with pytest.raises(CommitRefused, match="is publishing there"):
+        second.publish(prepare(second, 1))
+    assert second.retract() == "withdrawn"
+    second.clean_up()
+    held.let_go.set()
+    assert publisher.end() is None
+    late.clean_up()
+    assert seen_by_readers(store, path) == expected(late, 1) and len(files(store, path)) == 2
+
+
+@pytest.mark.parametrize("name", ["part-00000.txt", "_SUCCESS"])
+def test_what_a_failed_job_sent_late_finds_nothing(
+    store: ObjectStore, slow: tuple[ObjectStore, Proxy], name: str
+) -> None:
+    """Its cluster gave it up, and its request arrives only now: at an empty place, or at another job's output."""
+    path = f"test/failed/{name}/out"
+    failed = make_commit(slow[0], 1, path=path, if_exists="error")
+    held = slow[1].hold(completes(name))
+    publisher = Publisher(failed, prepare(failed))
+    held.wait()
+    again = make_commit(store, 1, path=path, if_exists="error")
+    assert again.retract() == "withdrawn"
+    again.clean_up()
+    assert files(store, path) == []
+    second = make_commit(store, 2, path=path, if_exists="error")
+    if name != "_SUCCESS":
+        run_job(second)
+    held.let_go.set()
+    assert held.answered.wait(60) and held.status == 404
+    assert isinstance(publisher.end(), StageGone)
+    if name == "_SUCCESS":
+        assert files(store, path) == []
+        run_job(second)
+    assert seen_by_readers(store, path) == expected(second) and len(files(store, path)) == 3
+
+
+def test_a_publisher_of_what_was_replaced_since_takes_nothing_away(
+    store: ObjectStore, slow: tuple[ObjectStore, Proxy]
+) -> None:
+    """Its cluster died before it cleaned up: the next job's output is not the one that it was to replace."""
+    path = "test/replaced/out"
+    commit = make_commit(store, 1, path=path)
+    winners = prepare(commit)
+    commit.publish(winners)
+    second = make_commit(store, 2, path=path)
+    run_job(second)
+    with pytest.raises(CommitRefused):
+        commit.publish(winners)
+    assert seen_by_readers(store, path) == expected(second)
+
+
+def test_an_output_that_a_lost_cluster_was_publishing_is_finished_first(
+    store: ObjectStore, slow: tuple[ObjectStore, Proxy], seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody can tell a dead publisher from a slow one; the line says what to do."""
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    path = "test/lost/out"
+    lost = make_commit(slow[0], 1, path=path, if_exists="error")
+    held: Held = slow[1].hold(completes("part-00001.txt"))
+    publisher = Publisher(lost, prepare(lost))
+    held.wait()
+    with pytest.raises(SpecError, match=f"{lost.paths.job} is publishing there.*`jobrunner recover s3://{path}`"):
+        check_store_output(f"s3://{path}", "replace")
+    assert [one.outcome for one in open_location(f"s3://{path}").recover()] == [RecoveryOutcome.PUBLISHED]
+    held.let_go.set()
+    publisher.end()
+    assert seen_by_readers(store, path) == expected(lost) and len(files(store, path)) == 3
+    assert check_store_output(f"s3://{path}", "replace")[1].swap
+
+
+def refuses_conditions(request: object) -> bool:
+    headers = request.headers  # type: ignore[attr-defined]
+    return "If-None-Match" in headers or "If-Match" in headers
+
+
+def test_a_server_that_refuses_conditions_is_told_and_used(slow: tuple[ObjectStore, Proxy]) -> None:
+    """Some answer 501 where others ignore a header; the job must not end with that after all its work."""
+    store, proxy = slow
+    proxy.refuses = refuses_conditions
+    promises = probe(store, "test/refusing/probe")
+    assert (promises.kind, promises.create, promises.swap, promises.withdraw) == ("multipart", False, False, True)
+    assert any("conditional" in text for text in promises.missing())
+    commit = make_commit(store, 1, path="test/refusing/out", if_exists="error", conditions=False)
+    run_job(commit)
+    assert seen_by_readers(store, "test/refusing/out") == expected(commit)
+
+
+def test_the_probe_lets_two_publishers_meet_at_the_lock(slow: tuple[ObjectStore, Proxy]) -> None:
+    """SeaweedFS 4.48 accepts two completions at once. Clusters never send two: only the holder of the lock sends."""
+    store, proxy = slow
+    both_sent = threading.Barrier(2, timeout=60)
+    sent: list[str] = []
+
+    def watch(request: Handler) -> bool:
+        path = request.path.split("?")[0]
+        if request.command == "PUT" and path.endswith(".lock"):
+            sent.append("lock")
+            if sent.count("lock") <= 2:
+                both_sent.wait()
+        elif "lock" in sent and completes("/probe")(request):
+            sent.append("completion")
+        return False
+
+    proxy.refuses = watch
+    for number in range(ROUNDS):
+        sent.clear()
+        found = probe(store, f"test/race/{number}/probe")
+        assert (found.kind, found.create, found.withdraw) == ("multipart", True, True)
+        assert sent == ["lock", "lock", "completion"]
+        assert store.list_files(f"test/race/{number}") == [] and store.uploads(f"test/race/{number}") == []
+
+
+def test_the_probe_finds_a_store_that_gives_two_publishers_the_lock(seaweed_server: StoreServer) -> None:
+    """Whether it then accepts both completions is chance: the lock alone tells that two clusters are not kept apart."""
+
+    class ChecksFirst(S3Store):
+        def create(self, path: str, data: bytes) -> bool:
+            is_absent = self.head(path) is None
+            if path.endswith(".lock"):
+                both_checked.wait()
+            if is_absent:
+                self.put(path, data)
+            return is_absent
+
+    both_checked = threading.Barrier(2, timeout=60)
+    store = store_at(seaweed_server.endpoint, ChecksFirst)
+    for number in range(ROUNDS):
+        found = probe(store, f"test/hasty/{number}/probe")
+        assert (found.create, found.swap) == (False, False)
+        assert store.list_files(f"test/hasty/{number}") == []

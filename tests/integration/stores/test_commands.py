@@ -1,0 +1,140 @@
+"""verify, recover and gc as an operator types them, on a real S3 server, with credentials from files alone."""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from jobrunner.cluster.run_directory import killed_runs
+from jobrunner.commit.committer import ObjectStoreCommitter
+from jobrunner.errors import CommitRefused, StorageFailed
+from jobrunner.failpoints import arm
+from jobrunner.ids import job_id_from_number
+from jobrunner.storage.capabilities import open_store
+from jobrunner.storage.object_store import ObjectStore
+from jobrunner.testing.local import wait_until
+from tests.support.commit_fixtures import prepare, run_job
+from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
+from tests.support.stores.servers import KEY, SECRET, StoreServer
+
+ROOT = Path(__file__).parents[3]
+
+
+class Shell:
+    """The commands of a host that has no cluster, and nothing of the store in its environment."""
+
+    def __init__(self, server: StoreServer, directory: Path) -> None:
+        self._home = directory
+        options = {"key": KEY, "secret": SECRET, "endpoint_url": server.endpoint}
+        (directory / "stores").mkdir()
+        (directory / "stores" / "s3.json").write_text(json.dumps({"s3": options}))
+        self._config = directory / "jobrunner.toml"
+        self._config.write_text(f'[storage]\nconfig_dir = "{directory}/stores"\n')
+
+    def run(self, *words: str, status: int = 0) -> str:
+        """What it prints, on whichever stream. Never a traceback, and never the secret."""
+        env = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "FSSPEC_"))}
+        env |= {"PYTHONPATH": str(ROOT), "HOME": str(self._home), "AWS_EC2_METADATA_DISABLED": "true"}
+        command = [sys.executable, "-m", "jobrunner", *words, "--config", str(self._config)]
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=150, check=False, cwd=self._home, env=env
+        )
+        said = result.stdout + result.stderr
+        assert result.returncode == status, said
+        assert "Traceback" not in said and SECRET not in said, said
+        return said
+
+
+@pytest.fixture
+def store(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    return open_store("s3://test/x")[0]
+
+
+@pytest.fixture
+def shell(seaweed_server: StoreServer, tmp_path: Path) -> Shell:
+    return Shell(seaweed_server, tmp_path)
+
+
+def stop_at(point: str, commit: ObjectStoreCommitter) -> None:
+    """The workers die at a step of the publication, and the masters with them."""
+    winners = prepare(commit, 3)
+    arm(f"{point}=error")
+    try:
+        with pytest.raises((StorageFailed, CommitRefused)):
+            commit.publish(winners)
+    finally:
+        arm("")
+
+
+def test_a_decided_output_is_finished_and_verified(shell: Shell, store: ObjectStore) -> None:
+    """When every master is lost between the decision and _SUCCESS, the operator has the store and its credentials."""
+    path = "test/commands/decided"
+    commit = make_commit(store, 1, path=path)
+    stop_at("commit.publish.before", commit)
+    assert "is missing: there is no committed output" in shell.run("verify", f"s3://{path}", status=5)
+    said = shell.run("gc", f"s3://{path}", "--delete", "--yes")
+    assert f"it is decided: `jobrunner recover s3://{path}` finishes it" in said
+    assert len(store.uploads(path)) == 1  # That of _SUCCESS: the command was asked to delete, and did not.
+    found = json.loads(shell.run("recover", f"s3://{path}", "--json"))
+    assert [(one["job"], one["outcome"]) for one in found["jobs"]] == [(job_id_from_number(1), "published")]
+    assert seen_by_readers(store, path) == expected(commit, 3) and len(files(store, path)) == 4
+    assert "is whole: job j-" in shell.run("verify", f"s3://{path}")
+    store.put(f"{path}/part-00001.txt", b"other\t1\n")
+    assert "part-00001.txt has checksum" in shell.run("verify", f"s3://{path}", status=5)
+
+
+def test_what_the_dead_left_is_shown_and_deleted(shell: Shell, store: ObjectStore) -> None:
+    """Uploads that nobody completes are paid for, and seen by nobody; the output itself stays."""
+    path = "test/commands/dead"
+    run_job(make_commit(store, 1, path=path), 2)
+    prepare(make_commit(store, 2, path=path), 3)
+    said = shell.run("gc", f"s3://{path}")
+    assert f"job {job_id_from_number(2)}: " in said and "4 unfinished uploads" in said
+    assert store.uploads(path)
+    assert f"deleted: {job_id_from_number(2)}" in shell.run("gc", f"s3://{path}", "--delete", "--yes")
+    assert not store.uploads(path) and len(files(store, path)) == 3
+    assert seen_by_readers(store, path) == expected(make_commit(store, 1, path=path), 2)
+
+
+HELD_JOB = """
+import os, time
+from jobrunner import Job
+
+def copy(line):
+    if line == "hold" and not os.path.exists({flag!r}):
+        open({flag!r}, "w").close()
+        time.sleep(300)
+    yield line, 1
+
+job = Job(map=copy)
+"""
+
+
+def test_next_run_deletes_what_a_killed_run_has_staged(
+    shell: Shell, store: ObjectStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, flag = "test/commands/killed", tmp_path / "held"
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    (tmp_path / "job.py").write_text(HELD_JOB.format(flag=str(flag)))
+    (tmp_path / "in.txt").write_text("aaaa\nhold\n")
+    words = ["run", "job.py", "in.txt", "--output", f"s3://{path}", "--masters", "1", "--slots", "1"]
+    words += ["--set", "input.split_bytes=5"]
+    with subprocess.Popen([sys.executable, "-m", "jobrunner", *words], cwd=tmp_path) as run:
+        try:
+            wait_until(flag.exists, what="the second map")
+        finally:
+            run.kill()
+    wait_until(killed_runs, what="the end of the run's processes")
+    assert store.uploads(path) and files(store, path)
+
+    said = shell.run(*words)
+
+    assert len(files(store, path)) == 3 and not store.uploads(path)
+    assert "jobrunner gc" not in said

@@ -1,0 +1,20 @@
+"""docs/object-stores.md on a real S3 server."""
+
+from pathlib import Path
+
+import fsspec
+import pytest
+
+from tests.support.documentation import ROOT, read
+from tests.support.stores.servers import StoreServer
+
+
+def test_the_page_does_what_it_says(
+    seaweed_server: StoreServer, no_credentials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    bucket = "s3://test/page"
+    with fsspec.open(f"{bucket}/books/one.txt", "w") as file:
+        file.write("to be or not to be\n")
+    read(ROOT / "docs/object-stores.md", tmp_path, {"s3://bucket": bucket})

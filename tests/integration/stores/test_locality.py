@@ -1,0 +1,110 @@
+"""Maps run where their input lies. The workers are real processes, with host names and disks of their own."""
+
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from fsspec.implementations.arrow import ArrowFSWrapper
+from pyarrow.fs import PyFileSystem
+
+from jobrunner import Job, Sum
+from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.storage import mounts
+from jobrunner.storage.filesystem import RangedFile
+from jobrunner.storage.listing import list_inputs
+from jobrunner.testing.local import LocalCluster, wait_until
+from tests.support.stores.hdfs_server import BLOCK_BYTES, ArrowHandler, webhdfs
+from tests.support.stores.trees import MovesInside
+
+UNSHARE = ["unshare", "--map-root-user", "--uts", "--mount", "sh", "-c"]
+LINE_BYTES = 8
+TEXT = b"".join(b"block %d\n" % number * (BLOCK_BYTES // LINE_BYTES) for number in range(4))
+
+
+@pytest.fixture(scope="module")
+def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory whose files host d1 does not see."""
+    return tmp_path_factory.mktemp("disk")
+
+
+@pytest.fixture(scope="module")
+def cluster(disk: Path) -> Iterator[LocalCluster]:
+    hosts = ["hostname d0", f"hostname d1 && mount -t tmpfs none {disk}"]
+    if not shutil.which("unshare") or subprocess.run([*UNSHARE, hosts[1]], check=False).returncode:
+        pytest.skip("this system gives processes no namespaces")
+    with LocalCluster(masters=1, workers=2, slots=2) as cluster, ExitStack() as stack:
+        for worker, host in zip(cluster.workers, hosts, strict=True):
+            cluster.kill_worker(worker.id)
+            process = stack.enter_context(subprocess.Popen([*UNSHARE, f'{host} && exec "$@"', "sh", *worker.argv]))
+            stack.callback(process.kill)
+        wait_until(lambda: {one.host for one in cluster.status().workers} == {"d0", "d1"}, what="both hosts")
+        yield cluster
+
+
+def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]:
+    """Return which host has read which block, and the number of local maps."""
+    job = Job(map=lambda line: [(f"{line} on {socket.gethostname()}", 1)], reduce=Sum())
+    settings = resolve_settings({"input.split_bytes": BLOCK_BYTES})
+    # The client itself would take a cluster on loopback for one host.
+    built = prepare(job, make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
+    handle = cluster.client.submit_built(built)
+    handle.wait()
+    counts = dict(line.split("\t") for line in handle.results())
+    assert set(counts.values()) == {str(BLOCK_BYTES // LINE_BYTES)}
+    return set(counts), handle.counters()["input.local_maps"]
+
+
+def test_maps_run_on_the_one_host_that_has_a_file(
+    cluster: LocalCluster, disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first map on the other host would fail the job, and say that the file is gone."""
+    monkeypatch.setattr(socket, "gethostname", lambda: "d0")
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(f"files:/ / nfs rw 0 0\n/dev/sdb {disk} ext4 rw 0 0\n")
+    (disk / "a.txt").write_bytes(TEXT)
+    assert run(cluster, str(disk), tmp_path / "out") == ({f"block {number} on d0" for number in range(4)}, 4)
+
+
+def test_maps_run_on_the_data_nodes_of_their_blocks(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Each block would cross the network."""
+    with webhdfs() as (url, tree):
+        tree.make("/in")
+        with tree.write("/in/a.txt") as file:
+            file.write(TEXT)
+        wanted = {f"block {number} on d{1 - number % 2}" for number in range(4)}
+        assert run(cluster, f"{url}/in", tmp_path / "out") == (wanted, 4)
+
+
+def test_a_file_is_read_from_its_first_byte_through_pyarrow() -> None:
+    """The first map of every file on hdfs:// would fail."""
+    tree = MovesInside()
+    with tree.write("/a.txt") as file:
+        file.write(TEXT)
+    hdfs = type("Hdfs", (ArrowFSWrapper,), {"protocol": "hdfs"})(PyFileSystem(ArrowHandler(tree)))
+    with RangedFile(hdfs, "/a.txt", len(TEXT)) as ranged:
+        assert ranged.read(LINE_BYTES) == TEXT[:LINE_BYTES]
+
+
+def test_a_listed_file_keeps_the_name_node_of_its_input() -> None:
+    """Workers would look for the file in the default file system, or in none."""
+    with webhdfs() as (url, tree):
+        tree.make("/in")
+        tree.write("/in/a.txt").close()
+        assert [file.url for file in list_inputs([f"{url}/in"]).files] == [f"{url}/in/a.txt"]
+
+
+def test_a_tiny_job_on_webhdfs_knows_the_time_of_its_file_and_may_run_anywhere(tmp_path: Path) -> None:
+    """Without the time, a file that is written again with the same size would go unnoticed."""
+    with webhdfs() as (url, tree):
+        tree.make("/in")
+        with tree.write("/in/a.txt") as file:
+            file.write(TEXT[:LINE_BYTES])
+        job = Job(map=str.split, reduce=Sum())
+        request = make_request(job, input=f"{url}/in", output=tmp_path / "out")
+        built = prepare(job, request, resolve_settings({}), slots=lambda: 4)
+    assert built.plan.inputs[0].mtime_ns == 1_700_000_000 * 10**9
+    assert not built.submit.stages[0].locations

@@ -1,0 +1,105 @@
+"""The word count on GCS and Azure, struck as test_stores_torture.py strikes it on S3, for what README promises there.
+
+    gcs        a fake of the real one's API, which moves objects: parts at their names, and one output replaces another
+    fake-gcs   fake-gcs-server, which cannot: files stay where they were written, and only the manifest counts
+    azurite    the same, through adlfs
+
+Each gets a cluster of its own, whose workers reach the server as they would reach the real one.
+"""
+
+from collections.abc import Iterator
+
+import pytest
+
+from jobrunner.commit.reader import open_output
+from jobrunner.errors import SpecError
+from jobrunner.protocol.client import JobState
+from jobrunner.testing.local import wait_until
+from tests.support.crash_faults import process_state, worker_of
+from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
+from tests.support.stores.gcs_server import gcs_endpoint
+
+# One job dies at each kind of step, a publisher three times, as often as a task may. The rest is for bad days.
+STRUCK = [
+    ["commit.setup.after", "commit.attempt.synced", "commit.record.after", "commit.publish.before",
+     "commit.publish.after", "commit.cleanup.trash"],
+    *(pytest.param(points, marks=torture) for points in KILLED[:3]),
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module", params=["gcs", "fake-gcs", "azurite"])
+def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+    root = tmp_path_factory.mktemp(request.param)
+    if request.param == "gcs":
+        with gcs_endpoint() as endpoint:
+            with field_on({"STORAGE_EMULATOR_HOST": endpoint, "FSSPEC_GS_TOKEN": "anon"}, root, "gs") as made:
+                made.replaces = True
+                yield made
+        return
+    name, scheme = ("azurite_server", "abfs") if request.param == "azurite" else ("fake_gcs_server", "gs")
+    with field_on(request.getfixturevalue(name).env, root, scheme) as made:
+        yield made
+
+
+@pytest.fixture
+def torn(shared: Field) -> Iterator[Field]:
+    with ready(shared):
+        yield shared
+
+
+@pytest.mark.parametrize("points", STRUCK, ids=lambda points: points[0])
+def test_steps_whose_processes_are_killed_are_done_by_others(torn: Field, points: list[str]) -> None:
+    """Each request must be safe to repeat from wherever it was cut off; else a kill loses or doubles output."""
+    path = torn.new_output()
+    for point in points:
+        torn.faults.arm(point, "kill")
+    with Poller(torn.store, path, torn.text.counts):
+        status = torn.submit(path).ended(240, tidy=True)
+    assert all(map(torn.faults.struck, points))
+    torn.check(status)
+    assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
+
+
+def test_one_output_replaces_another_or_is_refused_before_any_work(torn: Field) -> None:
+    """A store that cannot replace one version alone could lose what another job wrote."""
+    path = torn.new_output()
+    status = torn.submit(path).ended(240, tidy=True)
+    if torn.replaces:
+        torn.faults.arm("commit.replace.moved", "kill")
+        with Poller(torn.store, path, torn.text.counts, replaces=True):
+            status = torn.submit(path, replace=True).ended(240, tidy=True)
+        assert torn.faults.struck("commit.replace.moved")
+    else:
+        with pytest.raises(SpecError, match="cannot replace"):
+            torn.submit(path, replace=True)
+    torn.check(status)
+
+
+def test_a_publisher_that_wakes_after_another_did_its_work_changes_nothing(torn: Field) -> None:
+    """A stopped machine comes back with the last request in its hands."""
+    path = torn.new_output()
+    torn.faults.arm("commit.publish.before", "pause")
+    with Poller(torn.store, path, torn.text.counts):
+        handle = torn.submit(path)
+        slot = torn.faults.wait_paused("commit.publish.before")
+        stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
+        status = handle.ended(240, tidy=True)
+        torn.check(status)
+        torn.cluster.resume([slot])
+        wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
+        torn.cluster.resume(stopped)
+        wait_until(lambda: not process_state(slot), what="the end of the zombie")
+    torn.check(status)
+
+
+def test_a_failed_job_leaves_what_was_there(torn: Field) -> None:
+    """A foreign _SUCCESS came to the output's name: it stays, and nothing of ours is left."""
+    path = torn.new_output()
+    torn.faults.arm("commit.setup.after", "pause")
+    handle = torn.submit(path)
+    slot = torn.faults.wait_paused("commit.setup.after")
+    torn.store.put(f"{path}/_SUCCESS", b"foreign")
+    torn.cluster.resume([slot])
+    status = handle.ended(240, tidy=True)
+    assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
+    assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"

@@ -1,0 +1,259 @@
+"""Every store does what publishing rests on: real servers, fakes, and what fsspec makes of its own memory."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from jobrunner.api.input_check import check_directories
+from jobrunner.commit.object_store.checks import check_store_output
+from jobrunner.errors import SpecError, StageGone
+from jobrunner.ids import job_id_from_number
+from jobrunner.storage.capabilities import open_store, probe
+from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
+from jobrunner.storage.listing import list_inputs
+from jobrunner.storage.object_store import GenericStore, ManifestStore, ObjectStore
+from tests.support.commit_fixtures import prepare, run_job
+from tests.support.stores.fakes import FakeStore
+from tests.support.stores.gcs_server import gcs_store
+from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
+from tests.support.stores.servers import StoreServer
+
+NAMES = ["fake multipart", "fake move", "fake manifest", "seaweed", "moto", "gcs", "azurite", "memory", "kept"]
+
+
+@pytest.fixture(params=NAMES)
+def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectStore]:
+    name = request.param
+    if name.startswith("fake"):
+        yield FakeStore(name.split()[1])
+    elif name in ("seaweed", "moto", "kept"):
+        server: StoreServer = request.getfixturevalue("moto_server" if name == "moto" else "seaweed_server")
+        for variable, value in server.env.items():
+            monkeypatch.setenv(variable, value)
+        found = open_store("s3://test/x")[0]
+        yield ManifestStore(found) if name == "kept" else found
+    elif name == "gcs":
+        with gcs_store() as found:
+            yield found
+    elif name == "azurite":
+        for variable, value in request.getfixturevalue("azurite_server").env.items():
+            monkeypatch.setenv(variable, value)
+        yield open_store("abfs://test/x")[0]
+    else:
+        import fsspec
+
+        yield GenericStore(fsspec.filesystem("memory"), "memory")
+
+
+@pytest.fixture
+def path(request: pytest.FixtureRequest) -> str:
+    """A name of its own for each test."""
+    return f"test/{abs(hash(request.node.name))}/out"
+
+
+def test_a_name_is_created_once_and_read_back(store: ObjectStore, path: str) -> None:
+    """The path lock's last line of defence, and how a lost answer is resolved."""
+    assert store.create(f"{path}/a", b"first") and not store.create(f"{path}/a", b"second")
+    assert store.read(f"{path}/a")[0] == b"first"
+    head = store.head(f"{path}/a")
+    assert head is not None and head.bytes == 5 and store.head(f"{path}/b") is None
+    with pytest.raises(FileNotFoundError):
+        store.read(f"{path}/b")
+    assert store.list_files(path) == [f"{path}/a"] and store.list_files(f"{path}/a") == []
+    store.delete(f"{path}/a")
+    store.delete(f"{path}/a")
+    assert store.list_files(path) == []
+
+
+def test_a_version_is_replaced_and_deleted_alone(store: ObjectStore, path: str) -> None:
+    """A late delete or replacement must find another version, and do nothing."""
+    if isinstance(store, GenericStore) and store.kind == "manifest":
+        pytest.skip("not promised there")
+    store.create(path, b"one")
+    version = store.read(path)[1]
+    assert store.replace(path, b"two", version) and not store.replace(path, b"three", version)
+    assert not store.delete_version(path, version) and store.read(path)[0] == b"two"
+    assert store.delete_version(path, store.read(path)[1]) and store.head(path) is None
+    assert not store.delete_version(path, version) and not store.replace(path, b"four", version)
+
+
+@pytest.mark.parametrize("size", [0, 5, 9_000_000])
+def test_a_staged_file_gets_its_name_once(store: ObjectStore, path: str, size: int) -> None:
+    """Invisible before, whole after; what is released late, or after it was withdrawn, brings nothing back."""
+    target, source = f"{path}/part", f"{path}/_stage/part"
+    sink = store.stage(target, source, {"jr-job": "j"})
+    sink.write(memoryview(b"x" * size))
+    sink.sync()
+    sink.close()
+    assert store.head(target) is None
+    assert store.release(sink.staged)
+    if store.kind == "manifest":
+        assert store.read(source)[0] == b"x" * size
+        return
+    head = store.head(target)
+    assert head is not None and (head.bytes, head.metadata) == (size, {"jr-job": "j"})
+    store.withdraw(sink.staged)  # Clean-up withdraws winners as well.
+    assert store.head(target) is not None
+    store.delete(target)
+    with pytest.raises(FileNotFoundError):
+        store.release(sink.staged)
+    assert store.head(target) is None and store.list_files(path) == []
+
+
+def test_a_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> None:
+    """A loser that wakes must not become visible, nor a job that was retracted."""
+    target = f"{path}/_SUCCESS"
+    reserved = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
+    if not store.can_withdraw:
+        return
+    staged = store.fill(target, reserved, b"content")
+    assert store.fill(target, reserved, b"content").source == staged.source
+    store.put(target, b"foreign")
+    assert not store.release(staged, if_absent=True) and store.read(target)[0] == b"foreign"
+    store.delete(target)
+    assert store.release(staged, if_absent=True) and store.read(target)[0] == b"content"
+    again = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
+    store.delete(target)
+    filled = store.fill(target, again, b"content")
+    store.withdraw(filled)
+    store.withdraw(filled)
+    with pytest.raises(FileNotFoundError):
+        store.release(filled, if_absent=True)
+    with pytest.raises(FileNotFoundError):
+        store.fill(target, again, b"content")
+    assert store.head(target) is None
+
+
+def test_the_probe_sees_what_holds_and_leaves_nothing(store: ObjectStore, path: str) -> None:
+    """What is promised to the user before the job starts."""
+    if isinstance(store, ManifestStore):
+        pytest.skip("what is probed is the store below it")
+    promises = probe(store, f"{path}/probe")
+    assert promises.kind == store.kind and promises.create
+    assert promises.swap or isinstance(store, GenericStore)
+    assert store.list_files(path) == []
+
+
+def test_jobs_follow_each_other_at_one_output(store: ObjectStore, path: str) -> None:
+    """The whole commit, on each store: nothing, the first, the second; nothing of ours is left beside it."""
+    can_swap = not isinstance(store, GenericStore) or store.kind == "move"
+    first = make_commit(store, 1, path=path)
+    winners = prepare(first, 3)
+    assert seen_by_readers(store, path) is None
+    first.publish(winners)
+    first.publish(winners)
+    first.clean_up()
+    assert seen_by_readers(store, path) == expected(first, 3)
+    if can_swap:
+        second = make_commit(store, 2, path=path)
+        run_job(second, 2)
+        with pytest.raises(StageGone):
+            first.publish(winners)
+        first.clean_up()
+        assert seen_by_readers(store, path) == expected(second, 2)
+        assert len(files(store, path)) == 3
+
+
+@pytest.mark.parametrize("server", ["seaweed_server", "moto_server"])
+def test_inputs_are_listed_read_by_ranges_and_compared(
+    server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Input is read by pieces of 4 MiB; a file that changes under a job is known by its etag."""
+    for variable, value in request.getfixturevalue(server).env.items():
+        monkeypatch.setenv(variable, value)
+    store = open_store("s3://test/in")[0]
+    data = bytes(range(256)) * 40_000
+    for name in ("b.txt", "a/c.txt", "_hidden/d.txt", "a/.e"):
+        store.put(f"test/in/{name}", data)
+    listed = list_inputs(["s3a://test/in/", "s3://test/in/*.txt"]).files
+    assert [file.url for file in listed] == ["s3://test/in/a/c.txt", "s3://test/in/b.txt"]
+    assert listed[0].bytes == len(data) and listed[0].etag
+    with open_input(listed[0].url) as file:
+        file.seek(5_000_000)
+        assert file.read(10) == data[5_000_000:5_000_010]
+        file.seek(0)
+        assert b"".join(iter(lambda: file.read(1 << 20), b"")) == data
+    store.put("test/in/b.txt", data[1:] + b"x")
+    assert stat_input("s3://test/in/b.txt").etag != listed[1].etag
+    with pytest.raises(SpecError, match=r"s3://test/nowhere.*No such file"):
+        list_inputs(["s3://test/nowhere", "s3://test/in"])
+
+
+def test_input_directories_are_checked_on_s3(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, path = open_store("s3://test/checked")
+    for name in ("delta/_delta_log/0.json", "delta/day=1/a", "ice/metadata/v1.metadata.json", "ice/data/a"):
+        store.put(f"{path}/{name}", b"x")
+    for way in ("delta", "delta/day=1", "d*/*/a", "ice/data"):
+        with pytest.raises(SpecError, match=r"(Delta|Iceberg) table"):
+            check_directories(list_inputs([f"s3://{path}/{way}"]), refuses=True)
+    for name, kind in (("released", store), ("kept", ManifestStore(store))):
+        run_job(make_commit(kind, 1, path=f"{path}/{name}"))
+        _, second = check_directories(list_inputs([f"s3://{path}/{name}"]), refuses=True).files
+        store.delete(second.url.removeprefix("s3://"))
+        with pytest.raises(SpecError, match=r"part-00001\.txt is missing"):
+            check_directories(list_inputs([f"s3://{path}/{name}"]), refuses=True)
+
+
+def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """SeaweedFS names the next page by an upload id alone, without a key."""
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, path = open_store("s3://test/pages")
+    reserved = [store.reserve(f"{path}/{number}", "", {}) for number in range(5)]
+    filesystem = open_filesystem("s3://test/pages")[0]
+    call, pages = filesystem._call_s3, []
+
+    def with_small_pages(method: str, **arguments: Any) -> Any:
+        pages.append(method)
+        return call(method, MaxUploads=2, **arguments)
+
+    monkeypatch.setattr(filesystem, "_call_s3", with_small_pages)
+    assert sorted(upload.source for upload in store.uploads(path)) == sorted(reserved)
+    assert len(pages) >= 3
+
+    def without_marker(method: str, **arguments: Any) -> Any:
+        return call(method, MaxUploads=2, Bucket=arguments["Bucket"], Prefix=arguments["Prefix"])
+
+    monkeypatch.setattr(filesystem, "_call_s3", without_marker)
+    with pytest.raises(OSError, match="repeats a page"):
+        store.uploads(path)
+
+
+def test_a_glob_finds_what_follows_a_large_directory(
+    seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SeaweedFS 4.18 ends the listing of the prefix `logs` with logs/: the job would commit without logs2/."""
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, path = open_store("s3://test/large")
+    wanted = ["logs/a.csv", "logs2/a.csv"]
+    for name in [*wanted, "log/a.csv", *(f"logs/{number}" for number in range(1000))]:
+        store.put(f"{path}/{name}", b"")
+    listed = list_inputs([f"s3://{path}/logs*/**/*.csv"]).files
+    assert [file.url for file in listed] == [f"s3://{path}/{name}" for name in wanted]
+
+
+def test_what_is_wrong_with_an_output_is_one_line(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before anything starts, with no password and no traceback in it."""
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store = open_store("s3://test/wrong")[0]
+    store.put("test/wrong/mine.csv", b"x")
+    run_job(make_commit(store, 7, path="test/right"))
+    for url, words in (
+        ("s3://test", "a whole bucket"),
+        ("s3://test/a/../b", "component"),
+        ("s3://user:hunter2@test/x", r"user:\*\*\*@test"),
+        ("s3://test/wrong", "is not empty .mine.csv"),
+        ("s3://test/right", f"exists .the output of {job_id_from_number(7)}"),
+    ):
+        with pytest.raises(SpecError, match=words) as caught:
+            check_store_output(url, "error")
+        assert "hunter2" not in str(caught.value) and "\n" not in str(caught.value)
+    with pytest.raises(SpecError, match="inside the input"):
+        check_store_output("s3://test/in/out", "error", ["s3a://test/in"])
+    url, promises = check_store_output("s3a://test/right/", "replace")
+    assert url == "s3://test/right" and promises.kind == "multipart" and promises.swap

@@ -1,0 +1,144 @@
+"""The word count on a real S3 server, struck at each of its steps, as test_crash_commit.py strikes it on disk.
+
+A poller reads the output all through and keeps what a reader may see: nothing, or the whole of one job's output.
+JOBRUNNER_TORTURE=1 adds the cases that find nothing the others would not, but on a bad day.
+"""
+
+from collections.abc import Iterator
+
+import pytest
+
+from jobrunner.commit.reader import open_output, verify_output
+from jobrunner.failpoints import NAMES
+from jobrunner.protocol.client import JobState
+from jobrunner.storage.object_store import ObjectStore
+from jobrunner.testing.local import wait_until
+from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
+from tests.support.crash_jobs import wordcount
+from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
+from tests.support.stores.hdfs_server import webhdfs
+from tests.support.stores.servers import StoreServer
+
+RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
+ZOMBIES = [
+    "commit.setup.before", "commit.publish.before",
+    *(pytest.param(name, marks=torture) for name in ("commit.attempt.synced", "commit.record.temp", "commit.move.one",
+                                                     "commit.replace.moved", "commit.cleanup.trash")),
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+    with field_on(seaweed_server.env, tmp_path_factory.mktemp("torture"), "s3") as made:
+        yield made
+
+
+@pytest.fixture
+def torn(shared: Field) -> Iterator[Field]:
+    with ready(shared):
+        yield shared
+
+
+def test_all_steps_are_killed_at() -> None:
+    """A new one must be struck here too. The agent passes the one that is left out; retracting has tests of its own."""
+    ours = {name for name in NAMES if name.startswith("commit.")} - {"commit.sealed", *RETRACTING}
+    struck = [point for points in KILLED for point in points if point.startswith("commit.")]
+    assert sorted(struck) == sorted(ours)
+
+
+@pytest.mark.parametrize("points", KILLED, ids=lambda points: points[0])
+def test_steps_whose_processes_are_killed_are_done_by_others(torn: Field, points: list[str]) -> None:
+    """Each request must be safe to repeat from wherever it was cut off; else a kill loses or doubles output."""
+    path = torn.new_output()
+    replace = "commit.replace.moved" in points
+    if replace:
+        torn.submit(path).ended(120, tidy=True)
+    for point in points:
+        torn.faults.arm(point, "kill")
+    with Poller(torn.store, path, torn.text.counts, replaces=replace):
+        status = torn.submit(path, replace=replace).ended(120, tidy=True)
+    assert all(map(torn.faults.struck, points))
+    torn.check(status)
+
+
+@pytest.mark.parametrize("point", ZOMBIES)
+def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(torn: Field, point: str) -> None:
+    """A stopped machine comes back with the next request in its hands; the output must not notice."""
+    path = torn.new_output()
+    replace = point == "commit.replace.moved"
+    if replace:
+        torn.submit(path).ended(120, tidy=True)
+    torn.faults.arm(point, "pause")
+    with Poller(torn.store, path, torn.text.counts, replaces=replace):
+        handle = torn.submit(path, replace=replace)
+        slot = torn.faults.wait_paused(point)
+        stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
+        status = handle.ended(120, tidy=True)
+        torn.check(status)
+        if point == "commit.setup.before":  # Killed between a reservation and its marker, it leaves what only gc finds.
+            torn.faults.arm("commit.setup.after", "pause")
+            torn.cluster.resume([slot])
+            assert torn.faults.wait_paused("commit.setup.after") == slot
+        else:
+            torn.cluster.resume([slot])
+            wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
+        torn.cluster.resume(stopped)
+        wait_until(lambda: not process_state(slot), what="the end of the zombie")
+        # A set-up that woke so late has made the stage again; its agent learns that the job is over.
+        wait_until(lambda: is_alone(torn.store, path), what="the end of what it made too late")
+    torn.check(status)
+
+
+def is_alone(store: ObjectStore, path: str) -> bool:
+    return len(store.list_files(path)) == 4 and store.uploads(path) == []
+
+
+def test_a_refused_publication_is_withdrawn_whoever_dies_in_it(torn: Field) -> None:
+    """A foreign _SUCCESS came to the output's name: it stays, and of ours neither files nor uploads are left."""
+    path = torn.new_output()
+    for point in RETRACTING:
+        torn.faults.arm(point, "kill")
+    torn.faults.arm("commit.setup.after", "pause")
+    handle = torn.submit(path)
+    slot = torn.faults.wait_paused("commit.setup.after")
+    torn.store.put(f"{path}/_SUCCESS", b"foreign")
+    end_stopped([slot])
+    status = handle.ended(120, tidy=True)
+    assert all(map(torn.faults.struck, RETRACTING))
+    assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
+    assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.uploads(path) == []
+    assert torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
+
+
+def test_a_job_publishes_on_hdfs_by_a_rename(torn: Field) -> None:
+    """Workers reach it by the URL alone; whoever lists the directory sees nothing or all."""
+    with webhdfs() as (host, tree):
+        status = torn.cluster.client.submit(
+            wordcount, input=["s3://test/words"], output=f"{host}/results/out", reducers=3
+        ).ended(120, tidy=True)
+        assert status.state == JobState.COMMITTED and not status.not_promised
+        assert tree.names("/results") == ["out"] and verify_output(status.output).ok
+        assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
+
+
+def test_worker_and_leader_killed_at_the_publication_leave_one_output(torn: Field) -> None:
+    """Both who know of it die between the last request and the report."""
+    path = torn.new_output()
+    torn.faults.arm("commit.publish.after", "pause")
+    with Poller(torn.store, path, torn.text.counts):
+        handle = torn.submit(path)
+        slot = torn.faults.wait_paused("commit.publish.after")
+        torn.cluster.kill_leader()
+        kill_worker_of(torn.cluster, slot)
+        status = handle.ended(120, tidy=True)
+    torn.check(status)
+
+
+def test_credentials_are_nowhere_in_what_the_cluster_writes(torn: Field, seaweed_server: StoreServer) -> None:
+    """Logs, the masters' state and manifests are shown to people who may not write to the store."""
+    path = torn.new_output()
+    torn.check(torn.submit(path).ended(120, tidy=True))
+    secret = seaweed_server.env["AWS_SECRET_ACCESS_KEY"].encode()
+    for file in torn.cluster.directory.rglob("*"):
+        assert not file.is_file() or secret not in file.read_bytes(), file
+    assert secret not in torn.store.read(f"{path}/_SUCCESS")[0]

@@ -1,0 +1,161 @@
+"""File systems that publish by renames of directories: HDFS as fsspec has it, and the fakes of unit tests."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from jobrunner.commit.committer import DirectoryCommitter, committer_for
+from jobrunner.commit.directory.hdfs_disk import RenameDisk
+from jobrunner.commit.object_store.checks import check_store_output
+from jobrunner.commit.reader import open_output, verify_output
+from jobrunner.commit.recovery import RecoveryOutcome, open_location
+from jobrunner.errors import CommitRefused, Refused, SpecError, StageGone
+from jobrunner.ids import job_id_from_number
+from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
+from jobrunner.storage.listing import list_inputs
+from tests.support.commit_fixtures import make_plan, no_sleep, prepare, run_attempt, run_job
+from tests.support.stores.hdfs_server import arrow_tree, webhdfs
+from tests.support.stores.trees import FakeTree, MovesInside
+
+KINDS = ["fake", "fake inside", "webhdfs", "httpfs", "arrow"]
+REFUSES = {"fake", "webhdfs"}
+
+
+@pytest.fixture(params=KINDS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def tree(kind: str) -> Iterator[Tree]:
+    if kind.startswith("fake"):
+        yield FakeTree() if kind == "fake" else MovesInside()
+    elif kind == "arrow":
+        yield arrow_tree()
+    else:
+        with webhdfs(knows_options=kind == "webhdfs") as (url, _):
+            yield open_tree(url)[0]
+
+
+def test_files_and_directories_are_what_a_commit_needs_of_them(tree: Tree) -> None:
+    """Absent is absent, and no error of a library's own comes through."""
+    assert tree.info("/a") is None
+    tree.make("/a/b")
+    tree.make("/a/b")
+    for path, data in (("/a/f", b"x" * 100_000), ("/a/empty", b"")):
+        with tree.write(path) as file:
+            file.write(data)
+        entry = tree.info(path)
+        assert entry is not None and (entry.bytes, entry.is_directory) == (len(data), False)
+        assert tree.read(path) == data
+    assert tree.list("/a") == ["b", "empty", "f"] and tree.list("/a/b") == []
+    with pytest.raises(FileNotFoundError):
+        tree.list("/nowhere")
+    with pytest.raises(NotADirectoryError):
+        tree.list("/a/f")
+    with pytest.raises(FileNotFoundError):
+        tree.read("/a/nothing")
+    tree.delete("/a")
+    tree.delete("/a")
+    assert tree.info("/a") is None
+
+
+def test_renames_are_known_by_what_they_did(tree: Tree, kind: str) -> None:
+    """The probe says which of two kinds it is, and leaves nothing; what went astray is back where it was."""
+    occupied = RenameResult.OCCUPIED if kind in REFUSES else RenameResult.INSIDE
+    tree.make("/r")
+    assert probe_renames(tree, "/r") is occupied and tree.list("/r") == []
+    tree.make("/r/a/x")
+    tree.make("/r/b/y")
+    assert (
+        rename_and_check(tree, "/r/a", "/r/b") is occupied and tree.list("/r/b") == ["y"] and tree.list("/r/a") == ["x"]
+    )
+    assert rename_and_check(tree, "/r/a", "/r/c") is RenameResult.DONE and tree.list("/r") == ["b", "c"]
+    assert rename_and_check(tree, "/r/a", "/r/d") is RenameResult.GONE
+    tree.make("/r/e")
+    if kind in REFUSES:
+        assert tree.delete_empty("/r/e")
+        with pytest.raises(OSError, match=r"PathIsNotEmpty|/r/b"):
+            tree.delete_empty("/r/b")
+
+
+def test_whole_jobs_run_there(tree: Tree, kind: str) -> None:
+    """Nothing, then all; an attempt once; a job's late steps nothing."""
+    commit = commit_on(tree, kind, 1)
+    winners = prepare(commit, 3)
+    with pytest.raises(Refused):
+        run_attempt(commit, 0)
+    commit.publish(winners)
+    commit.publish(winners)
+    commit.clean_up()
+    assert tree.list("/r") == ["out"] and len(tree.list("/r/out")) == 4
+    with pytest.raises(StageGone):
+        run_attempt(commit, 0, attempt=1, token=300)
+    foreign = commit_on(tree, kind, 2)
+    again = prepare(foreign)
+    with pytest.raises(CommitRefused, match="exists"):
+        foreign.publish(again)
+    assert foreign.retract() == "withdrawn"
+    foreign.clean_up()
+    assert tree.list("/r") == ["out"] and len(tree.list("/r/out")) == 4
+
+
+def commit_on(tree: Tree, kind: str, number: int) -> DirectoryCommitter:
+    plan = make_plan(number, "hdfs://host/r/out", commit="rename")
+    return DirectoryCommitter(plan, disk=RenameDisk(tree, refuses=kind in REFUSES), path="/r/out", sleep=no_sleep)
+
+
+def test_an_output_on_webhdfs_is_checked_committed_read_verified_and_recovered() -> None:
+    """By URLs alone, as the commands have them."""
+    with webhdfs() as (host, tree):
+        url, promises = check_store_output(f"{host}/new/out/", "error")
+        assert (url, promises.kind, promises.swap, promises.missing()) == (f"{host}/new/out", "rename", True, [])
+        assert list(tree.entries) == [""]
+        plan = make_plan(1, url, commit="rename")
+        commit = committer_for(plan)
+        assert isinstance(commit, DirectoryCommitter)
+        run_job(commit, 2)
+        assert len(list(open_output(url))) == 2 and verify_output(url).ok
+        assert len(list_inputs([url]).files) == 2
+        with pytest.raises(SpecError, match=r"exists .the output of"):
+            check_store_output(url, "error")
+        second = committer_for(make_plan(2, url, "replace", "rename"))
+        winners = prepare(second, 3)  # type: ignore[arg-type]
+        assert [(one.job, one.is_decided) for one in open_location(url).leftovers()] == [(job_id_from_number(2), False)]
+        tree.gate = lambda request, path: stop_at(request, path, f"{url.partition('//')[2].partition('/')[2]}")
+        with pytest.raises(CommitRefused):
+            second.publish(winners)
+        tree.gate = lambda request, path: None
+        (found,) = open_location(url).recover()
+        assert (found.job, found.outcome) == (job_id_from_number(2), RecoveryOutcome.PUBLISHED)
+        assert open_output(url).job == job_id_from_number(2) and tree.names("/new") == ["out"]
+        assert open_location(url).leftovers() == []
+
+
+def stop_at(request: str, path: str, output: str) -> None:
+    """No rename from or to the output's name gets through."""
+    if request == "rename" and f"/{output}" in path.split():
+        raise OSError("the server is busy")
+
+
+def test_what_is_wrong_with_an_output_is_one_line() -> None:
+    """Before anything starts: where renames move inside, nothing can be replaced, also no empty directory."""
+    with webhdfs(knows_options=False) as (host, tree):
+        tree.make("/r/empty")
+        with tree.write("/r/full/mine.csv") as file:
+            file.write(b"x")
+        promises = check_store_output(f"{host}/r/out", "error")[1]
+        assert promises.kind == "rename" and promises.missing() == ["an output that exists cannot be replaced"]
+        for name, if_exists, words in (
+            ("out", "replace", "moves into a directory that exists"),
+            ("empty", "error", "expected a directory that is absent"),
+            ("full", "error", "is not empty"),
+            ("full/mine.csv/out", "error", "cannot write"),
+        ):
+            with pytest.raises(SpecError, match=words) as caught:
+                check_store_output(f"{host}/r/{name}", if_exists)  # type: ignore[arg-type]
+            assert "\n" not in str(caught.value)
+        assert tree.names("/r") == ["empty", "full"]
+        assert check_store_output(f"{host}/r/out", "error", as_manifest=True)[1].kind == "manifest"
+    with pytest.raises(SpecError, match=r"cannot write to webhdfs://127\.0\.0\.1:1/r/out"):
+        check_store_output("webhdfs://127.0.0.1:1/r/out", "error")

@@ -1,0 +1,75 @@
+"""Events of a real cluster, read as a browser reads them."""
+
+import http.client
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from jobrunner.testing.local import wait_until
+from tests.integration.web.web_cluster import WebCluster
+
+Event = tuple[str, Any, str]
+
+
+@contextmanager
+def events(cluster: WebCluster, master: int, last: str = "", query: str = "") -> Iterator[Iterator[Event]]:
+    """Read kind, data and id of each event. `last` is the id of the last event that the reader has."""
+    connection = http.client.HTTPConnection(cluster.addresses[master], timeout=60)
+    headers = {"Authorization": f"Bearer {cluster.described.token}"} | ({"Last-Event-ID": last} if last else {})
+    connection.request("GET", f"/api/v1/events{query}", headers=headers)
+    answer = connection.getresponse()
+    assert answer.status == 200, answer.read()
+    try:
+        yield _parse(answer)
+    finally:
+        connection.close()
+
+
+def _parse(answer: http.client.HTTPResponse) -> Iterator[Event]:
+    fields: dict[str, str] = {}
+    for line in iter(answer.readline, b""):
+        name, _, value = line.decode().rstrip("\n").partition(": ")
+        if name:
+            fields[name] = value
+        elif "event" in fields:
+            yield fields["event"], json.loads(fields["data"]), fields.get("id", "")
+            fields = {}
+
+
+def until(stream: Iterator[Event], job: str, state: str) -> str:
+    """Read until the job is in this state. Return the id of the event."""
+    for kind, data, id in stream:
+        changed = data.get("jobs", []) if kind == "jobs" else [data] if kind == "job" else []
+        if any((one["id"], one["state"]) == (job, state) for one in changed):
+            return id
+    raise AssertionError("the stream has ended")
+
+
+def test_a_reader_that_loses_its_master_goes_on_at_another_one(cluster: WebCluster) -> None:
+    """Nothing that happened in between may be lost, or a page shows a job as running for ever."""
+    job = cluster.run()
+    with events(cluster, 0) as first, events(cluster, 1) as second:
+        assert next(first)[0] == next(second)[0] == "reset"
+        cluster.ask(f"jobs/{job}/priority", {"priority": "high"}, master=2)
+        last = until(first, job, "running")
+        assert last
+    cluster.ask(f"jobs/{job}/kill", {"reason": "<b>enough</b>"}, master=2)
+    with events(cluster, 1, last) as stream:
+        until(stream, job, "killed")
+    with events(cluster, 2, last, f"?job={job}") as stream:  # This master has never watched: it cannot know.
+        assert next(stream)[0] == "reset"
+
+
+def test_the_last_master_still_shows_the_jobs(cluster: WebCluster) -> None:
+    """People look when something is wrong."""
+    for master in (0, 2):
+        cluster.cluster.kill_master(master)
+    try:
+        wait_until(lambda: cluster.ask("cluster", master=1)[1]["leader"] is None, what="the loss of the leader")
+        status, found, _ = cluster.ask("jobs", master=1)
+        assert status == 200 and {job["id"] for job in found["jobs"]} >= set(cluster.jobs.values())
+        status, problem, headers = cluster.ask("jobs?fresh=true", master=1)
+        assert (status, problem["kind"], headers["retry-after"]) == (503, "Unavailable", "1")
+    finally:
+        cluster.cluster.start_missing()  # Other tests need them.

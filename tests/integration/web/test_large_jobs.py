@@ -1,0 +1,38 @@
+"""Questions about a job with very many tasks, put to real masters."""
+
+from pathlib import Path
+
+from jobrunner.api.prepare import resolve_settings
+from jobrunner.cluster.recovery import restore_cluster, wall_ms
+from jobrunner.ids import MemberId, TaskId
+from jobrunner.master.group.backup import Backup, BackupInfo
+from jobrunner.master.state.commands import Kill
+from jobrunner.master.state.job_lifecycle import JobEvent
+from jobrunner.master.state.snapshot import encode_state
+from jobrunner.protocol.client import AttemptList, GetAttempts
+from jobrunner.spec.settings_file import dump_toml
+from jobrunner.testing.local import LocalCluster
+from tests.support.large_jobs import LARGE_JOB, MAPS, apply, large_state
+
+TASKS = 400_000
+PAGES = 20
+
+
+def test_questions_about_a_large_job_do_not_cost_the_leader_its_place(tmp_path: Path) -> None:
+    """The leader made a list of all attempts for each page: for longer than the others wait before an election."""
+    state = large_state(TASKS)
+    apply(state, Kill(LARGE_JOB, "it is large enough"))
+    state.move_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)
+    settings = resolve_settings({})
+    about = BackupInfo("c", MemberId("m"), 100, 1, wall_ms(), True, 3, 0, 1, dump_toml(settings))
+    restore_cluster(Backup(about, encode_state(state)), "file", tmp_path / "c", settings, workers=0, now_ms=wall_ms())
+    with LocalCluster(workers=0, directory=tmp_path / "c") as cluster:
+        before = cluster.client.cluster().epoch
+        job = cluster.client.job(LARGE_JOB)
+        (last,) = job.attempts(TaskId(LARGE_JOB, MAPS, TASKS - 1))
+        assert last.attempt.partition == TASKS - 1
+        page = AttemptList([])
+        for _ in range(PAGES):
+            page = job._connection.call(GetAttempts(LARGE_JOB, after=page.next), AttemptList)
+            assert page.attempts and page.next
+        assert cluster.client.cluster().epoch == before

@@ -1,0 +1,185 @@
+"""Notices of a real cluster, read by the libraries that people read them with."""
+
+import base64
+import os
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from google.protobuf import json_format
+from openlineage.client.event_v2 import InputDataset, OutputDataset, Run, RunEvent, RunState
+from openlineage.client.event_v2 import Job as LineageJob
+from openlineage.client.facet_v2 import error_message_run, job_type_job, output_statistics_output_dataset
+from openlineage.client.serde import Serde
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.trace import get_current_span
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from standardwebhooks import Webhook
+
+from jobrunner import Job, Sum
+from jobrunner.ids import job_number
+from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
+from tests.integration.web.receiver import Receiver
+
+SECRET = "whsec_" + base64.b64encode(b"a key of 32 bytes for this test!").decode()
+
+
+def parents(line: str) -> Iterator[tuple[str, int]]:
+    if "BAD" in line:
+        raise ValueError(f"a bad line: {line}")
+    yield os.environ["TRACEPARENT"], 1
+
+
+def settings(receiver: Receiver, tmp_path: Path, *kinds: str) -> dict[str, object]:
+    secret = tmp_path / "secret"
+    secret.write_text(SECRET)
+    found: dict[str, object] = {}
+    for kind in kinds:
+        found |= {f"notify.{kind}.kind": kind, f"notify.{kind}.url": f"{receiver.url}/{kind}",
+                  f"notify.{kind}.secret_file": secret}  # fmt: skip
+    return found
+
+
+def run(cluster: LocalCluster, tmp_path: Path, name: str, text: str) -> str:
+    """Run a job to its end and return its id."""
+    (tmp_path / name).write_text(text)
+    job = Job(map=parents, reduce=Sum())
+    handle = cluster.client.submit(job, input=tmp_path / name, output=tmp_path / f"{name}-out", name=name)
+    handle.ended(60)
+    return handle.id
+
+
+def test_outside_programs_learn_what_a_job_has_read_and_written_and_why_it_failed(tmp_path: Path) -> None:
+    with Receiver() as receiver:
+        kinds = ("webhook", "openlineage", "otlp")
+        with LocalCluster(masters=1, workers=1, settings=settings(receiver, tmp_path, *kinds)) as cluster:
+            good, bad = run(cluster, tmp_path, "good", "a\nb\n"), run(cluster, tmp_path, "bad", "a\nBAD\n")
+            wait_until(lambda: len(receiver.got) == 8, what="the last notice")
+    check_webhooks(receiver, good, bad)
+    check_lineage(receiver, good, bad, tmp_path)
+    check_traces(receiver, good, bad, tmp_path)
+    assert cluster_secret_is_absent(receiver)
+
+
+def cluster_secret_is_absent(receiver: Receiver) -> bool:
+    """Only the sink's own secret may leave, as a bearer token."""
+    return all(one.headers.get("authorization", f"Bearer {SECRET}") == f"Bearer {SECRET}" for one in receiver.got)
+
+
+def check_webhooks(receiver: Receiver, good: str, bad: str) -> None:
+    found = {}
+    for one in receiver.at("/webhook"):
+        sent = Webhook(SECRET).verify(one.body, one.headers)
+        found[one.headers["webhook-id"]] = sent["data"]["state"]
+        assert sent["type"] == f"job.{sent['data']['state']}"
+    assert found == {f"{good}-committed": "committed", f"{bad}-failed": "failed"}
+
+
+def check_lineage(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
+    """Each event is what the official client would send for the same job."""
+    events = [one.json for one in receiver.at("/openlineage")]
+    assert [(event["eventType"], event["job"]["name"]) for event in events] == [
+        ("START", "good"), ("COMPLETE", "good"), ("START", "bad"), ("FAIL", "bad")
+    ]  # fmt: skip
+    for event in events:
+        made = from_client(event)
+        assert event == made
+        job = good if event["job"]["name"] == "good" else bad
+        assert uuid.UUID(event["run"]["runId"]).int == job_number(job)  # type: ignore[arg-type]
+        name = str(tmp_path / event["job"]["name"])
+        assert event["inputs"] == [{"namespace": "file", "name": name}]
+        assert event["outputs"][0]["name"] == f"{name}-out"
+    statistics = events[1]["outputs"][0]["outputFacets"]["outputStatistics"]
+    assert statistics["rowCount"] == 1 and statistics["size"] > 0
+    assert "a bad line" in events[3]["run"]["facets"]["errorMessage"]["message"]
+
+
+def from_client(event: dict[str, Any]) -> dict[str, Any]:
+    """Make the same event with the classes of openlineage-python, which refuse fields that the schema lacks."""
+
+    def facets(of: dict[str, Any], **kinds: Any) -> dict[str, Any]:
+        return {
+            name: kinds[name](
+                producer=one["_producer"], **{key: value for key, value in one.items() if not key.startswith("_")}
+            )
+            for name, one in of.items()
+        }
+
+    run, job = event["run"], event["job"]
+    made = RunEvent(
+        eventType=RunState[event["eventType"]],
+        eventTime=event["eventTime"],
+        producer=event["producer"],
+        run=Run(run["runId"], facets(run["facets"], errorMessage=error_message_run.ErrorMessageRunFacet)),
+        job=LineageJob(
+            job["namespace"], job["name"], facets(job["facets"], jobType=job_type_job.JobTypeJobFacet)
+        ),
+        inputs=[InputDataset(one["namespace"], one["name"]) for one in event["inputs"]],
+        outputs=[
+            OutputDataset(
+                one["namespace"], one["name"],
+                outputFacets=facets(
+                    one.get("outputFacets", {}),
+                    outputStatistics=output_statistics_output_dataset.OutputStatisticsOutputDatasetFacet,
+                ),
+            )
+            for one in event["outputs"]
+        ],
+    )  # fmt: skip
+    found = Serde.to_dict(made)
+    for one in (*found["inputs"], *found["outputs"]):  # The client sends empty dicts, which mean the same as none.
+        for name in [name for name, value in one.items() if value == {}]:
+            del one[name]
+    return found
+
+
+def check_traces(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
+    """The official protocol buffers take it, and spans of user code belong to a stage that is there."""
+    spans = {}
+    for one in receiver.at("/otlp"):
+        sent = one.json
+        for span in sent["resourceSpans"][0]["scopeSpans"][0]["spans"]:
+            for key in ("traceId", "spanId", "parentSpanId"):  # In OTLP hex digits, in other JSON base64.
+                span[key] = base64.b64encode(bytes.fromhex(span[key])).decode()
+        request = json_format.ParseDict(sent, ExportTraceServiceRequest())
+        for span in request.resource_spans[0].scope_spans[0].spans:
+            spans[span.name, int.from_bytes(span.trace_id, "big")] = span
+            assert 0 < span.start_time_unix_nano <= span.end_time_unix_nano
+    ids = {span.span_id for span in spans.values()}
+    assert all(span.parent_span_id in ids or not span.parent_span_id for span in spans.values())
+    trace = job_number(good)  # type: ignore[arg-type]
+    assert {name for name, of in spans if of == trace} >= {"good", "map", "reduce", "map/0", "reduce/0", "reduce/1"}
+    assert spans["map/0/0", job_number(bad)].status.code == 2  # type: ignore[arg-type]
+    parent = "".join(part.read_text() for part in (tmp_path / "good-out").glob("part-*")).split("\t")[0]
+    context = get_current_span(TraceContextTextMapPropagator().extract({"traceparent": parent})).get_span_context()
+    assert (context.trace_id, context.span_id.to_bytes(8, "big")) == (trace, spans["map", trace].span_id)
+
+
+def test_a_notice_arrives_whoever_leads(tmp_path: Path) -> None:
+    """A leader that is killed after the receiver has answered leaves no trace of that. So the next one sends again, and
+    the receiver knows the repeat by its id."""
+    points = tmp_path / "failpoints"
+    points.mkdir()
+    with Receiver() as receiver, LocalCluster(
+        masters=3, workers=1, settings=settings(receiver, tmp_path, "webhook"),
+        env={"JOBRUNNER_FAILPOINTS_DIR": str(points)},
+    ) as cluster:  # fmt: skip
+        (points / "master.notice.taken").write_text("kill")
+        first = run(cluster, tmp_path, "first", "a\n")
+        wait_until(lambda: len(receiver.got) == 2, what="the notice of the next leader")
+        cluster.client.transfer()
+        second = run(cluster, tmp_path, "second", "a\n")
+        wait_until(lambda: receiver.got[-1].headers["webhook-id"] == f"{second}-committed", what="the second job's")
+    ids = [one.headers["webhook-id"] for one in receiver.got]
+    assert ids == [f"{first}-committed"] * 2 + [f"{second}-committed"]
+
+
+def test_a_run_on_its_own_cluster_tells_before_it_ends(tmp_path: Path) -> None:
+    """Its masters end with it, and no other one could send the notice."""
+    (tmp_path / "text").write_text("a\n")
+    with Receiver() as receiver:
+        found = settings(receiver, tmp_path, "webhook", "openlineage")
+        Job(map=parents, reduce=Sum()).run(input=tmp_path / "text", output=tmp_path / "out", settings=found)
+        assert sorted(one.path for one in receiver.got) == ["/openlineage", "/openlineage", "/webhook"]

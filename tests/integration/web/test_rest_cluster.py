@@ -1,0 +1,101 @@
+"""REST on a real cluster: every master answers, and every answer is as it is described."""
+
+import json
+import subprocess
+import sys
+import time
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jobrunner.web.authorization import Grant, GrantKind, Signer, WebRole
+from jobrunner.web.openapi import document
+from jobrunner.web.rest import TABLE
+from tests.integration.web.web_cluster import WebCluster
+
+
+def test_every_master_answers_and_asks_the_leader_itself(cluster: WebCluster) -> None:
+    """People know one address. Which master leads is none of their business."""
+    cluster.run()
+    for master in range(3):
+        status, found, headers = cluster.ask("jobs?fresh=true", master=master)
+        assert status == 200 and int(headers["jobrunner-index"]) > 0
+        states = {job["id"]: job["state"] for job in found["jobs"]}
+        assert all(states[job] == state for state, job in cluster.jobs.items())
+        assert cluster.ask("locks", master=master)[1]["locks"][0]["mode"] == "exclusive"
+
+
+def test_the_log_of_a_failed_attempt_is_found_and_its_record_too(cluster: WebCluster) -> None:
+    job = cluster.jobs["failed"]
+    failed = cluster.ask(f"jobs/{job}/attempts?failed=true")[1]["attempts"]
+    assert failed and "a bad line" in failed[0]["message"]
+    stage, partition, attempt = failed[0]["attempt"].split("/")[1:]
+    path = f"jobs/{job}/attempts/{stage}/{partition}/{attempt}/log?stream=stdout"
+    status, text, headers = cluster.ask(path, master=1)
+    assert (status, text, headers["jobrunner-log-from"]) == (200, b"about to fail\n", "worker")
+    assert cluster.ask(f"{path}&offset=-5")[1] == b"fail\n"
+
+
+def test_a_program_submits_a_job_of_an_installed_module(cluster: WebCluster) -> None:
+    """Schedulers and web hooks have no Python of the job at hand."""
+    output = cluster.directory / "known-out"
+    body = {"id": str(uuid.uuid4()), "target": "known_jobs:words", "input": [str(cluster.directory / "committed")],
+            "output": str(output), "user": "hook"}  # fmt: skip
+    status, job, headers = cluster.ask("jobs", body, master=1)
+    assert (status, job["user"], headers["location"]) == (201, "hook", f"jobs/{job['id']}"), job
+    assert cluster.ask("jobs", body, master=2)[1]["id"] == job["id"]
+    cluster.cluster.client.job(job["id"]).wait()
+    assert (output / "_SUCCESS").exists()
+    wrong = body | {"id": str(uuid.uuid4()), "target": "known_jobs:nothing"}
+    status, problem, _ = cluster.ask("jobs", wrong)
+    assert status == 400 and "it has known_jobs:words" in problem["detail"], problem
+
+
+def described(cluster: WebCluster, file: Path) -> Path:
+    """Write the OpenAPI document, with ids that there are."""
+    api: Any = json.loads(document(TABLE))
+    del (
+        api["paths"]["/events"],
+        api["paths"]["/jobs"]["post"],
+    )  # The first never ends, each of the second takes seconds.
+    for operations in api["paths"].values():
+        for operation in operations.values():
+            for parameter in operation["parameters"]:
+                if parameter["name"] == "job":
+                    parameter["schema"] = {
+                        "enum": [cluster.jobs[state] for state in ("committed", "failed", "running")]
+                    }
+                elif parameter["name"] == "stage":
+                    parameter["schema"] = {"enum": ["map", "reduce"]}
+                elif parameter["name"] in ("partition", "attempt", "worker"):
+                    parameter["schema"] |= {"maximum": 1}
+    file.write_text(json.dumps(api))
+    return file
+
+
+@pytest.mark.parametrize(("role", "phase"), [(WebRole.VIEW, "fuzzing"), (WebRole.OPERATE, "coverage")])
+def test_each_answer_is_as_it_is_described(cluster: WebCluster, role: WebRole, phase: str, tmp_path: Path) -> None:
+    """Clients are made from the description. Thousands of requests that no person would think of show where it lies.
+
+    Those of somebody who may only look change nothing.
+    """
+    cluster.run()
+    token = Signer(cluster.described.token).sign(Grant(GrantKind.TOKEN, role, "ann", 0, int(time.time()) + 600))
+    command = [
+        Path(sys.executable).with_name("schemathesis"), "run", described(cluster, tmp_path / "openapi.json"),
+        "--url", f"http://{cluster.addresses[1]}/api/v1", "-H", f"Authorization: Bearer {token}",
+        "--phases", phase, "--max-examples", "3", "--seed", "1", "--suppress-health-check", "all",
+        "--generation-database", "none", "--no-color", "--warnings", "off", "--continue-on-failure",
+        "--exclude-checks", "positive_data_acceptance,missing_required_header,ignored_auth,unsupported_method",
+    ]  # fmt: skip
+    result = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False)
+    print(result.stdout[-1500:])
+    assert result.returncode == 0, result.stdout[-8000:] + result.stderr[-2000:]
+    if role is WebRole.VIEW:
+        assert cluster.ask(f"jobs/{cluster.jobs['running']}")[1]["state"] == "running"
+        assert {worker["state"] for worker in cluster.ask("cluster")[1]["workers"]} == {"live"}
+        assert cluster.ask("locks?prefix=warehouse")[1]["locks"]
+    else:
+        cluster.ask("workers/0/resume", {})

@@ -1,0 +1,251 @@
+"""A simulated client: submits jobs under ids of its own, asks again when it must, kills some, waits for all.
+
+It remembers what it was told: a job that was acknowledged is there for ever, an end that was told never changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import TYPE_CHECKING, Any
+from zlib import crc32
+
+import msgspec
+
+from jobrunner.errors import JobrunnerError, OutputBusy, Refused
+from jobrunner.ids import Hash, JobId, StageName
+from jobrunner.planner.plan import blob_hash
+from jobrunner.protocol.client import (
+    GetJob,
+    HaveBlobs,
+    HostRules,
+    JobStatus,
+    KillJob,
+    PrioritizeJob,
+    PutBlob,
+    StageSpec,
+    SubmitJob,
+    SubmitWithBlobs,
+)
+from jobrunner.protocol.locations import encode_locations
+from jobrunner.protocol.messages import LeaderChanged
+from jobrunner.protocol.values import InputPath, Needs, Priority, SplitRule, TaskKind
+from jobrunner.spec.plan_values import DataHost
+from tests.simulation.cluster.faults import QUEUES
+from tests.simulation.cluster.network import Actor, Caller
+from tests.simulation.raft.world import MS
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.world import ControlWorld
+
+MAP, REDUCE = StageName("map"), StageName("reduce")
+CHAIN = tuple(StageName(name) for name in ("1-map", "1-reduce", "2-map", "2-reduce"))
+CODE = b"code of all jobs"
+GIB = 1 << 30
+
+
+@dataclass(frozen=True)
+class SimJob:
+    """What is asked. A fickle job's maps make now this, now that."""
+
+    id: JobId
+    output: str
+    maps: int
+    reduces: int
+    fickle: bool
+    faults_max: int
+    replace: bool = False  # Another job's output may be there.
+    empty: float = 0.0  # Of its maps: they make nothing.
+    is_located: bool = False
+
+    def hosts(self, partition: int) -> list[DataHost]:
+        """Where a split lies: nowhere, on two hosts that may have no worker, or where only worker 0 sees it."""
+        number = crc32(f"hosts {self.id}/{partition}".encode())
+        replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
+        return ([], replicas, [DataHost("w0", is_private=True)])[number % 3] if self.is_located else []
+
+    @property
+    def locations(self) -> bytes:
+        return encode_locations(map(self.hosts, range(self.maps)))
+
+    @property
+    def map_only(self) -> bool:
+        return not self.reduces
+
+    @property
+    def plan(self) -> bytes:
+        return b"plan of " + self.id.encode()
+
+    @property
+    def split(self) -> bool:
+        """Its partition 0 is far above the others; decided by its id, so that chance goes on as it would without."""
+        return self.reduces > 1 and crc32(self.id.encode()) % 3 == 0
+
+    @property
+    def chained(self) -> int:
+        """How many stages its two steps have, 3 if the second only maps; 0 for a job of one step."""
+        return 3 + crc32(b"chain" + self.id.encode()) % 2 if self.reduces and crc32(self.id.encode()) % 3 == 1 else 0
+
+    @property
+    def stages(self) -> list[StageSpec]:
+        if self.map_only:
+            return [StageSpec(MAP, TaskKind.MAP, self.maps, final=True)]
+        if not self.chained:
+            return [
+                StageSpec(MAP, TaskKind.MAP, self.maps, final=False),
+                StageSpec(REDUCE, TaskKind.REDUCE, self.reduces, final=True, reads=MAP),
+            ]
+        names = CHAIN[: self.chained]
+        kinds = (TaskKind.MAP, TaskKind.REDUCE, TaskKind.MAP, TaskKind.REDUCE)
+        return [
+            StageSpec(name, kind, self.reduces if reads else self.maps, name == names[-1], reads)
+            for name, kind, reads in zip(names, kinds, (StageName(""), *names), strict=False)
+        ]
+
+    def schema_of(self, partition: int) -> str:
+        """What the values of a partition alone would make of its table; "" if the job writes text."""
+        is_table = crc32(b"table" + self.id.encode()) % 2
+        return f'["str","{("null", "int", "float")[partition % 3]}"]' if is_table else ""
+
+    def is_final(self, stage: StageName) -> bool:
+        return any(spec.final for spec in self.stages if spec.name == stage)
+
+    def made(self, stage: StageName, partition: int, input_digest: int) -> int:
+        """The digest of what a task of a later stage makes: another one if what it read is another."""
+        return crc32(f"{self.id}/{stage}/{partition}/{input_digest}".encode()) << 20 | 1
+
+    def digest(self, partition: int, token: int, rng: Random) -> int:
+        """Of one map's output: a function of the input, as it should be, or not."""
+        number = crc32(f"{self.id}/{partition}".encode())
+        digest = 0 if number % 1000 < 1000 * self.empty else number << 20
+        return digest + (rng.randint(0, 2) if self.fickle else 0)
+
+    @property
+    def needs(self) -> Needs:
+        """What each task needs: worker 0 has it."""
+        number = crc32(b"needs" + self.id.encode())
+        return Needs(number % 4 * 1_000, number // 7 % 3 * GIB, number // 11 % 3) if number % 3 == 0 else Needs()
+
+    @property
+    def sharing(self) -> dict[str, Any]:
+        """Whose share it gets, and how much of it."""
+        number = crc32(b"share" + self.id.encode())
+        return {
+            "queue": ("default", *QUEUES)[number % 3],
+            "user": ("", "ann", "bob")[number // 3 % 3],
+            "priority": tuple(Priority)[number // 9 % 5],
+            "slots_max": (0, 0, 1, 2)[number // 45 % 4],
+        }
+
+    def submit(self, submitted_ms: int) -> SubmitJob:
+        inputs = tuple(InputPath(f"/in{number}", number, number, number + 1) for number in range(self.maps))
+        return SubmitJob(
+            self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.faults_max,
+            submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
+            needs=self.needs, hosts=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
+            **self.sharing,
+        ).located(blob_hash(self.locations) if self.locations else Hash(""))  # fmt: skip
+
+
+class SimClient(Actor):
+    def __init__(self, world: ControlWorld, name: str) -> None:
+        super().__init__(world, name)
+        self.jobs: list[SimJob] = []
+        self.acknowledged: set[JobId] = set()
+        self.tidy: set[JobId] = set()
+        self.begin()
+        self.caller = Caller(self)
+
+    def pushed(self, message: msgspec.Struct) -> None:
+        if isinstance(message, LeaderChanged):
+            self.caller.leader_is(message.epoch, message.address)
+
+    def submit(self, job: SimJob) -> None:
+        self.jobs.append(job)
+        self.world.outputs.submit(job.id)
+        self.world.note(f"{self.name} submits {job}")
+        self._put(job)
+
+    def _ask(
+        self, message: msgspec.Struct, then: Callable[[msgspec.Struct], None], refused: Callable[[JobrunnerError], None]
+    ) -> None:
+        self.caller.ask(message, then, refused)
+
+    def _put(self, job: SimJob) -> None:
+        """Blobs in two pieces each, then the job; from the start again if a blob is not there by then.
+
+        Half of the jobs bring their blobs along instead.
+        """
+        if crc32(b"blobs" + job.id.encode()) % 2:
+            self._submit(job, {blob_hash(data): data for data in filter(None, (CODE, job.plan, job.locations))})
+            return
+        pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
+        for data in filter(None, (CODE, job.plan, job.locations)):
+            cut = len(data) // 2
+            pieces += [
+                PutBlob(blob_hash(data), 0, len(data), data[:cut]),
+                PutBlob(blob_hash(data), cut, len(data), data[cut:]),
+            ]
+        self._send(job, pieces)
+
+    def _send(self, job: SimJob, pieces: list[msgspec.Struct]) -> None:
+        if not pieces:
+            self._submit(job, {})
+            return
+        self._ask(pieces[0], lambda answer: self._send(job, pieces[1:]), lambda error: self._put_later(job))
+
+    def _submit(self, job: SimJob, blobs: dict[Hash, bytes]) -> None:
+        submit = SubmitWithBlobs(job.submit(self.world.wall_ms(self.name)), blobs)
+        self._ask(submit, lambda answer: self._accepted(job), lambda error: self._not_accepted(job, error))
+
+    def _put_later(self, job: SimJob) -> None:
+        self.later(50 * MS, lambda: self._put_again(job))
+
+    def _put_again(self, job: SimJob) -> None:
+        """A real client cannot know that a job is over and forgotten whose acceptance it never heard of, and has it run
+        again (limits.jobs_kept_max says so); all that is held against one life of a job would be held against two."""
+        if job.id in self.world.control.forgotten:
+            self.world.mark("forgotten before its client heard of it")
+            self.tidy.add(job.id)
+        else:
+            self._put(job)
+
+    def _accepted(self, job: SimJob) -> None:
+        self.acknowledged.add(job.id)
+        self.world.control.acknowledged(job.id)
+        if crc32(b"change" + job.id.encode()) % 2:
+            priority = tuple(Priority)[crc32(job.id.encode()) % 5]
+            prioritize = PrioritizeJob(job.id, priority)
+            self._ask(prioritize, lambda answer: self.world.mark("priority changed"), lambda error: None)
+        self._watch(job)
+
+    def _not_accepted(self, job: SimJob, error: JobrunnerError) -> None:
+        if isinstance(error, OutputBusy):
+            self.world.mark("output busy")
+        assert isinstance(error, Refused), error
+        if "jobs_running_max" in str(error):
+            self.world.mark("too many jobs")
+        self._put_later(job)
+
+    def kill(self, job: SimJob) -> None:
+        """Ask; "too late" is an answer like any other."""
+        self.world.note(f"{self.name} kills {job.id}")
+        self._ask(KillJob(job.id, "enough"), lambda answer: self._learned(job, answer), lambda error: None)
+
+    def _watch(self, job: SimJob) -> None:
+        self._ask(GetJob(job.id), lambda answer: self._learned(job, answer), lambda error: self._unknown(job, error))
+
+    def _unknown(self, job: SimJob, error: JobrunnerError) -> None:
+        if job.id in self.world.control.forgotten:
+            self.tidy.add(job.id)
+            return
+        raise AssertionError(f"{job.id} was acknowledged, and now: {error}")
+
+    def _learned(self, job: SimJob, answer: msgspec.Struct) -> None:
+        assert isinstance(answer, JobStatus)
+        self.world.control.shown(answer)
+        if answer.cleaned_up:
+            self.tidy.add(job.id)
+        else:
+            self.later(100 * MS, lambda: self._watch(job))

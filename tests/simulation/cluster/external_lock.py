@@ -1,0 +1,53 @@
+"""A guard that gives and takes locks at random, and what the leader's keeper would write about it."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from jobrunner.errors import JobrunnerError
+from jobrunner.external_locks.table import GuardAnswer, GuardState
+from jobrunner.master.state.commands import AnyCommand, RecordGuard, Submit
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.master import Master
+
+GUARD = "etcd://guard/jobs"
+
+
+class SimGuard:
+    """`share`: of jobs that have it. Chance goes on for the others as it would without."""
+
+    def __init__(self, seed: int, share: float) -> None:
+        self._rng, self._share = Random(f"guard {seed}"), share
+        self._sessions = 0
+        self.is_calm = False  # It gives every lock, and keeps its sessions.
+
+    def protect(self, command: AnyCommand) -> AnyCommand:
+        """Give some jobs the guard, as the masters' settings would."""
+        if isinstance(command, Submit) and crc32(b"guard" + command.job.job.encode()) % 100 < 100 * self._share:
+            return replace(command, job=replace(command.job, guard=GUARD))
+        return command
+
+    def look(self, master: Master) -> None:
+        table, rng = master.state.guards, self._rng
+        if not table.locks or rng.random() < 0.7:
+            return
+        session = table.sessions.get(GUARD, "")
+        if not session or (not self.is_calm and rng.random() < 0.1):
+            self._sessions += 1
+            session = str(self._sessions)
+        answers = [GuardAnswer(job, None if lock.is_over else self._state()) for job, lock in table.locks.items()]
+        news = [answer for answer in answers if table.is_news(answer)]
+        if news or session != table.sessions.get(GUARD, ""):
+            try:
+                master.enter(RecordGuard(GUARD, session, news))
+            except JobrunnerError:
+                return
+            master.world.mark("lock of a guard changed")
+
+    def _state(self) -> GuardState:
+        return GuardState.HELD if self.is_calm else self._rng.choice([GuardState.HELD, GuardState.HELD, *GuardState])

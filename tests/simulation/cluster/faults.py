@@ -1,0 +1,155 @@
+"""How much goes wrong in a simulated control plane, what is asked of it, and with which settings: drawn from the seed.
+
+Each seed draws first how many kinds of faults and features it has at all, then how much of each: what always happens
+together hides what happens alone. Source: Groce et al., Swarm testing, ISSTA 2012.
+"""
+
+from dataclasses import dataclass, fields, replace
+from random import Random
+
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.spec.settings import (
+    LimitsSection,
+    LocksSection,
+    QueueSection,
+    SessionSection,
+    Settings,
+    SharingSection,
+    WorkerSection,
+)
+from tests.simulation.raft.world import MS, Faults
+
+
+@dataclass(frozen=True)
+class ControlFaults(Faults):
+    """Beside those of Raft. Rates are per second for all workers together, shares are of attempts."""
+
+    worker_crashes: float = 0.0
+    worker_pauses: float = 0.0
+    worker_cuts: float = 0.0  # A worker is isolated from all masters, not from other workers, for more than its lease.
+    worker_joins: float = 0.0
+    wipes: float = 0.0  # Of crashes of a worker: its disk is empty after it; masters lose theirs for ever at this rate.
+    kills: float = 0.0
+    failures: float = 0.0
+    corruption: float = 0.0  # Of blocks read.
+    refusals: float = 0.0  # Of publications.
+    write_crashes: float = 0.0  # Of writes to a master's log.
+    failed_syncs: float = 0.0  # Of a master's syncs.
+    damage: float = 0.0  # A bit of a master's log flips while it is down; at most one master is lost so.
+    user_crashes: float = 0.0  # Of programs that use locks.
+    user_pauses: float = 0.0
+    forces: float = 0.0  # An operator takes a lock.
+    clock_jumps: float = 0.0  # Of masters' wall clocks.
+    drift: float = 0.0  # Clocks run faster or slower by up to this share.
+    slow: float = 0.0  # Of attempts: they take longer than a lease.
+    fickle: float = 0.0  # Of jobs: their maps are not deterministic.
+    half_open: float = 0.0  # Of isolations: those outside see closed connections at once, those inside nothing.
+    cut_us: tuple[int, int] = (1, 1_000 * MS)  # How long an isolation lasts.
+    # Faults of separate hosts, which need log level 3: see control_hosts.py.
+    missing_mounts: float = 0.0  # Of workers: they never see the outputs.
+    unmounts: float = 0.0  # A worker loses that mount for a while.
+    missing_inputs: float = 0.0  # Of pairs of a worker and a split.
+    closed_ports: float = 0.0  # Of workers: no other worker reaches them.
+    broken_links: float = 0.0  # Of ordered pairs of workers.
+    deadly: float = 0.0  # Of jobs: one task kills each worker that runs it.
+
+    def with_hosts(self, rng: Random) -> "ControlFaults":
+        """Return these faults, and some of those of separate hosts."""
+        most = {"missing_mounts": 0.6, "unmounts": 2, "missing_inputs": 0.5, "closed_ports": 0.6, "broken_links": 0.6,
+                "deadly": 0.3}  # fmt: skip
+        return replace(self, **{name: rng.choice((0, rate / 2, rate)) for name, rate in most.items()})
+
+    @classmethod
+    def draw(cls, rng: Random) -> "ControlFaults":
+        share = rng.choice((0.4, 0.7, 0.9))
+
+        def some(most: float) -> float:
+            return rng.choice((most / 4, most)) if rng.random() < share else 0.0
+
+        return cls(
+            loss=some(0.15), duplicates=some(0.2), delay_us=(50, rng.choice((500, 5 * MS))), late=some(0.1),
+            late_us=rng.choice((50, 300, 1000)) * MS, stalls=some(0.05), crashes=some(2), pauses=some(1), cuts=some(2),
+            breaks=some(2), transfers=some(2), lose_all=rng.random() < 0.3, worker_crashes=some(2),
+            worker_pauses=some(2), worker_joins=some(0.3), wipes=some(0.4), kills=some(0.5), failures=some(0.15),
+            corruption=some(0.02), refusals=some(0.3), write_crashes=some(0.02), failed_syncs=some(0.004),
+            damage=some(1), user_crashes=some(1), user_pauses=some(2), forces=some(1.5), clock_jumps=some(1),
+            drift=some(0.04), slow=some(0.25), fickle=some(0.8), worker_cuts=some(0.5), half_open=some(0.6),
+            changes=some(6),
+        )  # fmt: skip
+
+    def some(self, rng: Random, always: tuple[str, ...] = ()) -> "ControlFaults":
+        """Some kinds of these, and all that are named."""
+        share = rng.choice((0.3, 0.6, 1.0))
+        off = {
+            field.name: field.default
+            for field in fields(self)
+            if getattr(self, field.name) != field.default and field.name not in always and rng.random() >= share
+        }
+        return replace(self, **off)  # type: ignore[arg-type]
+
+
+@dataclass(frozen=True)
+class Load:
+    """What clients and programs do."""
+
+    jobs: tuple[int, int] = (3, 6)
+    maps: tuple[int, ...] = (1, 2, 3, 4, 5, 6)
+    reduces: tuple[int, ...] = (0, 1, 2, 3, 4)
+    outputs: int = 6  # Paths that jobs write to; one that is taken refuses the next.
+    empty: float = 0.2  # Of map outputs: no row, no byte, digest 0.
+    users: tuple[int, int] = (3, 5)
+    locks: tuple[str, ...] = ("a", "b", "output:/out0")
+    delays_ms: tuple[int, ...] = (0, 150)  # For which a lock stays closed after a failure.
+    locking: float = 0.55  # Of what a program does; the rest is writing of small values.
+    reading: float = 0.15
+    sharing: float = 0.3
+    holds: int = 6  # Steps of work under a lock, at most.
+    guarded: float = 0.0  # Of jobs: a guard has a lock for their output.
+
+    @classmethod
+    def draw(cls, rng: Random) -> "Load":
+        drawn = cls(
+            jobs=rng.choice(((0, 0), (3, 6), (3, 6), (3, 6))), reduces=rng.choice(((0, 1, 2, 3, 4), (3, 4))),
+            empty=rng.choice((0.0, 0.2, 1.0)), users=rng.choice(((0, 0), (3, 5), (3, 5), (3, 5))),
+            locks=rng.choice((("a",), ("a", "b", "output:/out0"), ("a", "b", "output:/out0"))),
+            delays_ms=rng.choice(((0, 150), (0, 150), (150,))), locking=rng.choice((0.3, 0.55, 0.8)),
+            sharing=rng.choice((0.0, 0.3)), holds=rng.choice((2, 6)),
+        )  # fmt: skip
+        if rng.random() < 0.3:
+            drawn = replace(drawn, **TINY)  # type: ignore[arg-type]
+        return replace(drawn, **BUSY) if rng.random() < 0.05 else drawn  # type: ignore[arg-type]
+
+
+TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}  # Each job may be assigned whole, as a chain.
+BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More jobs at once than are set up.
+
+
+def draw_raft(rng: Random) -> RaftSettings:
+    return RaftSettings(
+        heartbeat_ms=rng.choice((25, 50)), election_ms=rng.choice((150, 250)),
+        append_bytes_max=rng.choice((400, 65_536)), bulk_bytes_max=20_000, inflight_max=rng.choice((1, 8, 64)),
+        proposals_bytes_max=rng.choice((5_000, 1_000_000)), segment_bytes_max=rng.choice((1_000, 16_000_000)),
+        cache_bytes_max=rng.choice((2_000, 1_000_000)), sync_hang_ms=150,
+        snapshot_bytes=rng.choice((2_000, 8_000, 30_000, 1 << 40)), snapshot_piece_bytes=rng.choice((500, 262_144)),
+        trailing_entries=rng.choice((0, 5, 50)),
+    )  # fmt: skip
+
+
+QUEUES = {"etl": QueueSection(0.5), "web": QueueSection(0.2, share_max=0.5)}
+
+
+def draw_settings(rng: Random) -> Settings:
+    """Small limits, so that they are met."""
+    ttl_ms = rng.choice((400, 800))
+    return Settings(
+        session=SessionSection(ttl_ms=ttl_ms, beat_ms=rng.choice((50, 100))),
+        worker=WorkerSection(queue_max=rng.choice((0, 1, 4))),
+        limits=LimitsSection(jobs_kept_max=rng.choice((1, 3, 1000)), jobs_running_max=rng.choice((2, 1000))),
+        locks=LocksSection(
+            ttl_ms=rng.choice((400, 700)), ttl_ms_min=100, sessions_max=rng.choice((3, 1000)),
+            waiters_max=rng.choice((1, 2, 1000)), unanswered_max=rng.choice((1, 2, 1024)),
+            history_bytes_max=rng.choice((200, 1_000, 1_000_000)), kv_bytes_max=rng.choice((60, 1_000_000)),
+        ),
+        sharing=SharingSection(aging_ms=300, preempt_ms=30 if ttl_ms == 400 else 0),
+        queues=QUEUES,
+    )  # fmt: skip

@@ -1,0 +1,426 @@
+"""What must hold of masters, workers and output, seen over the whole run and at every entry that is applied.
+
+`raft_history` says that all masters apply the same entries; this, that they come to the same state, and that the state
+keeps its promises: to workers (who won), to clients (what was acknowledged, how it ended), and about tokens, charges
+and output. The first master to apply an entry is checked in full, the others are compared with it.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from jobrunner.ids import AttemptId, JobId, SessionId, StageName, TaskId
+from jobrunner.locks.table import PackedWinners
+from jobrunner.master.scheduling.scheduler import JOBS_AHEAD
+from jobrunner.master.state.commands import (
+    LATE_KILL_LEVEL,
+    AnyCommand,
+    CommandEntry,
+    DropAttempts,
+    EndAttempts,
+    EndSession,
+)
+from jobrunner.master.state.job_lifecycle import JobPhase, is_cleaned_up
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import AssignmentIndex, MasterState
+from jobrunner.master.state.resources import size_at
+from jobrunner.master.state.snapshot import decode_state
+from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
+from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict
+from tests.simulation.raft.history import Broken
+from tests.support.master_invariants import check_state
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.master import Master
+    from tests.simulation.cluster.world import ControlWorld
+
+_SETUP = StageName(TaskKind.SETUP.value)
+COMPARE_EVERY = 8  # A difference stays, so a look at some entries finds it.
+# Caches, what follows from the rest, and what one entry leaves for its own sake.
+_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "_number_counts", "queued", "lines", "begun")
+_COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
+_NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
+
+
+def state_bytes(state: MasterState) -> bytes:
+    """All of a state as bytes: equal exactly if the states are, the order of every dict included."""
+    return _encoder.encode(_Parts(state))
+
+
+def _has_followers(state: MasterState, session: SessionId) -> bool:
+    return any(map(state.assigned.follows, state.attempts.get(session, {}).values()))
+
+
+class _Parts:
+    """An object that is to be encoded by its fields."""
+
+    def __init__(self, of: object) -> None:
+        self.of = of
+
+
+def _plain(value: Any) -> Any:
+    """What msgpack does not know. Sets are not among it: their order is nobody's."""
+    assert not isinstance(value, set | frozenset), value
+    if isinstance(value, array | deque):
+        return list(value)
+    of = value.of if isinstance(value, _Parts) else value
+    if isinstance(of, AssignmentIndex):
+        return _pairs(of.by_session)  # The rest follows from it, but for what a leader has not looked at.
+    if isinstance(of, PackedWinners):
+        return bytes(of.pack()), list(of.items())  # How much room it has is no state.
+    fields = vars(of) if hasattr(of, "__dict__") else {name: getattr(of, name) for name in type(of).__slots__}
+    return [(name, _pairs(field)) for name, field in fields.items() if name not in _NO_STATE and not callable(field)]
+
+
+def _pairs(field: Any) -> Any:
+    return list(field.items()) if isinstance(field, dict) else field
+
+
+_encoder = msgspec.msgpack.Encoder(enc_hook=_plain)
+
+
+class ControlHistory:
+    def __init__(self, world: ControlWorld) -> None:
+        self._world = world
+        self.comparing = True  # False: leave it to the masters.
+        self._encoded: dict[int, bytes] = {}  # Snapshots, by index.
+        self._states: dict[int, bytes] = {}  # By index of the entry that made it.
+        self._results: dict[int, str] = {}
+        self.newest_index = 0
+        self.newest: dict[JobId, JobPhase] = {}  # By the newest entry that anybody has applied.
+        self.forgotten: set[JobId] = set()
+        self._winners: dict[TaskId, int] = {}  # Token of each, for ever, unless its table is written again.
+        self._schemas: dict[TaskId, str] = {}  # Of their tables.
+        self._rewritten: set[int] = set()  # Tokens of those that were.
+        self._issued: dict[int, tuple[AttemptId, SessionId]] = {}
+        self._token_peak = 0
+        self._sessions: set[SessionId] = set()  # That have ever been live.
+        self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts that failed by their own fault.
+        self._hopeless: set[JobId] = set()
+        self._damaged: set[JobId] = set()
+        self._acknowledged: set[JobId] = set()
+        self._ends: dict[JobId, JobState] = {}  # As some client was told.
+        self._outputs: dict[TaskId, int] = {}  # Token of the map output that counts.
+        self._refused: set[int] = set()  # Tokens of results whose workers were told to delete them.
+        self._late: list[OutputDone] = []
+
+    # --- masters -----------------------------------------------------------------------------------------------------
+
+    def before(self, master: Master, index: int, command: AnyCommand) -> bool:
+        """An entry is about to be applied; whether this master is the first to."""
+        newest = index > self.newest_index
+        self._late = []
+        if newest:
+            self._world.lock_history.before(master.state)
+        if newest and isinstance(command, EndAttempts | EndSession):
+            self._mark_races(master.state, command)
+        if newest and isinstance(command, EndSession) and _has_followers(master.state, command.session):
+            self._world.mark("worker lost during a chain")
+        if newest and isinstance(command, DropAttempts) and "below its share" in command.reason:
+            for _ in master.state.assigned.by_token.keys() & command.tokens:
+                self._world.mark("attempt preempted")
+        if newest and isinstance(command, EndAttempts):
+            running = master.state.attempts.values()
+            self._late = [
+                item
+                for item in command.items
+                if isinstance(item, OutputDone) and not any(item.token in attempts for attempts in running)
+            ]
+        return newest
+
+    def _mark_races(self, state: MasterState, command: EndAttempts | EndSession) -> None:
+        """Note which of two attempts of a task ends first, and how."""
+        ends = dict.fromkeys(state.attempts.get(command.session, ()), "lost")
+        if isinstance(command, EndAttempts):
+            ends = {item.token: "failed" if isinstance(item, Failed) else "finished" for item in command.items}
+        for token, end in ends.items():
+            running = state.assigned.by_token.get(token)
+            stage = state.jobs[running.attempt.job].stage(running.attempt.stage) if running is not None else None
+            if stage is not None and running is not None and running.attempt.partition in stage.extra:
+                place = "second" if stage.extra[running.attempt.partition] is running else "first"
+                self._world.mark(f"{place} of two attempts {end}")
+
+    def applied(self, master: Master, index: int, entry: CommandEntry, result: object, *, newest: bool) -> None:
+        text = f"{type(result).__name__} {result}"
+        if self._results.setdefault(index, text) != text:
+            raise Broken(f"{master.name} answers entry {index} with {text}, another with {self._results[index]}")
+        state = master.state
+        if index % COMPARE_EVERY == 0 and self.comparing:
+            data = state_bytes(state)
+            if self._states.setdefault(index, data) != data:
+                raise Broken(f"{master.name} has another state after entry {index} ({entry.command}) than the first")
+        if newest:
+            self.newest_index = index
+            self._world.note(f"{index}: {type(entry.command).__name__} -> {text[:200]}")
+            self._check(state, f"entry {index} {entry.command}"[:500])
+            self._check_queue(state)
+            self._world.lock_history.applied(state, entry.command, result)
+            self._mark(state)
+
+    def encoded(self, master: Master, index: int, data: bytes) -> None:
+        """A snapshot is taken: the same bytes on every master, and all of the state is in them."""
+        if self._encoded.setdefault(index, data) != data and self.comparing:
+            raise Broken(f"{master.name} writes another snapshot after entry {index} than another did")
+        restored = state_bytes(decode_state(data))
+        if restored != state_bytes(master.state):
+            raise Broken(f"{master.name}: its snapshot after entry {index} does not restore its state")
+
+    def leads(self, master: Master) -> None:
+        """A new leader: it must know all that was ever acknowledged."""
+        known = set(master.state.jobs) | {id for id, state in self.newest.items() if is_cleaned_up(state)}
+        lost = sorted(self._acknowledged - known)
+        if lost:
+            raise Broken(f"{master.name} leads without {lost}, which clients were told are accepted")
+        self._world.mark("new leader")
+        if any(job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) for job in master.state.jobs.values()):
+            self._world.mark("leader changed during a commit")
+        if any(_has_followers(master.state, session) for session in master.state.sessions.live):
+            self._world.mark("leader changed during a chain")
+
+    def silent(self, master: str, who: str, heard_us: int, ttl_ms: int) -> None:
+        """A leader gives a session up for silence."""
+        if heard_us < ttl_ms * 1000:
+            raise Broken(f"{master} gives up {who} after {heard_us} us of listening, the lease is {ttl_ms} ms")
+
+    # --- the newest state --------------------------------------------------------------------------------------------
+
+    def _check_queue(self, state: MasterState) -> None:
+        """Jobs that wait cost workers nothing."""
+        ahead = [job for job in state.active.values() if job.awaits_first_task or job.commit_stages[_SETUP].running]
+        # A worker with a new directory has a second session, until the masters miss the first one.
+        workers = max(len(self._world.workers), len(state.sessions.live))
+        if len(ahead) > 2 * JOBS_AHEAD * workers:
+            raise Broken(f"{len(ahead)} jobs are set up ahead of their turn, for {workers} workers")
+        if (
+            any(job.phase == JobPhase.QUEUED and not job.commit_stages[_SETUP].started for job in state.active.values())
+            and ahead
+        ):
+            self._world.mark("job waits for its turn")
+
+    def _check(self, state: MasterState, after: str) -> None:
+        try:
+            check_state(state)
+        except AssertionError as error:
+            raise Broken(f"{error} after {after}") from None
+        self._check_tokens(state)
+        self._sessions.update(state.sessions.live)
+        for id, job in state.jobs.items():
+            self._check_winners(state, job)
+            self._check_charges(job)
+            before = self.newest.get(id)
+            if before != job.phase:
+                self._check_step(state, job)
+                self.newest[id] = job.phase
+        for id in [id for id in self.newest if id not in state.jobs and id not in self.forgotten]:
+            if not is_cleaned_up(self.newest[id]):
+                raise Broken(f"{id}, {self.newest[id]}, is no longer known after {after}")
+            self.forgotten.add(id)
+            self._world.mark("job forgotten")
+        again = sorted(self.forgotten & set(state.jobs))
+        if again:
+            raise Broken(f"{again} were forgotten, and begin again after {after}")
+
+    def _check_tokens(self, state: MasterState) -> None:
+        """Never the same twice, and always above all before."""
+        running = sorted((token, each) for attempts in state.attempts.values() for token, each in attempts.items())
+        fresh = [(int(token), each) for token, each in running if token not in self._issued]
+        for token, each in running:
+            known = self._issued.get(token, (each.attempt, each.session))
+            if known != (each.attempt, each.session):
+                raise Broken(f"token {token} is {each.attempt}'s, and was {known[0]}'s")
+        for token, each in fresh:
+            if token <= self._token_peak:
+                raise Broken(f"{each.attempt} has token {token}, which is not above {self._token_peak}")
+            self._issued[token] = (each.attempt, each.session)
+        self._token_peak = max([self._token_peak, *(token for token, _ in fresh)])
+        if state.locks.last_token < self._token_peak:
+            raise Broken(f"the counter of tokens fell to {state.locks.last_token}")
+
+    def _check_rewritten(self, state: MasterState, job: JobRecord) -> None:
+        """Winners may go when every partition has one, and only those whose table has another schema than all."""
+        won = [task for task in self._winners if task.job == job.submit.job]
+        gone = [task for task in won if task.partition not in state.locks.winners.get((task.job, task.stage), {})]
+        if gone and len(won) != sum(table.spec.tasks for table in job.final_stages()):
+            raise Broken(f"{gone} lost their winners, and {len(won)} partitions had one")
+        for task in gone:
+            if self._schemas.pop(task) in ("", job.schema):
+                raise Broken(f"{task} lost its winner, whose table had the schema {job.schema} of all")
+            self._rewritten.add(self._winners.pop(task))
+            self._world.mark("table written again")
+
+    def _check_winners(self, state: MasterState, job: JobRecord) -> None:
+        input_digest = set()
+        if job.schema and not job.ended:
+            self._check_rewritten(state, job)
+        for table in job.final_stages():
+            winners = state.locks.winners.get((job.submit.job, table.spec.name), {})
+            for partition, claim in winners.items():
+                task = TaskId(job.submit.job, table.spec.name, partition)
+                if self._winners.setdefault(task, claim.token) != claim.token:
+                    raise Broken(f"{task} was won by token {self._winners[task]}, and now by {claim.token}")
+                self._schemas[task] = claim.files[0].schema
+                if job.phase in _COMMITTED and self._schemas[task] != job.schema:
+                    raise Broken(f"{task} is published with the schema {self._schemas[task]}, others with {job.schema}")
+                if claim.token in self._refused and not job.cleaned_up:
+                    raise Broken(f"{task}: token {claim.token} won after its worker was told to delete its files")
+                input_digest.add(0 if table.reads_same_partition else claim.input_digest)
+                if table.reads_same_partition and claim.input_digest != job.stages[table.spec.reads].digest[partition]:
+                    raise Broken(f"{task} was made of other output than {table.spec.reads} is recorded to have made")
+        self._check_chain(job)
+        sealed = sum(1 for task in self._winners if task.job == job.submit.job)
+        counted = sum(len(state.locks.winners.get((job.submit.job, t.spec.name), {})) for t in job.final_stages())
+        if sealed != counted:
+            raise Broken(f"{job.submit.job}: {sealed} partitions had a winner, {counted} have one")
+        if len(input_digest) > 1:
+            raise Broken(f"{job.submit.job}: its partitions were made of different map outputs: {sorted(input_digest)}")
+
+    def _check_chain(self, job: JobRecord) -> None:
+        """What a later step is recorded to have made was made of what the steps before it are recorded to have made."""
+        for table in job.stages.values() if self._world.job(job.submit.job).chained else ():
+            if table.spec.final or not table.spec.reads:
+                continue
+            source = job.stages[table.spec.reads]
+            for partition in range(len(table.state)):
+                if not table.done_token[partition]:
+                    continue
+                read = source.digest[partition] if table.reads_same_partition else source.digest_sum
+                wanted = self._world.job(job.submit.job).made(table.spec.name, partition, read)
+                if table.digest[partition] != wanted:
+                    raise Broken(
+                        f"{job.submit.job}/{table.spec.name}/{partition} is made of output that no longer counts"
+                    )
+
+    def _check_charges(self, job: JobRecord) -> None:
+        for table in job.stages.values():
+            for partition, faults in table.faults.items():
+                task = TaskId(job.submit.job, table.spec.name, partition)
+                if faults > len(self._charges.get(task, ())):
+                    raise Broken(f"{task}: {faults} faults are charged, {len(self._charges.get(task, ()))} happened")
+
+    def _check_step(self, state: MasterState, job: JobRecord) -> None:
+        """A job's commit went a step."""
+        id, published = job.submit.job, self._world.outputs.published
+        if job.phase in _COMMITTED:
+            if id not in published:
+                raise Broken(f"{id} is {job.phase}, and nothing is published")
+            parts = tuple((task.partition, token) for task, token in sorted(self._winners.items()) if task.job == id)
+            if published[id] != parts:
+                raise Broken(f"{id}: published {published[id]}, won {parts}")
+            if job.counters.get("parts") != len(parts):
+                raise Broken(f"{id}: {len(parts)} winners, counted {job.counters}")
+            if job.exclusions.denied:
+                self._world.mark("job committed without a worker that lacks a path")
+            if job.exclusions.unreachable:
+                self._world.mark("job committed without an unreachable worker")
+        if job.phase in _NOT_COMMITTED:
+            if id in published:
+                raise Broken(f"{id} is {job.phase}, and its output is published")
+            if not job.cleaned_up:
+                self._world.outputs.check_failed(id)
+            if job.phase is JobPhase.FAILED:
+                self._check_failure(state, job)
+            if job.phase is JobPhase.KILLED and (job.error is None or job.error.kind != "killed"):
+                raise Broken(f"{id} is killed, and its error is {job.error}")
+        if job.ended and job.state != self._ends.setdefault(id, job.state):
+            raise Broken(f"{id} ended {self._ends[id]}, and now is {job.state}")
+
+    def _check_failure(self, state: MasterState, job: JobRecord) -> None:
+        """A job fails only for what was done to it."""
+        assert job.error is not None
+        kind, id = job.error.kind, job.submit.job
+        fitting = {one.address for one in state.sessions.live.values() if size_at(job.submit.needs, one)}
+        is_stranded = id in self._world.hosts.hindered and fitting <= self._world.hosts.hindered[id]
+        allowed = {
+            "commit_refused": True,
+            "killed": bool(job.submit.guard) and state.level < LATE_KILL_LEVEL,  # Its publication waited for the lock.
+            "not_deterministic": self._world.job(id).fickle,
+            "corrupt": id in self._damaged,
+            "lost_worker": len(self._sessions) - len(state.sessions.live) >= job.submit.rules.losses_max,
+            "no_access": is_stranded,
+            "input_changed": is_stranded or id in self._hopeless,
+        }
+        self._world.mark(f"job failed: {kind}")
+        worst = max((len(tokens) for task, tokens in self._charges.items() if task.job == id), default=0)
+        charged = kind in set(CHARGED) and (id in self._hopeless or worst >= job.submit.faults_max)
+        if not allowed.get(kind, charged):
+            raise Broken(f"{id} failed with {job.error}, and nothing of the kind had happened")
+
+    def _mark(self, state: MasterState) -> None:
+        """Note rare events that a run is to have met."""
+        for item in self._late:
+            if self._winners.get(item.attempt.task) == item.token:
+                self._world.mark("late seal by a lost attempt")
+        for id, job in state.active.items():
+            if any("it was to begin after" in one.message for one in job.unsuccessful):
+                self._world.mark("follower taken back")
+            for name, table in job.stages.items():
+                for partition in range(0 if table.spec.final else len(table.state)):
+                    task, token = TaskId(id, name, partition), table.done_token[partition]
+                    if token and self._outputs.setdefault(task, token) != token:
+                        self._outputs[task] = token
+                        self._world.mark(
+                            "lost output of a later step made again"
+                            if table.spec.reads
+                            else "lost map output made again"
+                        )
+
+    # --- workers -----------------------------------------------------------------------------------------------------
+
+    def started(self, worker: str, start: Start) -> None:
+        """A worker accepted an instruction: of an attempt that the log knows."""
+        if start.token not in self._issued or self._issued[start.token][0] != start.attempt:
+            raise Broken(f"{worker} is told to run {start.attempt} under token {start.token}: never assigned")
+
+    def told(self, report: Ended, verdict: Verdict) -> None:
+        """A worker hears what became of a result."""
+        if not isinstance(report, OutputDone) or report.token in self._rewritten:
+            return
+        winner = self._winners.get(report.attempt.task)
+        if verdict in (Verdict.LOST, Verdict.GONE):
+            self._refused.add(report.token)
+        if verdict is Verdict.LOST:
+            self._world.mark("stale input refused" if winner is None else "second result refused")
+        if verdict is Verdict.WON and winner != report.token:
+            raise Broken(f"{report.attempt} (token {report.token}) is told it won, but {winner} did")
+        tidy = self.newest.get(report.attempt.job) in (
+            JobPhase.COMMITTED_CLEAN,
+            JobPhase.FAILED_CLEAN,
+            JobPhase.KILLED_CLEAN,
+        )
+        if verdict is not Verdict.WON and winner == report.token and not tidy:
+            raise Broken(f"{report.attempt} (token {report.token}) won, and is told {verdict}")
+
+    def injected(self, attempt: AttemptId, token: int, cause: EndCause) -> None:
+        """The simulation makes an attempt fail by its own fault."""
+        self._charges.setdefault(attempt.task, set()).add(token)
+        if cause in (EndCause.FATAL, EndCause.INPUT_CHANGED):
+            self._hopeless.add(attempt.job)
+
+    def damaged(self, attempt: AttemptId) -> None:
+        self._damaged.add(attempt.job)
+
+    def no_stage(self, attempt: AttemptId) -> None:
+        """An attempt finds no stage to write to: only after the job has ended."""
+        state = self.newest[attempt.job]
+        if state is JobPhase.RUNNING:
+            raise Broken(f"{attempt}: no staging directory while the job is {state}")
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+
+    def acknowledged(self, job: JobId) -> None:
+        self._acknowledged.add(job)
+
+    def shown(self, status: JobStatus) -> None:
+        """A client reads a status."""
+        if status.state in (JobState.COMMITTED, JobState.FAILED, JobState.KILLED):
+            ended = self._ends.get(status.id)
+            if ended != status.state:
+                raise Broken(f"a client is told that {status.id} is {status.state}, it ended {ended}")
+        elif status.id in self._ends and status.cleaned_up:
+            raise Broken(f"{status.id} is shown as {status.state} and tidy")
+        self._world.mark(f"job {status.state}")

@@ -1,0 +1,208 @@
+"""What must hold of locks, sessions and small values: what the log decides, and what programs are told and believe.
+
+Seen at the first master that applies each entry (the others are compared with it), at every answer to a program, and at
+every step that a program does under a lock by its own clock.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from jobrunner.errors import JobrunnerError
+from jobrunner.ids import ClientId, Token
+from jobrunner.locks.lease import LeaseState
+from jobrunner.locks.service import LockService
+from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, RunOperation, TakeLock
+from jobrunner.master.state.model import MasterState
+from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, Keys, KeyValue
+from tests.simulation.raft.history import Broken
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.lock_user import Held, LockUser
+    from tests.simulation.cluster.world import ControlWorld
+
+Ticket = tuple[ClientId, int]
+SLOWEST = 0.9  # A delay may seem shorter than it is by masters' clocks that run fast.
+
+
+@dataclass(frozen=True)
+class _Before:
+    """What an entry finds."""
+
+    lines: dict[str, list[Ticket]]
+    held: dict[str, dict[Ticket, tuple[bool, int]]]  # Shared or not, and the delay.
+    last_token: int
+    service: str
+
+
+class LockHistory:
+    def __init__(self, world: ControlWorld) -> None:
+        self._world = world
+        self.revision = 0  # Of the newest entry that anybody has applied.
+        self._changes: list[KeyChange] = []
+        self._items: dict[int, list[KeyValue]] = {0: []}  # By revision.
+        self._outcomes: dict[tuple[ClientId, int], str] = {}
+        self._sessions: dict[str, ClientId] = {}  # By key, for ever.
+        self._ended: set[ClientId] = set()
+        self._forced: set[Token] = set()
+        self._used: dict[str, Token] = {}  # The highest token under which each lock's work was done alone.
+        self._peak = 0
+        self._closed: dict[str, tuple[int, Token]] = {}  # Until when, after whose failure.
+        self._before = _Before({}, {}, 0, "")
+
+    # --- the log -----------------------------------------------------------------------------------------------------
+
+    def before(self, state: MasterState) -> None:
+        """The newest entry is about to be applied."""
+        names = state.service.names
+        self._before = _Before(
+            {name: list(lock.waiters) for name, lock in names.locks.items()},
+            {name: {ticket: (place.shared, place.delay_ms) for ticket, place in lock.holders.items()}
+             for name, lock in names.locks.items()},
+            state.locks.last_token, _outline(state.service),
+        )  # fmt: skip
+
+    def applied(self, state: MasterState, command: AnyCommand, result: object) -> None:
+        """And was."""
+        service = state.service
+        if isinstance(command, RunOperation):
+            self._once(state, command, result)
+        elif isinstance(command, BeginClient) and not isinstance(result, JobrunnerError):
+            self._began(command, result)
+        elif isinstance(command, EndClient) and result is True:
+            self._ended.add(command.client)
+            if command.failed:
+                self._world.mark("lock session expired")
+                self._close(command.client)
+        elif isinstance(command, TakeLock) and not isinstance(result, JobrunnerError):
+            self._world.mark("lock taken by an operator")
+            self._forced.add(command.token)
+        elif isinstance(command, EndDelay) and result is True:
+            self._world.mark("lock delay over")
+        self._check_grants(service)
+        self._note_changes(service)
+
+    def _once(self, state: MasterState, command: RunOperation, result: object) -> None:
+        """A request is carried out once, and never after its session."""
+        key, text = (command.client, command.sequence), repr(result)
+        if isinstance(result, JobrunnerError):
+            return
+        if command.client in self._ended or command.client not in self._sessions.values():
+            raise Broken(f"{command} is carried out for a session that is over or never was: {result}")
+        if key in self._outcomes:
+            self._world.mark("request repeated")
+            if self._outcomes[key] != text:
+                raise Broken(f"request {key} came to {self._outcomes[key]}, and repeated to {text}")
+            if _outline(state.service) != self._before.service or state.locks.last_token != self._before.last_token:
+                raise Broken(f"request {key} was repeated, and carried out again: {command}")
+        self._outcomes[key] = text
+
+    def _began(self, command: BeginClient, result: object) -> None:
+        known = self._sessions.setdefault(command.key, result)  # type: ignore[arg-type]
+        if known != result and known not in self._ended:
+            raise Broken(f"the session of {command.key} was {known}, and is {result}")
+        self._sessions[command.key] = result  # type: ignore[assignment]
+
+    def _close(self, client: ClientId) -> None:
+        """A holder failed: its locks stay closed for their delays."""
+        for name, holders in self._before.held.items():
+            for (holder, _), (_, delay_ms) in holders.items():
+                if holder == client and delay_ms:
+                    until_us = self._world.now_us + int(delay_ms * 1000 * SLOWEST)
+                    self._closed[name] = (max(until_us, self._closed.get(name, (0, 0))[0]), Token(0))
+
+    def _check_grants(self, service: LockService) -> None:
+        """Tokens rise, first come first served, and nothing is granted that is closed."""
+        fresh: list[int] = []
+        for name, lock in service.names.locks.items():
+            known = self._before.held.get(name, {})
+            new = [ticket for ticket in lock.holders if ticket not in known]
+            fresh += [lock.holders[ticket].token for ticket in new]
+            line = [one for one in self._before.lines.get(name, []) if one in lock.waiters or one in lock.holders]
+            served = [ticket for ticket in line if ticket in lock.holders]
+            if line[: len(served)] != served or any(one not in line for one in new if lock.waiters and line):
+                raise Broken(f"lock {name}: {new} were served, in line were {line}")
+            if new and not all(lock.holders[one].shared for one in new):
+                until_us = self._closed.get(name, (0, Token(0)))[0]
+                if self._world.now_us < until_us:
+                    raise Broken(f"lock {name} is granted {until_us - self._world.now_us} us before its delay is over")
+        if any(token <= self._peak for token in fresh) or len(set(fresh)) != len(fresh):
+            raise Broken(f"locks are granted under tokens {fresh}, {self._peak} was granted before")
+        self._peak = max([self._peak, *fresh])
+
+    def _note_changes(self, service: LockService) -> None:
+        keys = service.keys
+        if keys.revision == self.revision:
+            return
+        if keys.revision != self.revision + 1:
+            raise Broken(f"one entry changes keys from revision {self.revision} to {keys.revision}")
+        self.revision = keys.revision
+        kept = [change for change in keys.history if change.revision == self.revision]
+        self._changes += kept
+        self._items[self.revision] = sorted(keys.items.values(), key=lambda item: item.key)
+
+    # --- what programs are told --------------------------------------------------------------------------------------
+
+    def answered(self, client: ClientId, sequence: int, outcome: AnyOutcome) -> None:
+        known = self._outcomes.get((client, sequence))
+        if known != repr(outcome):
+            raise Broken(f"client {client} is told {outcome} about request {sequence}, the log says {known}")
+
+    def read(self, who: str, floor: int, answer: Keys) -> None:
+        """`floor`: the newest revision when the question was asked."""
+        if answer.revision < floor:
+            raise Broken(f"{who} reads revision {answer.revision}, and asked when {floor} was there")
+        if answer.items != self._items[answer.revision]:
+            raise Broken(f"{who} reads at revision {answer.revision} what never was: {answer.items}")
+        self._world.mark("linearizable read")
+
+    def watched(self, who: str, revision: int, answer: KeyChanges) -> None:
+        """All changes from `revision` up to before `answer.next`, each once."""
+        there = [one for one in self._changes if max(1, revision) <= one.revision < answer.next]
+        if answer.changes != there:
+            raise Broken(f"{who} watches {revision} to {answer.next} and sees {answer.changes}, there were {there}")
+        if there:
+            self._world.mark("changes watched")
+
+    # --- what programs believe ---------------------------------------------------------------------------------------
+
+    def believes(self, user: LockUser, held: Held) -> None:
+        """A grant arrived, and the lease runs."""
+        self._world.mark("lock granted")
+        self._check_alone(user, held)
+
+    def uses(self, user: LockUser, held: Held) -> None:
+        """It does what the lock is for, having looked at its own clock just now."""
+        self._check_alone(user, held)
+        if held.token in self._forced:
+            return
+        if self._used.get(held.name, 0) > held.token:
+            raise Broken(f"{user.name} works under token {held.token} of {held.name}, after {self._used[held.name]}")
+        if not held.shared:
+            self._used[held.name] = held.token
+
+    def _check_alone(self, user: LockUser, held: Held) -> None:
+        """Nobody else believes to hold it, unless both share; an operator may have taken it from either."""
+        if held.token in self._forced:
+            return
+        for other in self._world.users:
+            for its in other.held.values() if other is not user and other.running else ():
+                sharing = its.shared and held.shared
+                if its.name != held.name or sharing or its.token in self._forced:
+                    continue
+                if other.lease.state(other.now) is LeaseState.HELD:
+                    raise Broken(f"{user.name} and {other.name} both hold {held.name}: {held.token}, {its.token}")
+
+    def told_gone(self, token: Token) -> None:
+        if token not in self._forced:
+            raise Broken(f"a program is told that token {token} is gone, and nobody took it")
+
+
+def _outline(service: LockService) -> str:
+    """What an operation may change, as text; not the answers that are kept."""
+    locks = {
+        name: (list(lock.holders.items()), list(lock.waiters), list(lock.delays), lock.job)
+        for name, lock in service.names.locks.items()
+    }
+    return f"{locks} {service.keys.revision} {service.clients.version}"

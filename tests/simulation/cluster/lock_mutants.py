@@ -1,0 +1,278 @@
+"""Bugs to plant in locks, clients' sessions, small values, snapshots and reads, one at a time."""
+
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+import msgspec
+
+from jobrunner.errors import SessionEnded
+from jobrunner.ids import ClientId, Token
+from jobrunner.locks.lease import Lease
+from jobrunner.locks.limits import LockLimits
+from jobrunner.locks.named_locks import LockRequest, NamedLock, NamedLocks
+from jobrunner.locks.service import LockService
+from jobrunner.locks.sessions import ClientTable
+from jobrunner.master.leader.leases import Deadlines
+from jobrunner.master.service.lock_handlers import LockRequests
+from jobrunner.master.state import snapshot
+from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeptAlive, Keys, ReadKeys
+from jobrunner.spec.settings import LocksSection, Settings
+from tests.simulation.cluster.faults import ControlFaults, Load
+from tests.simulation.cluster.mutants import Patch, Planted, Profile
+from tests.simulation.raft.world import MS
+
+MASTERS = Profile(
+    ControlFaults(
+        loss=0.1, duplicates=0.2, late=0.1, delay_us=(50, 2_000), crashes=2, pauses=1, cuts=2, breaks=1, transfers=1,
+        user_crashes=1, user_pauses=1,
+    ),
+    Load(),
+)  # fmt: skip
+USERS = Profile(
+    ControlFaults(
+        loss=0.1, duplicates=0.1, late=0.1, late_us=300_000, pauses=2, cuts=2, user_crashes=2, user_pauses=1,
+        drift=0.04,
+    ),
+    Load(),
+    swarm=False,
+)  # fmt: skip
+# Many in line for one lock, and some of them die there.
+CROWD = Profile(
+    ControlFaults(loss=0.05, user_crashes=3, user_pauses=1),
+    Load(jobs=(0, 0), users=(5, 5), locks=("a",), sharing=0, locking=0.9), ("user_crashes",),
+    Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=1,
+)  # fmt: skip
+# A leader that others have replaced, for as long as its check of the quorum takes, and programs that believe in it.
+DEPOSED = Profile(
+    ControlFaults(delay_us=(50, 2_000), cuts=1, cut_us=(600 * MS, 1_200 * MS), half_open=1, drift=0.045),
+    Load(jobs=(0, 0), users=(9, 9), locks=("a", "b", "c"), delays_ms=(0,), sharing=0, holds=30, locking=0.9),
+    ("cuts", "cut_us", "half_open"), Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=3,
+    play_ms=8_000,
+)  # fmt: skip
+READERS = Profile(
+    ControlFaults(delay_us=(50, 2_000), cuts=2, half_open=1, pauses=1),
+    Load(jobs=(0, 0), users=(5, 5), locking=0, reading=0.5), ("cuts", "half_open"), members=3, play_ms=8_000,
+)  # fmt: skip
+# Programs that are stopped while their answers travel slowly, in line for one lock.
+SLOW = Profile(
+    ControlFaults(late=0.6, late_us=170_000, user_pauses=6, user_crashes=0.5, drift=0.045),
+    Load(jobs=(0, 0), users=(5, 5), locks=("a",), delays_ms=(0,), sharing=0, holds=14, locking=0.9),
+    ("late", "user_pauses", "drift"), Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=1,
+    play_ms=10_000,
+)  # fmt: skip
+LINE = Profile(
+    ControlFaults(crashes=2, pauses=1, cuts=1, user_crashes=1, transfers=1),
+    Load(jobs=(0, 1), users=(5, 5), locks=("a",), sharing=0, holds=6, locking=0.8),
+    ("crashes",),
+)
+
+
+def _without_restore_check(patch: Patch) -> None:
+    """A snapshot is checked when it is taken; here the consequences are to be seen, so that check is off."""
+    from tests.simulation.cluster.history import ControlHistory
+
+    patch.setattr(ControlHistory, "encoded", lambda self, master, index, data: None)
+
+
+def snapshot_without_answers(patch: Patch) -> None:
+    """After a restore, a request that is sent again is carried out again."""
+    _without_restore_check(patch)
+    right = snapshot._restore_service
+
+    def restore(service: LockService, found: Any) -> None:
+        right(service, found)
+        for session in service.clients.live.values():
+            session.answers.clear()
+
+    patch.setattr(snapshot, "_restore_service", restore)
+
+
+def snapshot_without_sessions(patch: Patch) -> None:
+    """After a restore, nobody's session lives, and their locks are held for ever."""
+    _without_restore_check(patch)
+    right = snapshot._restore_service
+
+    def restore(service: LockService, found: Any) -> None:
+        right(service, found)
+        service.clients.live.clear()
+        service.clients.by_key.clear()
+
+    patch.setattr(snapshot, "_restore_service", restore)
+
+
+def token_counter_falls_on_restore(patch: Patch) -> None:
+    """Old holders' tokens are granted again."""
+    _without_restore_check(patch)
+    right = snapshot._restore_locks
+
+    def restore(locks: Any, found: Any) -> None:
+        right(locks, found)
+        locks.last_token = max(0, locks.last_token - 5)
+
+    patch.setattr(snapshot, "_restore_locks", restore)
+
+
+def request_carried_out_again(patch: Patch) -> None:
+    """A request whose answer was lost takes effect twice."""
+    right = ClientTable.find_answer
+
+    def find_answer(
+        self: ClientTable, id: ClientId, sequence: int, lowest: int, limits: LockLimits
+    ) -> AnyOutcome | None:
+        right(self, id, sequence, lowest, limits)
+        return None
+
+    patch.setattr(ClientTable, "find_answer", find_answer)
+
+
+def dead_client_stays_in_line(patch: Patch) -> None:
+    """A lock is granted to a waiter whose lease has ended, and never given back."""
+
+    def end_client(self: NamedLocks, client: ClientId, at_ms: int, *, failed: bool) -> None:
+        places = self.of_client.get(client, {})
+        for ticket, name in list(places.items()):
+            held = self.locks[name].holders.pop(ticket, None)
+            if held is not None:
+                del places[ticket]
+                if failed:
+                    self._delay(name, self.locks[name], held, at_ms)
+                self._pass_on(name, self.locks[name], at_ms)
+        if not places:
+            self.of_client.pop(client, None)
+
+    patch.setattr(NamedLocks, "end_client", end_client)
+
+
+def last_in_line_is_served_first(patch: Patch) -> None:
+    """Somebody waits for ever."""
+
+    def pass_on(self: NamedLocks, name: str, lock: NamedLock, at_ms: int) -> None:
+        while lock.waiters:
+            ticket, place = next(reversed(lock.waiters.items()))
+            if not lock.is_free(shared=place.shared):
+                return
+            del lock.waiters[ticket]
+            self._grant(name, lock, place, at_ms)
+            self.granted.append(ticket)
+        if not lock.holders and not lock.delays and lock.job is None:
+            del self.locks[name]
+
+    patch.setattr(NamedLocks, "_pass_on", pass_on)
+
+
+def eviction_by_a_clock_of_its_own(patch: Patch) -> None:
+    """Each master ends sessions when it likes: what one carries out another refuses."""
+    right, count = LockService.run, iter(range(10**9))
+
+    def run(self: LockService, client: ClientId, *rest: Any) -> AnyOutcome:
+        if next(count) % 50 == 49:
+            raise SessionEnded(f"the session of client {client} is over")
+        return right(self, client, *rest)
+
+    patch.setattr(LockService, "run", run)
+
+
+def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
+    """Every fail-over takes locks from programs that were heard a moment ago."""
+    right = Deadlines.follow
+
+    def follow(self: Deadlines[Hashable], durations_ms: Mapping[Hashable, int], now: float) -> None:
+        fresh = not self._at
+        right(self, durations_ms, now)
+        if fresh:
+            self._at = {key: at - durations_ms[key] * 0.7 / 1000 for key, at in self._at.items()}
+            self._first = 0.0
+
+    patch.setattr(Deadlines, "follow", follow)
+
+
+def writer_beside_readers(patch: Patch) -> None:
+    """A lock is granted alone while others share it."""
+
+    def is_free(self: NamedLock, *, shared: bool) -> bool:
+        standing: list[LockRequest] = [*self.holders.values(), *self.delays.values()]
+        return self.job is None and all(place.shared for place in standing)
+
+    patch.setattr(NamedLock, "is_free", is_free)
+
+
+def grant_keeps_its_old_token(patch: Patch) -> None:
+    """What a resource refuses by its token is the new holder's work."""
+    right = NamedLocks._grant
+
+    def grant(self: NamedLocks, name: str, lock: NamedLock, place: LockRequest, at_ms: int) -> Token:
+        token = right(self, name, lock, place, at_ms)
+        ticket = (place.client, place.ticket)
+        lock.holders[ticket] = msgspec.structs.replace(lock.holders[ticket], token=Token(max(1, token - 4)))
+        return lock.holders[ticket].token
+
+    patch.setattr(NamedLocks, "_grant", grant)
+
+
+def read_without_barrier(patch: Patch) -> None:
+    """A leader that was replaced, and does not know it, answers with what was."""
+
+    async def read(self: LockRequests, message: ReadKeys) -> Keys:
+        self._master.leading()
+        return self._service.keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=1 << 20)
+
+    patch.setattr(LockRequests, "_read", read)
+
+
+def keepalive_without_quorum(patch: Patch) -> None:
+    """A leader that was replaced tells a program that it still holds what another has been given."""
+
+    async def keep_alive(self: LockRequests, message: KeepAlive) -> KeptAlive:
+        leader = self._master.leading()
+        leader.lock_timers.renew(self._service, message.client, self._master.now())
+        self._service.clients.session(message.client)
+        held = self._service.names.tokens(message.client)
+        return KeptAlive([token for token in message.held if token not in held])
+
+    patch.setattr(LockRequests, "_keep_alive", keep_alive)
+
+
+def lease_counts_from_the_answer(patch: Patch) -> None:
+    """A slow answer makes a program believe in its lock for longer than the masters do."""
+    right = Lease.confirmed
+    patch.setattr(Lease, "confirmed", lambda self, sent_at, now: right(self, sent_at=now, now=now))
+
+
+def line_turned_round_in_a_snapshot(patch: Patch) -> None:
+    """After a restore, who came last is served first."""
+    _without_restore_check(patch)
+    right = snapshot._restore_names
+
+    def restore(names: NamedLocks, found: Any) -> None:
+        right(names, found)
+        for lock in names.locks.values():
+            lock.waiters = dict(reversed(lock.waiters.items()))
+
+    patch.setattr(snapshot, "_restore_names", restore)
+
+
+def lock_delay_skipped(patch: Patch) -> None:
+    """What a holder that failed has sent off arrives after the next one has begun."""
+    patch.setattr(NamedLocks, "_delay", lambda self, name, lock, place, at_ms: None)
+
+
+PLANTED_LOCKS = {
+    one.plant.__name__: one
+    for one in (
+        Planted(snapshot_without_answers, profile=MASTERS, first=3),
+        Planted(snapshot_without_sessions, profile=MASTERS, first=3),
+        Planted(token_counter_falls_on_restore, profile=MASTERS, first=3),
+        Planted(request_carried_out_again, "carried out again|and repeated to", MASTERS, first=2),
+        Planted(dead_client_stays_in_line, profile=CROWD),
+        Planted(last_in_line_is_served_first, "were served, in line were", CROWD),
+        Planted(eviction_by_a_clock_of_its_own, "answers entry|another state|masters differ", MASTERS),
+        Planted(new_leader_gives_clients_no_full_lease, "of listening, the lease is", MASTERS),
+        Planted(writer_beside_readers, profile=USERS, first=2),
+        Planted(grant_keeps_its_old_token, "token", MASTERS, first=9),
+        Planted(read_without_barrier, "reads revision", READERS),
+        Planted(keepalive_without_quorum, "both hold|after", DEPOSED),
+        Planted(lease_counts_from_the_answer, "both hold|after", SLOW, first=7),
+        Planted(line_turned_round_in_a_snapshot, "another state|another snapshot|were served|answers", LINE, first=4),
+        Planted(lock_delay_skipped, "before its delay is over", USERS, first=2),
+    )
+}

@@ -1,0 +1,488 @@
+"""A simulated master: a Raft node with the real state machine, leader and requests on it, and no I/O.
+
+Does what `master/service/server.py` does: requests are the real coroutines, stepped by hand, so that a proposal's
+result comes back to them in a later turn, or `Unknown` when leadership is lost first. Time is the world's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, StorageFailed, Unknown
+from jobrunner.ids import Epoch, MemberId
+from jobrunner.locks.limits import limits_of
+from jobrunner.master.apply import state_machine
+from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, compare_hashes
+from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
+from jobrunner.master.scheduling.fair_share import sharing_rules
+from jobrunner.master.service.handlers import Requests
+from jobrunner.master.state.commands import (
+    AnyCommand,
+    BeginClient,
+    EndClient,
+    EndSession,
+    PutAndSubmit,
+    RegisterSession,
+    StopMaster,
+    Submit,
+    decode_entry,
+    encode_entry,
+)
+from jobrunner.master.state.commands import CommandEntry as LogEntry
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
+from jobrunner.protocol.client import MemberInfo
+from jobrunner.protocol.locks import KeepAlive
+from jobrunner.protocol.messages import LeaderChanged
+from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
+from jobrunner.raft.core.messages import Entry
+from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode
+from tests.simulation.raft.world import MS, Node
+from tests.support.faulty_files import SECTOR
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.world import ControlWorld
+
+TICK_US = 50 * MS
+GAP_US = 100 * MS  # Shorter stops count as silence.
+BEACON_US = 100 * MS
+TURN_US = 200  # One turn of a real master's loop.
+SLOW_MS_MIN = 150.0  # Simulated tasks are short, so slow ones are too.
+
+Resume = Callable[[object], None]
+
+
+class Pending:
+    """What a coroutine awaits: the result of a proposal, or the error that refuses it."""
+
+    def __init__(self) -> None:
+        self.resume: Resume | None = None
+
+    def __await__(self) -> Generator[Pending, object, object]:
+        result = yield self
+        if isinstance(result, JobrunnerError):
+            raise result
+        return result
+
+
+class Wait(Pending):
+    """What a coroutine awaits that waits for a lock or a change: told, refused, or late."""
+
+    def __init__(self, number: int, later: Callable[[Callable[[], None]], None]) -> None:
+        """`number`: sets of these are walked, and their order must be the run's, not this process's."""
+        super().__init__()
+        self._number, self._later = number, later
+        self._done = False
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def done(self) -> bool:
+        return self._done
+
+    def set_result(self, result: object) -> None:
+        if not self._done:
+            self._done = True
+            self._later(lambda: self.resume(result) if self.resume else None)
+
+    set_exception = set_result
+
+
+class Front:
+    """A master under the names that `Requests` knows it by."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self.settings = master.world.cluster_settings
+        self.now = master.now
+        self.leading = master.leading_now
+        self.wake = master.wake_tick
+
+    @property
+    def state(self) -> MasterState:
+        return self._master.state
+
+    def wall_ms(self) -> int:
+        return self._master.world.wall_ms(self._master.name)
+
+    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
+        leader = self._master.leading_now()
+        if isinstance(command, PutAndSubmit) and command.job.job in self._master.world.control.newest:
+            # A repeated request runs a job again that is forgotten by then, as limits.jobs_kept_max says. The history
+            # cannot judge two lives of one id. Without blobs the request is refused then: see the client's _put_again.
+            command = Submit(command.job)
+        try:
+            pending = self._master.enter(self._master.world.guard.protect(command))
+        finally:  # As in the real one, they go their own way also if the log has no room for the command.
+            for proposal in then:
+                self._master.world.mark("proposed ahead")
+                self._master._propose_for(leader, proposal)
+        return await pending
+
+    async def barrier(self) -> None:
+        await self._master.barrier()
+
+    async def transfer(self, slot: int) -> int:
+        raise AssertionError("not asked in the simulation")
+
+    async def member_info(self) -> MemberInfo:
+        raise AssertionError("not asked in the simulation")
+
+    cluster_info = member_info
+
+
+class Master(Node):
+    """`listened_us` is the time in which it was not stopped: what leases may count."""
+
+    world: ControlWorld
+    _waits = 0
+    damaged = False  # A bit of its log flipped; it must refuse to start.
+
+    @property
+    def name(self) -> str:
+        return str(self.member)
+
+    # --- the process -------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        self.state = MasterState()
+        self.encoder = SnapshotEncoder()
+        self.agreement = CorruptionCheck(self.member, version="sim", check_s=self.world.check_s)
+        self.requests = Requests(Front(self))
+        self.requests._locks._wait = self._wait  # type: ignore[method-assign, assignment]  # No asyncio here.
+        self.leader: Controller | None = None
+        self.mail: list[Deliver] = []
+        self._waiting: dict[int, Resume] = {}  # By index of the entry.
+        self._awake = False
+        self._beacon_us = 0
+        self._lost_us = 0  # Time it was stopped.
+        self._heard: dict[int, int] = {}  # When a session, of worker or client, was last heard, in `listened_us`.
+        self._looking = False
+        self._led_us = 0
+        try:
+            super().start()
+        except CorruptData as error:
+            if not self.damaged:
+                raise
+            self.running = False
+            self.world.mark("damage refused")
+            self.world.note(f"{self.name} refuses its directory: {error}")
+            return
+        self.world.later(self, TICK_US, Master._on_timer)
+
+    def crash(self, *, power: bool) -> None:
+        before = {path: (_records(inode.durable), _records(inode.pending)) for path, inode in self.disk.names.items()}
+        super().crash(power=power)
+        self.leader = None
+        self.world.mark("master crash")
+        if any(_records(inode.durable) not in before.get(path, (b"",)) for path, inode in self.disk.names.items()):
+            self.world.mark("torn write")
+
+    def pause(self) -> None:
+        super().pause()
+        self._paused_local_us = self.world.local_us(self.name)
+
+    def wake(self) -> None:
+        assert self.paused_since is not None
+        stopped_us = self.world.local_us(self.name) - self._paused_local_us
+        self._lost_us += stopped_us if stopped_us > GAP_US else 0
+        mail, self.mail = self.mail, []
+        first = self.world.rng.random() < 0.5  # Which sockets a woken process reads first is anybody's guess.
+        for deliver in mail if first else ():
+            deliver()
+        super().wake()
+        for deliver in () if first else mail:
+            deliver()
+
+    @property
+    def listened_us(self) -> int:
+        return self.world.local_us(self.name) - self._lost_us
+
+    def _write(self, save: Any, after: Any) -> None:
+        super()._write(save, after)
+        if self.world.crashes_at_write(1 + sum(entry.size for entry in save.entries) // SECTOR):
+            self.world.later(self, 0, lambda node: self.world.crash(self))
+
+    def _synced(self, save: Any, after: Any) -> None:
+        """A disk may fail to sync: what was written is then not durable, and the process must end."""
+        self.disk.fail_syncs = self.world.fails_sync()
+        try:
+            super()._synced(save, after)
+        except StorageFailed:
+            self.world.mark("sync failed")
+            self.disk.fail_syncs = False
+            self.world.crash(self)
+        finally:
+            self.disk.fail_syncs = False
+
+    def damage(self) -> bool:
+        """Flip a bit of what is at rest, with good records after it. False if there is nothing to hurt."""
+        rng = self.world.rng
+        logs = {path: len(_records(inode.durable)) for path, inode in self.disk.names.items() if path.endswith(".log")}
+        logs = {path: length for path, length in logs.items() if length > 2_000}
+        if not logs or self.running:
+            return False
+        path = rng.choice(sorted(logs))
+        self.disk.flip_bit(path, rng.randint(200, logs[path] // 3), rng.randint(0, 7))
+        self.damaged = True
+        return True
+
+    # --- the log's machine -------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> bytes:
+        data = self.encoder.encode(self.state)
+        self.world.control.encoded(self, self.engine.applied_index, data)
+        self.world.mark("snapshot taken")
+        return b"%08x" % self.chain + data
+
+    def restore(self, data: bytes) -> None:
+        self.chain = int(data[:8], 16)
+        self.state = decode_state(data[8:])
+        self.encoder = SnapshotEncoder()
+        self.agreement.restored()
+        self.world.mark("state restored")
+
+    def apply(self, entry: Entry) -> None:
+        decoded = decode_entry(entry.data)
+        newest = self.world.control.before(self, entry.index, decoded.command)
+        result = state_machine.apply_entry(self.state, decoded)
+        self.world.control.applied(self, entry.index, decoded, result, newest=newest)
+        if isinstance(decoded.command, RegisterSession | BeginClient) and not isinstance(result, JobrunnerError):
+            self._heard[result] = self.listened_us  # type: ignore[index]
+        if not isinstance(result, JobrunnerError):
+            self._compare_applied(entry.index, decoded.command)
+        resume = self._waiting.pop(entry.index, None)
+        if resume is not None:
+            self.world.later(self, 0, lambda node: resume(result))
+        self.requests.applied()
+        if self.leader is not None:
+            self.wake_tick()
+
+    def _compare_applied(self, index: int, command: AnyCommand) -> None:
+        try:
+            self.agreement.applied(index, command, self.state)
+        except CorruptData as error:
+            self.world.stopped_for_good(self, str(error))
+
+    def leading(self, epoch: int) -> None:
+        settings = self.world.cluster_settings
+        limits = LeaderLimits(
+            settings.session.ttl_ms / 1000, settings.worker.queue_max, settings.limits.jobs_kept_max,
+            gap_s=GAP_US / 1_000_000, locks=limits_of(settings.locks), slow_ms_min=SLOW_MS_MIN, avoid_s=0.5,
+            sharing=sharing_rules(settings), master=self.name, sinks=self.world.sinks.wanted,
+        )  # fmt: skip
+        self.leader = Controller(Epoch(epoch), self.now(), limits)
+        self.leader.level = self.world.level
+        self._led_us = self.listened_us
+        self.world.control.leads(self)
+        self._announce()
+        for session in self.state.sessions.live.values():
+            self.probe(session.directory)
+        self.wake_tick()
+
+    def following(self, epoch: int) -> None:
+        self.leader = None
+        self.requests.not_leading("")
+        waiting, self._waiting = self._waiting, {}
+        for resume in waiting.values():
+            error = Unknown("leadership was lost; the request may or may not be carried out")
+            self.world.later(self, 0, lambda node, resume=resume, error=error: resume(error))
+
+    # --- what `Requests` needs ---------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        return self.world.local_us(self.name) / 1_000_000
+
+    def leading_now(self) -> Controller:
+        if self.leader is None:
+            raise NotLeader("this master does not lead", leader=str(self.engine.leader or ""))
+        return self.leader
+
+    def wake_tick(self) -> None:
+        if not self._awake:
+            self._awake = True
+            self.world.later(self, TURN_US, Master._run_tick)
+
+    def enter(self, command: AnyCommand) -> Pending:
+        """Into the log, if this member leads. Raises NotLeader, Unavailable, Refused."""
+        leader = self.leading_now()
+        entry = LogEntry(self.state.level, self.world.wall_ms(self.name), leader.epoch, command)
+        pending = Pending()
+        id = self.engine.propose(encode_entry(entry))
+        self._waiting[id.index] = lambda result: pending.resume(result) if pending.resume else None
+        self.world.later(self, 0, Master.pump)
+        return pending
+
+    def barrier(self) -> Pending:
+        """A quorum confirms that this member leads. Raises NotLeader."""
+        self.leading_now()
+        pending = Pending()
+
+        def served(ok: bool) -> None:
+            lost = NotLeader("this master no longer leads", leader="")
+            result = None if ok and self.leader is not None else lost
+            self.world.later(self, 0, lambda node: pending.resume(result) if pending.resume else None)
+
+        self.read(served)
+        return pending
+
+    def hear(self, sender: Actor, message: msgspec.Struct, reply: Reply) -> None:
+        """A request arrived."""
+        if isinstance(message, WorkerHeartbeat) and self.leader is not None:
+            self._heard[message.session] = self.listened_us
+        if isinstance(message, KeepAlive) and self.leader and not self.leader.lock_timers.is_ending(message.client):
+            self._heard[message.client] = self.listened_us
+        self._step(self.requests.answer(message), None, reply)
+
+    def _step(self, work: Coroutine[Any, Any, msgspec.Struct], value: object, reply: Reply) -> None:
+        try:
+            pending = work.send(value)
+        except StopIteration as stop:
+            reply(stop.value)
+        except JobrunnerError as error:
+            reply(error)
+        else:
+            pending.resume = lambda result: self._step(work, result, reply)
+
+    async def _wait(self, waiters: set[Wait], timeout_ms: int) -> None:
+        """As `LockRequests._wait`, without asyncio."""
+        self._waits += 1
+        wait = Wait(self._waits, lambda event: self.world.later(self, 0, lambda node: event()))
+        waiters.add(wait)
+        self.world.later(self, timeout_ms * MS, lambda node: wait.set_result(None))
+        try:
+            await wait
+        finally:
+            waiters.discard(wait)
+
+    # --- the leader's tick -------------------------------------------------------------------------------------------
+
+    def _on_timer(self) -> None:
+        now_us = self.world.now_us
+        if self.leader is not None and now_us - self._beacon_us >= BEACON_US:
+            self._beacon_us = now_us
+            self._announce()
+        if self.leader is not None:
+            self.world.guard.look(self)
+            self.world.sinks.send(self)
+        self.world.later(self, TICK_US, Master._on_timer)
+        self.wake_tick()
+
+    def _run_tick(self) -> None:
+        self._awake = False
+        self.requests.changed()
+        if self.leader is None:
+            return
+        proposals, instructs = self.leader.tick(self.state, self.now())
+        for proposal in proposals:
+            self._check_verdict(proposal.command)
+            self._propose_for(self.leader, proposal)
+        for instruct in instructs:
+            self._instruct(instruct)
+        self._compare()
+
+    def _check_verdict(self, command: AnyCommand) -> None:
+        """A session may be ended for silence only after a whole lease of listening to it."""
+        if isinstance(command, EndSession) and command.reason.startswith("no heartbeat"):
+            heard_us = max(self._heard.get(command.session, 0), self._led_us)
+            ttl_ms = self.world.cluster_settings.session.ttl_ms
+            self.world.control.silent(self.name, f"session {command.session}", self.listened_us - heard_us, ttl_ms)
+            self.world.mark("lease ran out")
+        if isinstance(command, EndClient) and command.failed:
+            heard_us = max(self._heard.get(command.client, 0), self._led_us)
+            ttl_ms = self.world.cluster_settings.locks.ttl_ms
+            self.world.control.silent(self.name, f"client {command.client}", self.listened_us - heard_us, ttl_ms)
+
+    def _propose_for(self, leader: Controller, proposal: Proposal) -> None:
+        def settle(result: object) -> None:
+            leader.settled(proposal.key)
+            self.wake_tick()
+
+        try:
+            self.enter(proposal.command).resume = settle
+        except JobrunnerError:
+            leader.settled(proposal.key)  # The next tick of the timer tries again.
+
+    def _compare(self) -> None:
+        """As `checker.py`: hash a part everywhere, then ask the others for what they have."""
+        command = None if self._looking else self.agreement.due(self.state, self.now())
+        if command is None:
+            return
+        self._looking = True
+
+        def hashed(result: object) -> None:
+            own = self.agreement.newest
+            if isinstance(result, JobrunnerError) or own is None:
+                self._looking = False
+                return
+            answers = {self.member: own}
+            for other in self._voters():
+                if other is not self:  # Who is some entries behind is asked once more.
+                    self._ask_hash(other, own.index, answers)
+                    self.world.later(self, 60 * MS, lambda node, it=other: self._ask_hash(it, own.index, answers))
+            self.world.later(self, 100 * MS, lambda node: self._judge(own, answers))
+
+        try:
+            self.enter(command).resume = hashed
+        except JobrunnerError:
+            self._looking = False
+
+    def _voters(self) -> list[Master]:
+        return [self.world.nodes[member] for member in self.engine.voters]
+
+    def _ask_hash(self, other: Master, index: int, answers: dict[MemberId, StateHash]) -> None:
+        def asked() -> None:
+            known = other.agreement.at(index)
+            if known is not None:
+                self.world.carry(other.name, self, lambda: answers.update({other.member: known}))
+
+        self.world.carry(self.name, other, asked)
+
+    def _judge(self, own: StateHash, answers: dict[MemberId, StateHash]) -> None:
+        self._looking = False
+        comparison = compare_hashes(len(self.engine.voters), answers, own)
+        if len(answers) > 1:
+            self.world.mark("states compared")
+        if comparison.undecided or len(answers) < len(self.engine.voters):
+            self.agreement.mark_inconclusive()
+        for odd in comparison.differing:
+            try:
+                self.enter(StopMaster(odd, own.index, "another hash"))
+            except JobrunnerError as error:
+                self.world.note(f"{self.name} cannot say that {odd} must stop: {error}")
+
+    def _instruct(self, instruct: Instruct) -> None:
+        session = self.state.sessions.live[instruct.session]
+        self._push(self.world.worker_of(session.directory), instruct)
+
+    def _announce(self) -> None:
+        assert self.leader is not None
+        for actor in self.world.actors():
+            self._push(actor, LeaderChanged(self.leader.epoch, self.name))
+
+    def _push(self, actor: Actor, message: msgspec.Struct) -> None:
+        data = encode(message)
+        self.world.carry(self.name, actor, lambda: actor.pushed(decode(data)))
+
+    def probe(self, directory: str) -> None:
+        """Its connection closed: a worker whose process is gone is lost at once."""
+
+        def look(node: Node) -> None:
+            id = self.state.sessions.by_directory.get(directory)
+            if self.leader is None or id is None:
+                return
+            session, worker = self.state.sessions.live[id], self.world.worker_of(directory)
+            if not (worker.running and worker.life == session.pid):
+                self.leader.leases.follow(self.state.sessions.live, self.now())
+                self.leader.leases.give_up(id, "its process has ended")
+                self.wake_tick()
+
+        self.world.later(self, self.world.rng.randint(1, 20 * MS), look)
+
+
+def _records(log: bytes | bytearray) -> bytes:
+    """Without the room for more behind them."""
+    return bytes(log).rstrip(b"\0")

@@ -1,0 +1,422 @@
+"""Bugs to plant in jobs, workers and their masters, one at a time: each is a rule that somebody's system has broken.
+
+`python -m tests.simulation.cluster.mutants [SEEDS [NAMES]]` prints in how many seeds each is found. Those of locks,
+sessions and snapshots are in `control_planted_locks.py`.
+"""
+
+import logging
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import pytest
+
+from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.ids import Epoch, SessionId, Token
+from jobrunner.locks.sessions import WorkerSession
+from jobrunner.locks.table import LockTable, PackedWinners
+from jobrunner.master.apply import access, lost_output, state_machine, transitions
+from jobrunner.master.leader import reconciler
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.leader.leases import Leases
+from jobrunner.master.scheduling.scheduler import Placer
+from jobrunner.master.state import jobs
+from jobrunner.master.state.commands import LEVEL
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import OutputDone, Verdict
+from jobrunner.spec.settings import LimitsSection, SessionSection, Settings, WorkerSection
+from jobrunner.worker.core.actions import Action
+from jobrunner.worker.core.attempts import Attempts
+from tests.simulation.cluster.faults import BUSY, TINY, ControlFaults, Load
+from tests.simulation.cluster.world import ControlWorld
+from tests.simulation.raft.world import MS
+
+Patch = pytest.MonkeyPatch
+
+
+@dataclass(frozen=True)
+class Profile:
+    """What a bug needs to show itself. Each seed draws some of the faults, or has all of them.
+
+    Those in `always` are always there.
+    """
+
+    faults: ControlFaults
+    load: Load | None = None  # None: drawn from the seed.
+    always: tuple[str, ...] = ()
+    cluster: Settings | None = None
+    members: int | None = None
+    play_ms: int = 3_000
+    swarm: bool = True
+    hosts: bool = False
+
+
+HARD = Profile(
+    ControlFaults(
+        loss=0.05, duplicates=0.1, late=0.1, delay_us=(50, 2_000), crashes=1, pauses=0.5, cuts=1, breaks=1,
+        transfers=0.5, worker_crashes=1.5, worker_pauses=1.5, kills=0.3, failures=0.05, refusals=0.1, slow=0.1,
+    ),
+    Load(),
+)  # fmt: skip
+STALE = Profile(
+    ControlFaults(worker_cuts=3, worker_crashes=2.5, worker_pauses=2, wipes=1, loss=0.1, slow=1, fickle=1),
+    Load(jobs=(8, 8), maps=(3, 4), reduces=(3, 4), empty=0, users=(0, 0)), ("worker_cuts", "fickle", "slow"),
+    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    play_ms=8_000,
+)  # fmt: skip
+# Workers that nobody hears for a while, with results that nobody has heard of.
+SILENT = Profile(
+    ControlFaults(worker_cuts=2, worker_pauses=1, loss=0.25, slow=0.4),
+    Load(jobs=(8, 8), maps=(1, 2), reduces=(4,), empty=0, users=(0, 0)), ("worker_cuts", "loss"),
+    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    play_ms=8_000,
+)  # fmt: skip
+FORGETFUL = Profile(
+    ControlFaults(loss=0.15, worker_cuts=1), Load(jobs=(6, 6), users=(0, 0)), ("loss",),
+    Settings(session=SessionSection(ttl_ms=800, beat_ms=100), limits=LimitsSection(jobs_kept_max=1)), members=1,
+    play_ms=5_000,
+)  # fmt: skip
+# Jobs of several steps whose workers come and go.
+CHAINS = Profile(
+    ControlFaults(worker_crashes=3, worker_pauses=1, wipes=1, slow=0.3, fickle=0.5),
+    Load(jobs=(10, 10), maps=(2, 3), reduces=(2, 3), empty=0, users=(0, 0)), ("worker_crashes", "wipes", "fickle"),
+    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    play_ms=8_000,
+)  # fmt: skip
+# More jobs at once than workers have room for.
+MORNING = Profile(
+    ControlFaults(worker_crashes=1, worker_pauses=1, loss=0.05),
+    Load(**BUSY, empty=0, users=(0, 0)),  # type: ignore[arg-type]
+    members=1, play_ms=600,
+)  # fmt: skip
+# Workers with slow attempts, which get a second one elsewhere.
+SLOW = Profile(
+    ControlFaults(worker_crashes=1, slow=0.6, fickle=1),
+    Load(jobs=(8, 8), maps=(4, 6), reduces=(3, 4), empty=0, users=(0, 0)), ("slow", "fickle"),
+    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    play_ms=8_000,
+)  # fmt: skip
+# Tiny jobs, which are assigned whole.
+SMALL = Profile(
+    ControlFaults(failures=0.3, worker_crashes=1),
+    Load(jobs=(10, 10), users=(0, 0), **TINY), ("failures",),  # type: ignore[arg-type]
+    members=1,
+)  # fmt: skip
+# Jobs whose outputs others want too.
+GUARDED = Profile(ControlFaults(worker_crashes=1), Load(jobs=(8, 8), users=(0, 0), guarded=1.0), members=1)
+STOPS = Profile(ControlFaults(pauses=4, worker_pauses=1), Load(), ("pauses",))
+
+
+def _on_hosts(jobs: int, outputs: int = 6, play_ms: int = 3_000, **faults: float) -> Profile:
+    load = Load(jobs=(jobs, jobs), maps=(2, 3), reduces=(2, 3), outputs=outputs, empty=0, users=(0, 0))
+    return Profile(ControlFaults(**faults), load, members=1, play_ms=play_ms, swarm=False, hosts=True)
+
+
+REPLACEMENTS = _on_hosts(12, outputs=1, play_ms=10_000, unmounts=1)
+MOUNTS = _on_hosts(3, missing_mounts=0.6, missing_inputs=0.3)
+LINKS = _on_hosts(2, closed_ports=0.5, broken_links=0.7)
+DEADLY = _on_hosts(2, deadly=0.7)
+
+
+@dataclass(frozen=True)
+class Planted:
+    """`plant` changes the program; `says`: what a finding has in it, "" for anything."""
+
+    plant: Callable[[Patch], None]
+    says: str = ""
+    profile: Profile = HARD
+    first: int = 1  # The seed to begin with: one that was seen to find it, so that the test is quick.
+
+
+def finding(seed: int, profile: Profile) -> str | None:
+    """What a run of this seed ends with, if not well."""
+    draw = Random(f"planted {seed}")
+    faults = profile.faults.some(draw, profile.always) if profile.swarm else profile.faults
+    try:
+        world = ControlWorld(
+            seed, faults=faults, load=profile.load, cluster=profile.cluster,
+            members=profile.members, hosts=profile.hosts,
+        )  # fmt: skip
+        world.level = LEVEL if profile.hosts else world.level
+        world.play_all(profile.play_ms * MS)
+        world.finish((30_000 if profile.hosts else 6_000) * MS)
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    return None
+
+
+def a_follower_stays(patch: Patch) -> None:
+    """The attempt before it has failed, and its worker has dropped it."""
+    right = MasterState.drop_attempt
+
+    def drop_attempt(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, **more: int) -> None:
+        if not reason.startswith("it was to begin after"):
+            right(state, running, cause, reason, **more)
+
+    patch.setattr(MasterState, "drop_attempt", drop_attempt)
+
+
+def _without(claims: PackedWinners, partition: int) -> PackedWinners:
+    rest = PackedWinners()
+    for other, claim in claims.items():
+        if other != partition:
+            rest.add(other, claim)
+    return rest
+
+
+def winner_goes_with_its_session(patch: Patch) -> None:
+    """What readers may have seen is replaced."""
+    right = lost_output.worker_lost
+
+    def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
+        right(state, session, reason)
+        for (id, stage), winners in state.locks.winners.items():
+            for partition in [p for p, claim in winners.items() if claim.session == session.id]:
+                if (job := state.active.get(id)) is not None and not job.ended:
+                    state.locks.winners[id, stage] = _without(state.locks.winners[id, stage], partition)
+                    table = job.stages[stage]
+                    table.state[partition] = TaskState.OPEN
+                    table.done -= 1
+                    table.reopened.append(partition)
+
+    patch.setattr(lost_output, "worker_lost", worker_lost)
+
+
+def token_counter_starts_again(patch: Patch) -> None:
+    """Two attempts write under one name."""
+    right = state_machine.apply_entry
+
+    def apply_entry(state: MasterState, entry: Any) -> Any:
+        if entry.epoch > state.epoch:
+            state.locks.last_token = max(0, state.locks.last_token - 3)  # As if it were the leader's memory.
+        return right(state, entry)
+
+    patch.setattr(state_machine, "apply_entry", apply_entry)
+
+
+def state_depends_on_the_process(patch: Patch) -> None:
+    """Masters grant different tokens for the same log, as by the order of a set."""
+    count = iter(range(10**9))
+
+    def next_token(self: LockTable) -> Token:
+        self.last_token += 1 + next(count) % 7 // 6
+        return Token(self.last_token)
+
+    patch.setattr(LockTable, "next_token", next_token)
+
+
+def new_leader_gives_no_full_lease(patch: Patch) -> None:
+    """Every fail-over loses the workers that were heard last by the old leader."""
+    right = Controller.__init__
+
+    def init(self: Controller, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
+        right(self, epoch, now, limits)
+        follow = self.leases.follow
+        self.leases.follow = lambda sessions, at: follow(sessions, min(at, now - limits.ttl_s * 0.7))  # type: ignore[method-assign]
+
+    patch.setattr(Controller, "__init__", init)
+
+
+def leader_counts_the_time_it_was_stopped(patch: Patch) -> None:
+    """Ctrl-Z and fg of a master alone loses all workers."""
+    patch.setattr(Leases, "add_gap", lambda self, seconds: None)
+
+
+def lost_workers_attempts_are_charged(patch: Patch) -> None:
+    """A job fails for the cluster's faults."""
+    right = MasterState.drop_attempt
+
+    def drop_attempt(
+        state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None
+    ) -> None:
+        right(state, running, cause, reason, number=number)
+        if cause == EndCause.LOST_WORKER:
+            table = state.jobs[running.attempt.job].stage(running.attempt.stage)
+            assert table is not None
+            partition = running.attempt.partition
+            table.faults[partition] = table.faults.get(partition, 0) + 1
+            table.ends[EndCause.EXCEPTION] = table.ends.get(EndCause.EXCEPTION, 0) + 1
+            table.ends[cause] -= 1
+
+    patch.setattr(MasterState, "drop_attempt", drop_attempt)
+
+
+def task_opens_again_beside_its_second_attempt(patch: Patch) -> None:
+    """The worker of one of two attempts is lost, and a third one starts for nothing."""
+
+    def end_running(self: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
+        stage.end_running(running, cause)
+        self.assigned.remove(running, job.submit)
+        stage.move(running.attempt.partition, TaskEvent.ENDED)
+        job.version += 1
+
+    patch.setattr(MasterState, "end_running", end_running)
+
+
+def second_winner(patch: Patch) -> None:
+    """An attempt called lost replaces the one that won."""
+
+    def seal(self: LockTable, job: Any, stage: Any, partition: int, claim: Any) -> Any:
+        self.winners[job, stage] = _without(self.winners.get((job, stage), PackedWinners()), partition)
+        self.winners[job, stage].add(partition, claim)
+        return claim
+
+    right = transitions._seal
+
+    def again(state: MasterState, job: JobRecord, table: Stage, reporter: SessionId, item: OutputDone) -> Verdict:
+        verdict = right(state, job, table, reporter, item)
+        if verdict is Verdict.LOST and job.state == "running":
+            winner = state.locks.winner(item.attempt.job, item.attempt.stage, item.attempt.partition)
+            if winner is not None:
+                claim = type(winner)(item.attempt.attempt, item.token, reporter, item.files, item.input_digest)
+                state.locks.seal(item.attempt.job, item.attempt.stage, item.attempt.partition, claim)
+                return Verdict.WON
+        return verdict
+
+    patch.setattr(LockTable, "seal", seal)
+    patch.setattr(transitions, "_seal", again)
+
+
+def seal_ignores_what_was_consumed(patch: Patch) -> None:
+    """Partitions are made of different outputs of one map: keys missing, or there twice."""
+    patch.setattr(transitions, "_input_is_current", lambda job, table, input_digest: True)
+
+
+def worker_forgets_its_result_with_its_session(patch: Patch) -> None:
+    """The files of a partition's winner are deleted by the worker that made them."""
+    right = Attempts.session_ended
+
+    def session_ended(self: Attempts) -> list[Action]:
+        actions = right(self)
+        reports = self.reports(100)
+        return actions + self.verdicts(reports, [Verdict.LOST] * len(reports))
+
+    patch.setattr(Attempts, "session_ended", session_ended)
+
+
+def job_forgotten_before_workers_are_told(patch: Patch) -> None:
+    """Map output stays on workers' disks for ever: nobody knows the job that it is of."""
+    patch.setattr(Controller, "_is_forgotten", lambda self, job: True)
+
+
+def what_earlier_steps_lost_stays_lost(patch: Patch) -> None:
+    """Outputs that went with a worker while nobody needed them are not made again when somebody does."""
+    patch.setattr(lost_output, "rerun_inputs", lambda state, job, table, partitions: None)
+
+
+def later_steps_keep_what_was_made_of_other_output(patch: Patch) -> None:
+    """A map that runs again gives other rows; what the steps after it have made of the old ones stays."""
+    patch.setattr(JobRecord, "dependents", JobRecord.readers)
+    patch.setattr(Stage, "forget_output", lambda self, partition: None)
+
+
+def whole_queue_is_set_up(patch: Patch) -> None:
+    """Each job that waits has processes at a worker, which ends for lack of them."""
+    patch.setattr(Placer, "_room_for_jobs", lambda self: 1_000)
+
+
+def publication_needs_no_lock(patch: Patch) -> None:
+    """A publisher that another one replaces begins while somebody else has the lock."""
+    patch.setattr(jobs, "NEEDS_LOCK", {TaskKind.SETUP})
+
+
+def missing_files_prove_that_nothing_was_published(patch: Patch) -> None:
+    """A worker without the mount refuses or retracts a publication that another one has begun."""
+
+    def trusting(step: Callable[..., Any]) -> Callable[..., Any]:
+        def run(self: DirectoryCommitter, *arguments: object) -> Any:
+            self.prove_access = lambda: None  # type: ignore[method-assign]
+            return step(self, *arguments)
+
+        return run
+
+    def check_only_before_commit(job: JobRecord, kind: TaskKind, session: SessionId, *, is_first: bool) -> int:
+        is_blind = kind in (TaskKind.PUBLISH, TaskKind.RETRACT)
+        return 0 if is_blind else access.paths_to_check(job, kind, session, is_first=is_first)
+
+    patch.setattr(DirectoryCommitter, "publish", trusting(DirectoryCommitter.publish))
+    patch.setattr(DirectoryCommitter, "retract", trusting(DirectoryCommitter.retract))
+    patch.setattr(reconciler, "paths_to_check", check_only_before_commit)
+
+
+def all_workers_see_the_same_files(patch: Patch) -> None:
+    """One worker without a mount fails jobs that the others could run."""
+    patch.setattr(reconciler, "paths_to_check", lambda job, kind, session, is_first: 0)
+    patch.setattr(access, "deny", lambda *arguments: False)
+
+
+def all_workers_reach_each_other(patch: Patch) -> None:
+    """Map output that cannot be fetched is made again on any worker, without end."""
+
+    def rerun(state: MasterState, job: JobRecord, reader: SessionId, sources: list[SessionId]) -> None:
+        for source in sources:
+            list(lost_output._rerun_outputs_at(state, job, source))
+
+    patch.setattr(access, "cut_off", rerun)
+
+
+def no_task_is_blamed_for_a_lost_worker(patch: Patch) -> None:
+    """A task that kills its worker is retried without end."""
+    patch.setattr(lost_output, "_count_loss", lambda state, session, attempts: None)
+
+
+PLANTED = {
+    one.plant.__name__: one
+    for one in (
+        Planted(
+            winner_goes_with_its_session,
+            "had a winner|without all partitions|lost their winners|sealed partitions hold",
+            first=5,
+        ),
+        Planted(token_counter_starts_again, "token"),
+        Planted(state_depends_on_the_process),
+        Planted(new_leader_gives_no_full_lease, "of listening, the lease is"),
+        Planted(leader_counts_the_time_it_was_stopped, "of listening, the lease is", STOPS, first=2),
+        Planted(lost_workers_attempts_are_charged, "faults are charged"),
+        Planted(a_follower_stays, "runs too early", SMALL),
+        Planted(task_opens_again_beside_its_second_attempt, "running .* attempts", SLOW, first=7),
+        Planted(second_winner, "was won by token|sealed partitions hold", SILENT, first=6),
+        Planted(seal_ignores_what_was_consumed, "different map outputs|output that no longer counts", STALE, first=9),
+        Planted(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
+        Planted(job_forgotten_before_workers_are_told, "keeps blocks", FORGETFUL, first=10),
+        Planted(what_earlier_steps_lost_stays_lost, "which are gone", CHAINS),
+        Planted(later_steps_keep_what_was_made_of_other_output, "no longer counts", CHAINS),
+        Planted(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
+        Planted(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
+        Planted(
+            missing_files_prove_that_nothing_was_published, "is not back|its output is published", REPLACEMENTS, first=4
+        ),
+        Planted(all_workers_see_the_same_files, "faults are charged|nothing of the kind", MOUNTS),
+        Planted(all_workers_reach_each_other, "without faults, and still", LINKS),
+        Planted(no_task_is_blamed_for_a_lost_worker, "without faults, and still", DEADLY),
+    )
+}
+
+
+def statistics(planted: dict[str, Planted], seeds: int) -> None:
+    """Print in how many seeds each is found."""
+    for name, one in planted.items():
+        with pytest.MonkeyPatch.context() as patch:
+            one.plant(patch)
+            found = [finding(seed, one.profile) for seed in range(1, seeds + 1)]
+        seen = {seed: text for seed, text in enumerate(found, 1) if text is not None}
+        other = {seed: text[:200] for seed, text in seen.items() if not re.search(one.says, text)}
+        print(
+            f"{name}: found in {len(seen)} of {seeds} seeds, first in {list(seen)[:3]}; otherwise: {other}", flush=True
+        )
+
+
+if __name__ == "__main__":
+    from tests.simulation.cluster.lock_mutants import PLANTED_LOCKS
+
+    logging.disable(logging.WARNING)
+    wanted = {**PLANTED, **PLANTED_LOCKS}
+    if len(sys.argv) > 2:
+        wanted = {name: one for name, one in wanted.items() if re.search(sys.argv[2], name)}
+    statistics(wanted, int(sys.argv[1]) if len(sys.argv) > 1 else 40)

@@ -1,0 +1,110 @@
+"""The file system that all workers share: what of each job is staged, what is published, what can no longer be.
+
+Steps are atomic here (their own crash points are tested on the real ones): what matters is who runs them, and when.
+"""
+
+from collections.abc import Callable
+
+from jobrunner.ids import AttemptId, JobId, Token
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.protocol.worker import Winners
+from tests.simulation.raft.history import Broken
+
+Parts = tuple[tuple[int, int], ...]  # (partition, token) of each winner.
+
+
+class Outputs:
+    """`decided` says where a job's commit is, by the newest entry that any master has applied."""
+
+    def __init__(self, decided: Callable[[JobId], JobPhase | None], mark: Callable[[str], None]) -> None:
+        self._decided, self._mark = decided, mark
+        self._at: dict[str, JobId] = {}  # Whose output is at each path.
+        self._aside: dict[JobId, tuple[str, JobId]] = {}  # What a job that replaces has moved out of the way.
+        self._stages: set[JobId] = set()
+        self._gone: set[JobId] = set()  # Stages that were moved to the trash; they never come back.
+        self._staged: set[tuple[JobId, int, int]] = set()
+        self.published: dict[JobId, Parts] = {}
+
+    def at(self, worker: str) -> "Outputs":
+        """Return the file system as a worker sees it."""
+        return self
+
+    def submit(self, job: JobId) -> None:
+        """The client is about to submit a job."""
+
+    def has_access(self, job: JobId) -> bool:
+        return True
+
+    def set_up(self, job: JobId) -> str:
+        if job in self._gone:
+            return "refused"
+        self._stages.add(job)
+        return "done"
+
+    def stage(self, attempt: AttemptId, token: Token) -> bool:
+        """An attempt closes its files; False if there is no stage (any more)."""
+        job, partition = attempt.job, attempt.partition
+        if job not in self._stages:
+            return False
+        if (job, partition, token) in self._staged:
+            raise Broken(f"{job}: partition {partition} is staged twice under token {token}")
+        self._staged.add((job, partition, token))
+        return True
+
+    def delete(self, attempt: AttemptId, token: Token) -> None:
+        self._staged.discard((attempt.job, attempt.partition, token))
+
+    def move_old(self, job: JobId, path: str, winners: Winners, *, replace: bool) -> str:
+        """First step of a publication: "refused", or nothing of another job's is at the path any more."""
+        there = self._at.get(path)
+        if job in self.published or there is None or there == job or job not in self._stages:
+            return "done"
+        if not replace:
+            return "refused"
+        self._aside[job] = (path, self._at.pop(path))
+        self._mark("output moved aside")
+        return "done"
+
+    def publish(self, job: JobId, path: str, winners: Winners) -> str:
+        parts = tuple((winner.partition, int(winner.token)) for winner in winners.winners)
+        if job in self.published:
+            if parts != self.published[job]:
+                raise Broken(f"{job}: {parts} is published over {self.published[job]}")
+            return "done"
+        if job not in self._stages:
+            return "refused"
+        if self._decided(job) not in (JobPhase.COMMITTING, JobPhase.RETRACTING):
+            raise Broken(f"{job}: published while {self._decided(job)}")
+        if path in self._at:
+            raise Broken(f"{job}: published over the output of {self._at[path]}")
+        missing = [part for part in parts if (job, *part) not in self._staged]
+        if missing:
+            raise Broken(f"{job}: the files of winners (partition, token) {missing} are gone")
+        self.published[job], self._at[path] = parts, job
+        return "done"
+
+    def retract(self, job: JobId) -> str:
+        self.clean_up(job)
+        if job not in self.published and job in self._aside:
+            path, old = self._aside.pop(job)
+            if path in self._at:
+                raise Broken(f"{job} puts {old} back to {path}, where {self._at[path]} is")
+            self._at[path] = old
+            self._mark("replaced output put back")
+        return "published" if job in self.published else "withdrawn"
+
+    def clean_up(self, job: JobId) -> str:
+        self._gone.add(job)
+        self._stages.discard(job)
+        return "done"
+
+    def check_failed(self, job: JobId) -> None:
+        """A job has ended without a publication."""
+        if job in self._aside:
+            raise Broken(f"{job} has ended unpublished, and the old output is not back")
+
+    def check_end(self) -> None:
+        """All is tidy: what is moved aside is so because another job's output is in its place."""
+        for job, (path, old) in self._aside.items():
+            if job not in self.published:
+                raise Broken(f"{job} was not published, and the output of {old} at {path} is gone")

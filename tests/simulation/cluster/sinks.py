@@ -1,0 +1,63 @@
+"""Sinks that refuse notices at random, and what the leader's sender would write about it."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+
+from jobrunner.errors import JobrunnerError
+from jobrunner.ids import JobId
+from jobrunner.master.state.commands import RecordNotice
+from jobrunner.spec.settings import NoticeEvent
+from tests.simulation.raft.history import Broken
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.master import Master
+
+WANTED: dict[str, tuple[NoticeEvent, ...]] = {
+    "oncall": ("failed", "killed"),
+    "lineage": ("running", "committed", "failed", "killed"),
+}
+
+
+class SimSinks:
+    """`told` has every notice that a sink has taken."""
+
+    def __init__(self, seed: int, *, are_used: bool) -> None:
+        self._rng = Random(f"sinks {seed}")
+        self.wanted = WANTED if are_used else {}
+        self.told: set[tuple[JobId, str, str]] = set()
+        self._expected: set[JobId] = set()  # Jobs that had not ended when the masters knew the sinks.
+        self.is_calm = False  # Every sink takes every notice, and no leader forgets to record it.
+
+    def send(self, master: Master) -> None:
+        """Send some notices, each the first of its job. A leader may be lost before the log says so."""
+        state, rng = master.state, self._rng
+        if not self.wanted or state.outbox.wanted != self.wanted:
+            return
+        self._expected |= state.active.keys()
+        for notices in list(state.outbox.pending.values()):
+            if rng.random() < 0.7:
+                continue
+            one = notices[0]
+            key = (one.job, one.sink, one.event)
+            if self.is_calm or rng.random() < 0.7:
+                if key in self.told:
+                    master.world.mark("notice sent twice")
+                self.told.add(key)
+                problem = ""
+            else:
+                problem = "answered 503"
+            if self.is_calm or rng.random() < 0.8:
+                try:
+                    master.enter(RecordNotice(one.job, one.sink, one.event, problem))
+                except JobrunnerError:
+                    return
+
+    def check_end(self, master: Master) -> None:
+        """Every sink was told of the end of every job that is still known."""
+        for id in self._expected & master.state.jobs.keys():
+            end = master.state.jobs[id].phase.removesuffix("_clean")
+            for sink, events in self.wanted.items():
+                if end in events and (id, sink, end) not in self.told:
+                    raise Broken(f"{sink} was never told that {id} is {end}")

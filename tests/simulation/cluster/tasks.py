@@ -1,0 +1,267 @@
+"""What a simulated slot does in an attempt of each kind, how long it takes, and how it fails.
+
+A run's steps are events of the world, not of its agent: a slot goes on while its agent is stopped, and what it says
+then waits. A killed slot does nothing more. Every failure that may be charged is told to the history first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.errors import CorruptData, StorageFailed
+from jobrunner.ids import AttemptId
+from jobrunner.master.state.tasks import DIGEST_MASK
+from jobrunner.protocol.values import OUTPUT_PATH, EndCause, OutputFile, PartitionWeight, TaskKind, Weights
+from jobrunner.protocol.worker import (
+    BlockOffer,
+    CommitTaskDone,
+    Ended,
+    Failed,
+    LossKind,
+    MapDone,
+    MapOutputs,
+    OutputDone,
+    Start,
+    Winners,
+)
+from jobrunner.spec.column_types import merge_schemas
+from tests.simulation.raft.world import MS
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster.outputs import Outputs
+    from tests.simulation.cluster.worker import SimWorker, Slot
+
+EXITS = (EndCause.SIGNAL, EndCause.EXITED, EndCause.MEMORY)
+RAISES = (EndCause.EXCEPTION, EndCause.EXCEPTION, EndCause.STORAGE)
+
+
+class Run:
+    """One attempt in a slot."""
+
+    def __init__(self, worker: SimWorker, slot: Slot, start: Start, answer: msgspec.Struct | None) -> None:
+        self._worker, self._slot, self._start, self._answer = worker, slot, start, answer
+        self._world = worker.world
+        self._life = worker.life
+        self.token = start.token
+        self.is_step = start.kind not in (TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE)
+
+    def begin(self) -> None:
+        kind, attempt = self._start.kind, self._start.attempt
+        self._began_us = self._world.now_us
+        world = self._world
+        if self._is_denied(EndCause.NO_ACCESS, self._start.check or 0) or (not self.is_step and self._fails()):
+            return
+        if world.hosts.is_deadly(attempt):
+            self._after(world.task_us(), self._kill_worker)
+        elif kind is TaskKind.MAP and not self._start.reads:
+            self._after(world.task_us(is_map=True), self._map)
+        elif not self.is_step:
+            first = self._start.share.first if self._start.share else 0
+            self._after(world.task_us() // 2, lambda: self._read(first, 0))
+        else:
+            steps: dict[TaskKind, Callable[[], str]] = {
+                TaskKind.SETUP: lambda: self._outputs.set_up(attempt.job),
+                TaskKind.RETRACT: lambda: self._outputs.retract(attempt.job),
+                TaskKind.CLEANUP: lambda: self._outputs.clean_up(attempt.job),
+            }
+            if kind is TaskKind.PUBLISH:
+                self._after(world.step_us(), self._move_old)
+            else:
+                self._after(world.step_us(), lambda: self._step(steps[kind]))
+
+    @property
+    def _outputs(self) -> Outputs:
+        return self._world.outputs.at(self._worker.name)
+
+    def _after(self, delay_us: int, event: Callable[[], None]) -> None:
+        """The slot's next step."""
+
+        def run() -> None:
+            if self._slot.alive and self._slot.run is self:
+                event()
+
+        self._world.at(delay_us, run)
+
+    def _say(self, event: Callable[[], None]) -> None:
+        """Tell the agent, if it is the one that started this slot."""
+        worker, slot = self._worker, self._slot
+        if worker.running and worker.life == self._life:
+            slot.told.append(event)
+            worker.later(self._world.rng.randint(10, MS), slot.hear)
+
+    def _ended(self, report: Ended) -> None:
+        self._slot.run, self._slot.failed = None, isinstance(report, Failed)
+        report = msgspec.structs.replace(report, ran_ms=(self._world.now_us - self._began_us) // 1_000)
+        self._say(lambda: self._worker.perform(self._worker.core.ended(report)))
+        self._slot.go_on()
+
+    # --- failures ----------------------------------------------------------------------------------------------------
+
+    def _fails(self) -> bool:
+        """Whether it is to fail by its own fault, and how."""
+        world, rng = self._world, self._world.rng
+        if rng.random() >= world.faults.failures:
+            return False
+        fate = rng.random()
+        if fate < 0.1:
+            self._charge(EndCause.TIMEOUT)  # It hangs; the agent will notice.
+        elif fate < 0.2:
+            self._after(world.task_us(), lambda: self._raise(rng.choice((EndCause.FATAL, EndCause.INPUT_CHANGED))))
+        elif fate < 0.6:
+            cause = rng.choice(EXITS)
+            self._after(world.task_us(), lambda: self._exit(cause))
+        else:
+            self._after(world.task_us(), lambda: self._raise(rng.choice(RAISES)))
+        return True
+
+    def _is_denied(self, cause: EndCause, paths: int) -> bool:
+        """Check paths, and end the attempt if this host cannot access one."""
+        start = self._start
+        denials = () if start.check is None else self._world.hosts.denials(self._worker.name, start.attempt.job, paths)
+        if denials:
+            self._ended(Failed(start.attempt, start.token, cause, "no access", denials=denials))
+        return bool(denials)
+
+    def _kill_worker(self) -> None:
+        if self._worker.running and self._worker.life == self._life:
+            self._world.mark("worker killed by its task")
+            self._world.crash_worker(self._worker)
+
+    def _charge(self, cause: EndCause) -> None:
+        self._world.control.injected(self._start.attempt, self._start.token, cause)
+
+    def _raise(self, cause: EndCause) -> None:
+        self._charge(cause)
+        attempt = self._start.attempt
+        self._ended(Failed(attempt, self._start.token, cause, f"it failed, try {attempt.attempt}"))
+
+    def _exit(self, cause: EndCause) -> None:
+        self._charge(cause)
+        self._slot.run, self._slot.failed = None, True
+        self._say(lambda: self._worker.slot_exits(self._slot.number, cause))
+
+    # --- user kinds --------------------------------------------------------------------------------------------------
+
+    def _map(self) -> None:
+        start, world = self._start, self._world
+        if not world.hosts.sees_split(self._worker.name, start.attempt.job, start.attempt.partition):
+            if not self._is_denied(EndCause.INPUT_CHANGED, 2 << start.attempt.partition):
+                self._raise(EndCause.INPUT_CHANGED)
+            return
+        if world.job(start.attempt.job).map_only:
+            self._seal(0)
+            return
+        digest = world.job(start.attempt.job).digest(start.attempt.partition, start.token, world.rng)
+        rows, size = (1, 10) if digest else (0, 0)
+        if not digest:
+            world.mark("map output of no bytes")
+        self._worker.blocks[start.token] = BlockOffer(start.attempt, start.token, digest, rows, size)
+        weights = Weights((PartitionWeight(0, size, rows),)) if world.job(start.attempt.job).split and size else None
+        self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
+
+    def _merge(self, input_digest: int) -> None:
+        """The digest of a part is the sum of what it read: so what is made of parts is seen to be made of maps."""
+        start = self._start
+        self._world.mark("part of a partition merged")
+        self._worker.blocks[start.token] = BlockOffer(
+            start.attempt, start.token, input_digest, 1, 10, input_digest=input_digest
+        )
+        self._ended(MapDone(start.attempt, start.token, input_digest, 1, 10, {}, input_digest))
+
+    def _leave(self, input_digest: int) -> None:
+        """What the next step reads."""
+        start, attempt = self._start, self._start.attempt
+        self._world.mark("output left for the next step")
+        digest = self._world.job(attempt.job).made(attempt.stage, attempt.partition, input_digest)
+        self._worker.blocks[start.token] = BlockOffer(attempt, start.token, digest, 1, 10, input_digest=input_digest)
+        self._ended(MapDone(attempt, start.token, digest, 1, 10, {}, input_digest))
+
+    def _read(self, partition: int, input_digest: int) -> None:
+        """Fetch one map output after the other."""
+        outputs = self._answer
+        assert isinstance(outputs, MapOutputs)
+        share = self._start.share
+        if partition == (share.last if share else len(outputs.owner)):
+            self._say(lambda: self._worker.fetched(self._start.token))
+            final = self._world.job(self._start.attempt.job).is_final(self._start.attempt.stage)
+            done = self._merge if self._start.kind is TaskKind.MERGE else self._seal if final else self._leave
+            self._after(self._world.task_us() // 2, lambda: done(input_digest))
+            return
+        owner = outputs.owners[outputs.owner[partition]]
+        source = self._world.worker_of(owner.directory)
+        attempt = AttemptId(self._start.attempt.job, self._start.reads, partition, outputs.attempt[partition])
+        if not self._world.reaches(self._worker, source):
+            self._world.hosts.hinder(attempt.job, self._worker.name, source.name)
+            self._after(30 * MS, lambda: self._lost(attempt, LossKind.UNREACHABLE))
+            return
+        block = next((each for token, each in source.blocks.items() if token == outputs.token[partition]), None)
+        if block is None:
+            self._lost(attempt, LossKind.MISSING)
+        elif self._world.rng.random() < self._world.faults.corruption:
+            self._lost(attempt, LossKind.CORRUPT)
+        else:
+            assert block.attempt == attempt, (block, attempt)
+            total = (input_digest + block.digest) & DIGEST_MASK
+            self._after(self._world.rng.randint(100, 2 * MS), lambda: self._read(partition + 1, total))
+
+    def _lost(self, attempt: AttemptId, kind: LossKind) -> None:
+        self._slot.run, self._slot.failed = None, True
+        if kind is LossKind.CORRUPT:
+            self._world.control.damaged(attempt)
+        self._say(lambda: self._worker.cannot_read(self._start, [attempt], kind))
+
+    def _seal(self, input_digest: int) -> None:
+        start = self._start
+        if not self._outputs.stage(start.attempt, start.token):
+            if not self._is_denied(EndCause.STORAGE, 1 << OUTPUT_PATH):
+                self._world.control.no_stage(start.attempt)
+                self._raise(EndCause.STORAGE)
+            return
+        schema = self._world.job(start.attempt.job).schema_of(start.attempt.partition)
+        file = OutputFile("main", f"part-{start.attempt.partition}", input_digest % 97, start.token, "crc32:0")
+        files = [msgspec.structs.replace(file, schema=merge_schemas(start.schema, schema) or "")]
+        self._ended(OutputDone(start.attempt, start.token, files, input_digest, {"parts": 1}))
+
+    # --- steps of the commit -----------------------------------------------------------------------------------------
+
+    def _move_old(self) -> None:
+        job, winners = self._world.job(self._start.attempt.job), self._answer
+        assert isinstance(winners, Winners)
+        if self._world.rng.random() < self._world.faults.refusals:
+            self._world.mark("publication refused")
+            self._step(lambda: "refused")
+            return
+        outcome = self._try(lambda: self._outputs.move_old(job.id, job.output, winners, replace=job.replace))
+        if outcome == "refused":
+            self._world.mark("foreign output in the way")
+            self._step(lambda: "refused")
+        elif outcome:
+            self._after(self._world.step_us(), lambda: self._step(self._publish))
+
+    def _try(self, step: Callable[[], str]) -> str:
+        """Return the outcome of a commit step, or "" if the step has failed the attempt."""
+        try:
+            return step()
+        except (StorageFailed, CorruptData):
+            if not self._is_denied(EndCause.STORAGE, 1 << OUTPUT_PATH):
+                self._raise(EndCause.STORAGE)
+            return ""
+
+    def _publish(self) -> str:
+        assert isinstance(self._answer, Winners)
+        job = self._world.job(self._start.attempt.job)
+        return self._outputs.publish(job.id, job.output, self._answer)
+
+    def _step(self, step: Callable[[], str]) -> None:
+        world, start = self._world, self._start
+        if not (outcome := self._try(step)):
+            return
+        if not (self._worker.running and self._worker.life == self._life):
+            world.mark("step of a dead worker")
+        world.note(f"{self._worker.name}: {start.attempt}: {outcome}")
+        self._after(
+            world.rng.randint(0, 5 * MS), lambda: self._ended(CommitTaskDone(start.attempt, start.token, outcome))
+        )

@@ -1,0 +1,46 @@
+"""Random lives of the control plane in which an operator drains workers and takes that back, under all other faults."""
+
+from random import Random
+
+import msgspec
+
+from jobrunner.protocol.cluster import Draining, DrainWorker
+from tests.simulation.cluster.world import ControlWorld
+from tests.simulation.raft.world import MS
+
+SEEDS = range(1, 9)
+WORKERS_MAX = 6
+PLAY_US = 3_000 * MS
+
+
+def test_jobs_end_when_workers_are_drained_and_resumed() -> None:
+    """A drain that is half done, done twice or undone by a new leader would leave a job without a worker for ever."""
+    assert set().union(*map(play_drains, SEEDS)) == {True, False}
+
+
+def play_drains(seed: int) -> set[bool]:
+    """Play a life. Return whether workers were told that they drain, and that they do no longer."""
+    world, rng = ControlWorld(seed), Random(f"drain {seed}")
+    drained: set[int] = set()
+    answers: list[msgspec.Struct] = []
+
+    def ask(number: int, *, on: bool) -> None:
+        client = rng.choice(world.clients)
+        client.caller.ask(DrainWorker(number, on, "a new kernel"), answers.append, lambda error: None)
+
+    def operate() -> None:
+        number = rng.randrange(WORKERS_MAX)
+        drained.add(number)
+        ask(number, on=rng.random() < 0.7)
+
+    def resume() -> None:
+        for number in drained:
+            ask(number, on=False)
+
+    for _ in range(12):
+        world.at(rng.randint(0, PLAY_US), operate)
+    world.play_all(PLAY_US)
+    for turn in range(100):  # Level: also for workers that register only now.
+        world.at(turn * 200 * MS, resume)
+    world.finish()
+    return {answer.draining for answer in answers if isinstance(answer, Draining)}

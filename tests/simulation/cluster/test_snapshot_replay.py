@@ -1,0 +1,131 @@
+"""A state restored from a snapshot at any point is the replayed one, byte for byte, and goes on alike."""
+
+import logging
+import os
+import shutil
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from jobrunner.errors import CorruptData, LogTooNew
+from jobrunner.ids import MemberId
+from jobrunner.master.state.commands import LEVEL
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.raft.core.messages import Entry, EntryKind, Member
+from jobrunner.raft.core.ready import HardState, Save
+from jobrunner.raft.storage.store import Store, init_store
+from tests.simulation.cluster.history import state_bytes
+from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
+from tests.support.master_invariants import check_state
+
+FIXTURES = sorted((Path(__file__).parents[2] / "data").glob("log-*"))  # By the level they were written at.
+SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "4"))
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> Iterator[None]:
+    logging.disable(logging.WARNING)
+    yield
+    logging.disable(logging.NOTSET)
+
+
+def check_at_random_points(entries: list[bytes], rng: Random) -> None:
+    whole = MasterState()
+    results = replay(whole, entries)
+    final = encode_state(whole)
+    encoder, state, done = SnapshotEncoder(), MasterState(), 0
+    for point in sorted(rng.sample(range(len(entries) + 1), min(8, len(entries)))):
+        replay(state, entries[done:point])
+        done = point
+        state.service.names.granted.clear()  # What the last entry granted is no state.
+        data = encoder.encode(state)
+        assert data == encode_state(state), f"kept bytes of tidy jobs are old at {point}"
+        restored = decode_state(data)
+        check_state(restored)
+        assert encode_state(restored) == data, f"not the same bytes at {point}"
+        assert state_bytes(restored) == state_bytes(state), f"not the same state at {point}"
+        assert replay(restored, entries[point:]) == results[point:], f"other results after {point}"
+        assert encode_state(restored) == final, f"another state at the end, restored at {point}"
+        assert encode_state(state) == data, f"what was restored shares something with the original at {point}"
+
+
+@pytest.mark.parametrize("seed", range(1, SEEDS + 1))
+def test_jobs_restored_anywhere_go_on_as_replayed(seed: int) -> None:
+    """A field that is left out would show weeks later, on the one master that was restored."""
+    check_at_random_points(entries_of_jobs(seed, level=LEVEL if seed % 2 else 1), Random(seed))
+
+
+@pytest.mark.parametrize("seed", range(1, 5 * SEEDS + 1))
+def test_locks_restored_anywhere_go_on_as_replayed(seed: int) -> None:
+    """The same for locks, small values and what each client was answered."""
+    check_at_random_points(entries_of_locks(seed), Random(seed))
+
+
+def test_a_newer_snapshot_and_a_damaged_one_are_told_apart() -> None:
+    """Exit 7 asks for an upgrade, exit 5 for a repair."""
+    data = encode_state(MasterState())
+    with pytest.raises(LogTooNew):
+        decode_state(data[:8] + struct.pack("<HH", 2, 1) + data[12:])
+    with pytest.raises(LogTooNew):
+        decode_state(data[:8] + struct.pack("<HH", 1, 99) + data[12:])
+    for damaged in (b"", b"JRSTAT", data[:-1], b"X" + data[1:], data[:12] + b"\x90"):
+        with pytest.raises(CorruptData):
+            decode_state(damaged)
+
+
+# --- what this version wrote, kept for later ones ---------------------------------------------------------------------
+
+
+def write_fixture(fixture: Path) -> None:
+    """Run by hand when a log of a new level is to be kept: python -m tests.simulation.cluster.test_snapshot_replay."""
+    shutil.rmtree(fixture, ignore_errors=True)
+    member = MemberId("m1")
+    members = (Member(member, 0, "127.0.0.1:1"),)
+    settings = RaftSettings(segment_bytes_max=40_000)
+    init_store(str(fixture), cluster_id="c", member=member, slot=0, members=members)
+    jobs = entries_of_jobs(11, level=LEVEL)
+    entries = [*jobs, *entries_of_locks(2, level=LEVEL, after=jobs)]
+    store = Store.open(str(fixture), settings)
+    state = MasterState()
+    for index, data in enumerate(entries, 2):
+        store.write(Save(HardState(2, member, index - 1), (Entry(index, 2, EntryKind.DATA, data),)))
+        replay(state, [data])
+        if index == len(entries) // 2:
+            (fixture / f"{index}.state").write_bytes(encode_state(state))
+    store.sync()
+    store.close()
+    (fixture / "lock").unlink()
+    (fixture / "final.snapshot").write_bytes(encode_state(state))
+
+
+@pytest.mark.parametrize("fixture", FIXTURES, ids=lambda path: path.name)
+def test_an_old_log_and_its_snapshot_lead_to_the_state_they_led_to(fixture: Path, tmp_path: Path) -> None:
+    """A version that reads its own logs only would lose a cluster at the first upgrade."""
+    directory = tmp_path / "log"
+    shutil.copytree(fixture, directory)
+    store = Store.open(str(directory), RaftSettings())
+    last = store.log.last_index
+    entries: list[Entry] = []
+    while len(entries) < last:
+        entries += store.read(len(entries) + 1, last, 1 << 30)
+    store.close()
+    (snapshot,) = fixture.glob("*.state")
+    point = int(snapshot.stem)
+    restored, whole = decode_state(snapshot.read_bytes()), MasterState()
+    replay(restored, [entry.data for entry in entries[point:] if entry.kind == EntryKind.DATA])
+    replay(whole, [entry.data for entry in entries if entry.kind == EntryKind.DATA])
+    restored.service.names.granted.clear()
+    whole.service.names.granted.clear()
+    assert state_bytes(restored) == state_bytes(whole)
+    assert encode_state(restored) == encode_state(whole)
+    final = decode_state((fixture / "final.snapshot").read_bytes())  # As the version that wrote the log encoded it.
+    assert encode_state(whole) == encode_state(final)
+
+
+if __name__ == "__main__":
+    write_fixture(Path(__file__).parents[2] / "data" / f"log-{LEVEL}")

@@ -1,0 +1,434 @@
+"""The whole control plane in one thread, from one seed: masters on Raft and faulty disks, workers, clients, output.
+
+    clients ── SubmitJob, KillJob ──► masters: Engine, Store, MasterState, Leader ◄── Beat, Report ── workers: Attempts
+                                                     └── Instruct ─────────────────────────────────────────►┘
+    all of it over one network that loses, doubles, delays and reorders, and isolates some from others
+
+`RaftWorld` gives time, the masters' network, crashes and stops; here come the workers and clients, and their faults.
+`play` for a while, then `finish` with all faults off: every job must then end and become tidy within a bound.
+"""
+
+from collections.abc import Callable
+from random import Random
+
+from msgspec.structs import replace
+
+from jobrunner.ids import JobId, job_id_from_number
+from jobrunner.master.state.commands import LOCATIONS_LEVEL
+from jobrunner.protocol.locks import ForceRelease
+from jobrunner.spec.settings import Settings
+from tests.simulation.cluster.client import SimClient, SimJob
+from tests.simulation.cluster.external_lock import SimGuard
+from tests.simulation.cluster.faults import QUEUES, ControlFaults, Load, draw_raft, draw_settings
+from tests.simulation.cluster.history import ControlHistory, state_bytes
+from tests.simulation.cluster.hosts import DiskOutputs, Hosts
+from tests.simulation.cluster.lock_history import LockHistory
+from tests.simulation.cluster.lock_user import LockUser
+from tests.simulation.cluster.master import Master
+from tests.simulation.cluster.network import Actor, Deliver
+from tests.simulation.cluster.outputs import Outputs
+from tests.simulation.cluster.sinks import SimSinks
+from tests.simulation.cluster.worker import SimWorker
+from tests.simulation.raft.history import Broken
+from tests.simulation.raft.world import MS, Node, RaftWorld
+
+PLAY_US = 4_000 * MS
+BOUND_US = 20_000 * MS
+HOSTS_BOUND_US = 120_000 * MS  # Each deadly task kills several workers, which take up to a second to come back.
+
+
+class ControlWorld(RaftWorld):
+    node_class = Master
+    nodes: dict[str, Master]  # type: ignore[assignment]
+    attempt_timeout_s = 2.0
+    level = 1  # Of the log. The entry that raises it would change the lives that are known to find planted bugs.
+
+    def __init__(
+        self, seed: int, *, faults: ControlFaults | None = None, load: Load | None = None,
+        cluster: Settings | None = None, members: int | None = None, snapshots: bool = True, notices: bool = False,
+        hosts: bool = False,
+    ) -> None:  # fmt: skip
+        """`hosts`: the workers are on separate hosts, with the faults of those unless `faults` is given."""
+        draw = Random(f"control {seed}")
+        self.control = ControlHistory(self)
+        self.outputs = DiskOutputs(self, 0.25) if hosts else Outputs(self.control.newest.get, self.mark)
+        self.lock_history = LockHistory(self)
+        self.cluster_settings = replace(cluster, queues=QUEUES) if cluster else draw_settings(draw)
+        self.load = load or Load.draw(draw)
+        self.guard = SimGuard(seed, self.load.guarded if load or seed % 3 else 0.5)
+        self.sinks = SimSinks(seed, are_used=notices)
+        self.check_s = draw.choice((0.05, 0.3))
+        self.users: list[LockUser] = []
+        self.users_end_us = 0
+        self.stopped: dict[str, str] = {}  # Masters that were told that their state differs.
+        self._draw = draw
+        self._rates: dict[str, float] = {}
+        self._wall_us: dict[str, int] = {}  # By how much each wall clock is wrong.
+        self.workers: dict[str, SimWorker] = {}
+        self.clients: list[SimClient] = []
+        self._jobs: dict[JobId, SimJob] = {}
+        self._arrived: dict[tuple[str, str], int] = {}
+        self._sent = 0
+        settings = draw_raft(draw)
+        if not snapshots:
+            settings = replace(settings, snapshot_bytes=1 << 40)
+        faults = faults or (ControlFaults.draw(draw).with_hosts(draw) if hosts else ControlFaults.draw(draw))
+        self.hosts = Hosts(self, seed, faults)
+        super().__init__(seed, members=members, faults=faults, settings=settings)
+        for number in range(self.rng.randint(2, 4)):
+            self.workers[f"w{number}"] = SimWorker(self, f"w{number}", number)
+        self.clients = [SimClient(self, f"c{number}") for number in range(2)]
+        self.users = [LockUser(self, f"u{number}") for number in range(self.rng.randint(*self.load.users))]
+        for actor in [*self.workers.values(), *self.users]:
+            actor.start()
+
+    @property
+    def masters(self) -> list[Master]:
+        return list(self.nodes.values())
+
+    def actors(self) -> list[Actor]:
+        return [*self.workers.values(), *self.clients, *self.users]
+
+    def job(self, id: JobId) -> SimJob:
+        return self._jobs[id]
+
+    # --- clocks ------------------------------------------------------------------------------------------------------
+
+    def local_us(self, name: str) -> int:
+        """What the monotonic clock of one process says."""
+        if name not in self._rates:
+            drift = self._control_faults.drift
+            self._rates[name] = 1 + self._draw.uniform(-drift, drift)
+        return int(self.now_us * self._rates[name])
+
+    def wall_ms(self, name: str) -> int:
+        return (self.now_us + self._wall_us.get(name, 0)) // MS
+
+    def _jump_clock(self) -> None:
+        name = self.rng.choice([*self.nodes, *(actor.name for actor in self.actors())])
+        self._wall_us[name] = self.rng.randint(-3_600, 3_600) * 1_000 * MS
+        self.mark("wall clock jumped")
+
+    # --- the network -------------------------------------------------------------------------------------------------
+
+    def carry(self, sender: str, target: Actor | Master, deliver: Deliver) -> None:
+        """One message, with what may happen to it."""
+        name, rng, faults = target.name, self.rng, self.faults
+        if (sender, name) in self._cut or rng.random() < faults.loss:
+            self.mark("message lost")
+            return
+        copies = 1
+        if rng.random() < faults.duplicates:
+            self.mark("message doubled")
+            copies = 2
+        self._sent += 1
+        number = self._sent
+        for _ in range(copies):
+            delay_us = rng.randint(*faults.delay_us)
+            if rng.random() < faults.late:
+                delay_us = rng.randint(0, faults.late_us)
+            self.at(delay_us, lambda: self._arrive(sender, target, number, deliver))
+
+    def _arrive(self, sender: str, target: Actor | Master, number: int, deliver: Deliver) -> None:
+        if not target.running:
+            return
+        if number < self._arrived.get((sender, target.name), 0):
+            self.mark("message overtaken")
+        else:
+            self._arrived[sender, target.name] = number
+        if target.paused_since is not None:
+            target.mail.append(deliver)
+        else:
+            deliver()
+
+    def reaches(self, reader: SimWorker, source: SimWorker) -> bool:
+        """Whether a block can be fetched now."""
+        cut = {(reader.name, source.name), (source.name, reader.name)} & self._cut
+        is_up = source.running and source.paused_since is None
+        return reader is source or (is_up and not cut and self.hosts.reaches(reader.name, source.name))
+
+    # --- how long things take ----------------------------------------------------------------------------------------
+
+    def task_us(self, *, is_map: bool = False) -> int:
+        if self.rng.random() < self._control_faults.slow / (4 if is_map else 1):
+            return self.rng.randint(500 * MS, 1_200 * MS)
+        return self.rng.randint(2 * MS, 60 * MS)
+
+    def step_us(self) -> int:
+        if self.rng.random() < self._control_faults.slow:
+            return self.rng.randint(200 * MS, 1_200 * MS)
+        return self.rng.randint(MS, 30 * MS)
+
+    @property
+    def _control_faults(self) -> ControlFaults:
+        assert isinstance(self.faults, ControlFaults)
+        return self.faults
+
+    # --- faults and load ---------------------------------------------------------------------------------------------
+
+    def play_all(self, duration_us: int = PLAY_US) -> None:
+        """Jobs and faults for `duration_us`."""
+        end, faults = self.now_us + duration_us, self._control_faults
+        self.users_end_us = end
+        for number in range(self.rng.randint(*self.load.jobs)):
+            job = self._draw_job(number)
+            client = self.rng.choice(self.clients)
+            self.at(self.rng.randint(0, duration_us // 2), lambda client=client, job=job: client.submit(job))
+        actions: list[tuple[float, Callable[[], None]]] = [
+            (faults.worker_crashes, self._crash_worker),
+            (faults.worker_pauses, self._pause_worker),
+            (faults.worker_cuts, self._cut_worker),
+            (faults.worker_joins, self._join_worker),
+            (faults.kills, self._kill_job),
+            (faults.damage, self._damage_one),
+            (faults.user_crashes, self._crash_user),
+            (faults.user_pauses, self._pause_user),
+            (faults.forces, self._force_lock),
+            (faults.clock_jumps, self._jump_clock),
+            (faults.unmounts, self._unmount),
+        ]
+
+        def repeat(rate: float, action: Callable[[], None], *, first: bool = False) -> None:
+            if self.now_us < end:
+                if not first:
+                    action()
+                self.at(1 + int(self.rng.expovariate(rate) * 1_000_000), lambda: repeat(rate, action))
+
+        for rate, action in actions:
+            if rate > 0:
+                repeat(rate, action, first=True)
+        self.play(duration_us, proposals=0)
+
+    def _draw_job(self, number: int) -> SimJob:
+        rng, load = self.rng, self.load
+        job = SimJob(
+            job_id_from_number(self.seed << 8 | number), f"/out{rng.randint(0, load.outputs - 1)}",
+            maps=rng.choice(load.maps), reduces=rng.choice(load.reduces),
+            fickle=rng.random() < self._control_faults.fickle, faults_max=rng.choice((2, 4)),
+            replace=rng.random() < 0.6, empty=load.empty, is_located=self.level >= LOCATIONS_LEVEL,
+        )  # fmt: skip
+        self._jobs[job.id] = job
+        return job
+
+    def worker_of(self, directory: str) -> SimWorker:
+        """Who has it, or had it before its disk was lost."""
+        return self.workers[directory.partition(".")[0]]
+
+    def _crash_worker(self) -> None:
+        running = [worker for worker in self.workers.values() if worker.running]
+        if not running:
+            return
+        self.crash_worker(self.rng.choice(running))
+
+    def crash_worker(self, worker: SimWorker) -> None:
+        """Kill a worker. A supervisor starts it again."""
+        directory = worker.directory
+        worker.crash(power=self.rng.random() < 0.3)
+        self.mark("worker crash")
+        if self.rng.random() < self._control_faults.wipes:
+            worker.lose_disk()
+            self.mark("worker disk wiped")
+        if self.rng.random() < 0.5:
+            for master in self.awake():
+                master.probe(directory)  # type: ignore[attr-defined]
+        life = worker.life
+        self.at(self.rng.randint(1, 1_000 * MS), lambda: worker.start() if worker.life == life else None)
+
+    def _unmount(self) -> None:
+        self.hosts.unmount(self.rng.choice(list(self.workers)), self.rng.randint(MS, 1_500 * MS))
+
+    def _pause_worker(self) -> None:
+        awake = [worker for worker in self.workers.values() if worker.running and worker.paused_since is None]
+        if awake:
+            worker = self.rng.choice(awake)
+            worker.pause()
+            self.mark("worker pause")
+            life = worker.life
+            self.at(self.rng.randint(1, 1_500 * MS), lambda: self._wake_worker(worker, life))
+
+    def _wake_worker(self, worker: SimWorker, life: int) -> None:
+        if worker.life == life and worker.paused_since is not None:
+            worker.wake()
+
+    def _cut_worker(self) -> None:
+        """Sometimes it is heard for a while, and hears nothing."""
+        name = self.rng.choice(list(self.workers))
+        answers, questions = ({(master, name) for master in self.nodes}, {(name, master) for master in self.nodes})
+        first_us = self.rng.choice((0, self.rng.randint(0, 300 * MS)))
+        self._cut |= answers  # type: ignore[arg-type]
+        self.at(first_us, lambda: self._cut.update(questions))  # type: ignore[arg-type]
+        ttl_us = self.cluster_settings.session.ttl_ms * MS
+        end_us = first_us + ttl_us + self.rng.randint(0, ttl_us)
+        self.at(end_us, lambda: self._cut.difference_update(answers | questions))  # type: ignore[arg-type]
+
+    def _join_worker(self) -> None:
+        if len(self.workers) < 6:
+            name = f"w{len(self.workers)}"
+            self.workers[name] = SimWorker(self, name, len(self.workers))
+            self.workers[name].start()
+            self.mark("worker joined")
+
+    def _some_user(self) -> LockUser | None:
+        return self.rng.choice(self.users) if self.users else None
+
+    def _crash_user(self) -> None:
+        user = self._some_user()
+        if user is not None and user.running:
+            user.crash()
+            self.mark("lock user crash")
+            self.at(self.rng.randint(1, 500 * MS), lambda: None if user.running else user.start())
+
+    def _pause_user(self) -> None:
+        user = self._some_user()
+        if user is not None and user.running and user.paused_since is None:
+            user.pause()
+            self.mark("lock user pause")
+            life = user.life
+            wake_us = self.rng.randint(1, 1_500 * MS)
+            self.at(wake_us, lambda: user.wake() if user.life == life and user.paused_since is not None else None)
+
+    def _force_lock(self) -> None:
+        """An operator takes what some master shows as held."""
+        places = [
+            (name, place.token)
+            for node in self.masters[:1]
+            for name, lock in node.state.service.names.locks.items()
+            for place in lock.holders.values()
+        ]
+        if places:
+            name, token = self.rng.choice(places)
+            client = self.rng.choice(self.clients)
+            client.caller.ask(ForceRelease(name, token, "enough"), lambda answer: None, lambda error: None)
+
+    def _damage_one(self) -> None:
+        """A bit of one master's log flips while it is down; the group must live on without it, as without its disk."""
+        down = [node for node in self.masters if not node.running and not node.wiped]
+        if not down:
+            return
+        node = self.rng.choice(down)
+        if self.operator.may_lose(node) and node.damage():
+            node.wiped = True
+            self.mark("log damaged")
+            node.start()  # Nobody knows, until it says so.
+
+    def fails_sync(self) -> bool:
+        share = self._control_faults.failed_syncs
+        return share > 0 and self.rng.random() < share
+
+    def stopped_for_good(self, node: Master, why: str) -> None:
+        """A master learns that its state differs from the others'."""
+        if node.member not in self.stopped:
+            self.mark("master with another state stopped")
+        self.stopped[node.member] = why
+        self.later(node, 0, lambda one: one.crash(power=False))
+
+    def _kill_job(self) -> None:
+        choices = [(client, job) for client in self.clients for job in client.jobs if job.id in client.acknowledged]
+        if choices:
+            client, job = self.rng.choice(choices)
+            client.kill(job)
+
+    def crashes_at_write(self, sectors: int) -> bool:
+        """The more is written, the longer that takes."""
+        chance = self._control_faults.write_crashes * sectors
+        return chance > 0 and self.rng.random() < chance
+
+    def crash(self, node: Node) -> None:
+        if node.running:
+            node.crash(power=True)
+            self.restart_later(node)
+
+    def _cut_some(self) -> None:
+        """Isolate some masters, workers, clients and programs from the others, both ways or one."""
+        names = [*self.nodes, *(actor.name for actor in self.actors() if actor not in self.users)]
+        if self.rng.random() < 0.5:
+            names += [user.name for user in self.users]
+        side = set(self.rng.sample(names, self.rng.randint(1, len(names) - 1)))
+        leaders = [node.name for node in self.masters if node.leader is not None]
+        if self.rng.random() < self._control_faults.half_open and leaders:  # The leader, and some who believe in it.
+            side = {*(name for name in side if name not in self.nodes), self.rng.choice(leaders)}
+            self._half_open(side)
+        one_way = self.rng.random() < 0.3
+        links = {(a, b) for a in names for b in names if a in side and b not in side}
+        links |= set() if one_way else {(b, a) for a, b in links}
+        self._cut |= links  # type: ignore[arg-type]
+        self.mark("one way isolated" if one_way else "isolated")
+        end_us = self.rng.randint(*self._control_faults.cut_us)
+        self.at(end_us, lambda: self._cut.difference_update(links))  # type: ignore[arg-type]
+
+    def _half_open(self, side: set[str]) -> None:
+        """Masters outside find their connections to those inside closed."""
+        inside = [node for node in self.masters if node.name in side]
+        for node in self.awake():
+            for other in inside if node not in inside else ():
+                self.later(node, self.rng.randint(1, 5 * MS), lambda one, lost=other.member: one.lost(lost))
+        self.mark("half open")
+
+    # --- the end -----------------------------------------------------------------------------------------------------
+
+    def finish(self, bound_us: int = BOUND_US) -> None:
+        """End all faults; every job must then end and become tidy, and every slot and queue be empty."""
+        self.faults = ControlFaults()
+        self._cut.clear()
+        self.guard.is_calm = self.sinks.is_calm = True
+        for process in [*self.masters, *self.workers.values(), *self.users]:
+            if isinstance(process, Master) and process.wiped:
+                continue
+            if not process.running:
+                process.start()
+            elif process.paused_since is not None:
+                process.wake()
+        self.note("faults end")
+        start_us = self.now_us
+        if not self._run_until(bound_us, lambda: not self._unfinished()):
+            raise Broken(f"{bound_us // MS} ms without faults, and still: {'; '.join(self._unfinished())}")
+        self.note(f"all is tidy after {(self.now_us - start_us) // MS} ms")
+        self.history.check_logs([node.engine for node in self.healthy()])
+
+    def healthy(self) -> list[Master]:
+        """The members, but for those without a disk or that must not run on it."""
+        leaders = [node for node in self.masters if node.leading_epoch]
+        group = max(leaders, key=lambda node: node.leading_epoch).engine.members if leaders else self.nodes
+        return [node for node in self.masters if self._is_well(node) and node.member in group]
+
+    def _is_well(self, node: Master) -> bool:
+        return not node.wiped and node.member not in self.stopped
+
+    def _run_until(self, bound_us: int, done: Callable[[], bool]) -> bool:
+        end = self.now_us + bound_us
+        while self.now_us < end:
+            self.run(50 * MS)
+            if done():
+                return True
+        return False
+
+    def _unfinished(self) -> list[str]:
+        waits = [
+            f"{job.id} of {client.name} ({self.control.newest.get(job.id)})"
+            for client in self.clients for job in client.jobs if job.id not in client.tidy
+        ]  # fmt: skip
+        for worker in self.workers.values():
+            held = worker.core.held()
+            if held or worker.core.reports(1) or not worker.core.session:
+                waits.append(f"{worker.name} holds {held} in session {worker.core.session}")
+            elif any(slot.run for slot in worker.slots.values()):
+                waits.append(f"{worker.name} runs in its slots what nobody waits for")
+            elif worker.blocks and not waits:
+                waits.append(f"{worker.name} keeps blocks {sorted(worker.blocks)}")
+        waits += [f"{user.name} has not given back {user.held}" for user in self.users if not user.closed]
+        healthy = self.healthy()
+        if not waits and len({node.engine.applied_index for node in healthy}) > 1:
+            waits.append("the masters are not at one place")
+        if not waits and len({state_bytes(node.state) for node in healthy}) > 1:
+            raise Broken("the masters are at one place, and their states differ")
+        service = healthy[0].state.service
+        if not waits and (service.names.locks or service.clients.live):
+            waits.append(f"locks {service.names.locks}, sessions {service.clients.live}")
+        if not waits and healthy[0].state.guards.locks:
+            waits.append(f"locks at guards {healthy[0].state.guards.locks}")
+        if not waits and healthy[0].state.outbox.pending:
+            waits.append(f"notices {healthy[0].state.outbox.pending}")
+        if not waits:
+            self.outputs.check_end()
+            self.sinks.check_end(healthy[0])
+        return waits

@@ -1,0 +1,73 @@
+"""A member that comes back with an empty disk, by the command line that always starts it.
+
+What `wait_admission` is to a real one: it asks the masters of its copy of cluster.json until `raft/core/admission.py`
+says what it may do. Its old uuid is lost (`wiped`) unless that is to begin the group.
+"""
+
+from typing import TYPE_CHECKING
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.admission import Admission, Testimony, admit_new
+from tests.simulation.raft.faults import MS
+
+if TYPE_CHECKING:
+    from tests.simulation.raft.node import Node
+    from tests.simulation.raft.world import RaftWorld
+
+PATIENCE_US = 300 * MS
+
+
+class BlankStart:
+    """One new directory. `heard` is written before the group begins here, and kept."""
+
+    def __init__(self, world: "RaftWorld", node: "Node") -> None:
+        assert node.wiped and not node.running, node.member
+        self._world, self._node = world, node
+        self.directory = f"d{world.rng.getrandbits(32):08x}"
+        self.heard: dict[MemberId, str] = {}
+        self._said: dict[MemberId, Testimony] = {}
+        self._others = [one.id for one in world.members if one.id != node.member]
+        self._began_us = world.now_us
+        node.blank = self
+        self._poll()
+
+    def _poll(self) -> None:
+        """Ask each other that can be reached now, then decide."""
+        world, node = self._world, self._node
+        if node.blank is not self:  # The disk was lost again.
+            return
+        if world.history.is_removed(node.member):  # Its operator has replaced it, and ends this one.
+            node.blank = None
+            return
+        for other in self._others:
+            if world.is_heard(other, node.member):
+                said = testimony(world.nodes[other], node.member)
+                if said is not None:
+                    self._said[other] = said
+        patient = world.now_us - self._began_us < PATIENCE_US
+        admission = admit_new(self.directory, self._said.values(), others=len(self._others), wait_for_all=patient)
+        if admission is Admission.WAIT:
+            world.at(world.rng.randint(1, 30 * MS), self._poll)
+            return
+        node.blank = None
+        world.note(f"{node.member} has a new disk: {admission.name}")
+        if admission is Admission.BOOTSTRAP:
+            world.mark("group begun by a new directory")
+            node.heard = {other: said.new for other, said in self._said.items()}
+            node.found(world.members)
+        else:
+            world.mark("came back blank, and joins")
+            node.successor = world.join()
+
+
+def testimony(node: "Node", asker: MemberId) -> Testimony | None:
+    """What whoever listens at the address of `node` says to `asker`."""
+    while node.successor is not None:
+        node = node.successor
+    if node.blank is not None:
+        return Testimony(new=node.blank.directory)
+    if not node.running or node.paused_since is not None:
+        return None
+    term, index = node.engine.acknowledged_by(asker)
+    new = node.member if node.engine.log.last_index == 0 else ""
+    return Testimony(new=new, heard=node.heard.get(asker, ""), term=term, index=index)

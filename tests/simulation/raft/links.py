@@ -1,0 +1,305 @@
+"""Networks of which only some links are cut, and how long no write succeeds in them.
+
+A *hub* is a voter that reaches a majority of the voters in both directions, itself included. With one, writes must go
+on. During a membership change, it must be a hub both before and after the change. Its own log need not say so.
+
+    quorum loss                     constrained election               chained links
+
+    leader ── hub ── b              leader     hub ── b                leader ── hub ── c
+              / \\                              / \\
+             d   e                            d   e
+
+    The leader keeps one link.      The hub lacks what the others      The two ends do not
+                                    have of the dead leader.           reach each other.
+
+Source: Ng, Haridi, Carbone: Omni-Paxos, EuroSys 2023, section 2.
+"""
+
+from random import Random
+
+from msgspec.structs import replace
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.raft.core.membership import AddLearner, Change, Promote, Remove
+from jobrunner.raft.core.messages import EntryKind, Member
+from jobrunner.raft.core.progress import majority
+from tests.simulation.raft.node import Node
+from tests.simulation.raft.plays import ONE_BY_ONE, begin_figure_8, leader_of
+from tests.simulation.raft.world import MS, Faults, RaftWorld
+
+QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)
+COMPACTING = replace(QUICK, snapshot_bytes=1_000, trailing_entries=10, snapshot_piece_bytes=60)
+GAP_MAX = 4  # Election timeouts until a write succeeds, in any network with a hub.
+
+
+class Writer:
+    """A client that writes all the time, to whoever takes itself for the leader."""
+
+    def __init__(self, world: RaftWorld) -> None:
+        self._world = world
+        self._serial = 0
+        self._seen = 0  # Committed entries that were looked at.
+        self._write()
+
+    def _write(self) -> None:
+        self._serial += 1
+        for node in self._world.awake():
+            if node.leading_epoch:
+                node.propose(b"%d:w" % self._serial)
+        self._world.at(self._world.settings.heartbeat_ms * MS // 4, self._write)
+
+    def gap_ms(self, bound_ms: int) -> int:
+        """Return the time until a write that begins now succeeds. Fails after `bound_ms`."""
+        begun_us, first = self._world.now_us, self._serial + 1
+        self._seen = len(self._world.history.committed)
+
+        def succeeded() -> bool:
+            new = self._world.history.committed[self._seen :]
+            self._seen += len(new)
+            written = [entry for entry in new if entry.kind == EntryKind.DATA and entry.data.endswith(b":w")]
+            return any(int(entry.data.partition(b":")[0]) >= first for entry in written)
+
+        assert self._world.run(bound_ms * MS, succeeded), f"no write succeeds within {bound_ms} ms"
+        return (self._world.now_us - begun_us) // MS
+
+
+def star(world: RaftWorld, hub: Node) -> None:
+    """Leave only the links of `hub`."""
+    leaves = set(world.nodes) - {hub.member}
+    for leaf in leaves:
+        world.cut_between({leaf}, leaves - {leaf})
+
+
+def begin(seed: int, members: int, settings: RaftSettings) -> tuple[RaftWorld, Writer, Node, list[Node]]:
+    """A healthy group under load. Returns its leader, and the others in an order of chance."""
+    world = RaftWorld(seed, members=members, faults=Faults(), settings=settings)
+    writer = Writer(world)
+    leader = leader_of(world)
+    world.run(world.rng.randint(400, 600) * MS)
+    others = [node for node in world.nodes.values() if node is not leader]
+    world.rng.shuffle(others)
+    return world, writer, leader, others
+
+
+def quorum_loss(seed: int, settings: RaftSettings, members: int = 5) -> tuple[RaftWorld, Writer]:
+    world, writer, _, (hub, *_) = begin(seed, members, settings)
+    star(world, hub)
+    return world, writer
+
+
+def constrained_election(seed: int, settings: RaftSettings, members: int = 5) -> tuple[RaftWorld, Writer]:
+    world, writer, leader, (hub, *_) = begin(seed, members, settings)
+    world.cut_between({leader.member}, {hub.member})
+    world.run(world.rng.randint(5, 20) * settings.heartbeat_ms * MS)
+    star(world, hub)
+    world.cut_between({leader.member}, {hub.member})
+    return world, writer
+
+
+def chained_links(seed: int, settings: RaftSettings) -> tuple[RaftWorld, Writer]:
+    world, writer, leader, (_, end) = begin(seed, 3, settings)
+    world.cut_between({leader.member}, {end.member})
+    return world, writer
+
+
+CASES = {"quorum loss": quorum_loss, "constrained election": constrained_election, "chained links": chained_links}
+
+
+def hubs(world: RaftWorld) -> list[MemberId]:
+    """The members that are hubs of the newest committed configuration, and of each that may yet be committed."""
+    committed_index, _ = world.history.configurations[-1]
+    memberships = [node.engine.membership for node in world.nodes.values()]
+    groups = [world.history.voters(), *(set(one.voters) for one in memberships if one.index > committed_index)]
+
+    def is_hub(one: MemberId, voters: set[MemberId]) -> bool:
+        reached = {other for other in voters if world.is_linked(one, other) and world.is_linked(other, one)}
+        return one in reached and len(reached) >= majority(len(voters))
+
+    return [name for name in world.nodes if all(is_hub(name, voters) for voters in groups)]
+
+
+def cut_at_random(world: RaftWorld, rng: Random) -> None:
+    """Cut links, some of them one way, until only one hub is left, or none."""
+    names = sorted(world.nodes)
+    links = [(a, b) for a in names for b in names if a < b]
+    rng.shuffle(links)
+    for one, other in links[: rng.randint(1, len(links))]:
+        world.cut_between({one}, {other}) if rng.random() < 0.6 else world.cut_one_way({one}, {other})
+
+
+def random_links(seed: int) -> list[int]:
+    """Cut links at random, again and again. Return how long no write succeeded after each cut that left a hub.
+
+    In units of a hundredth of the shortest election timeout.
+    """
+    rng = Random(seed)
+    world = RaftWorld(seed, members=rng.choice((3, 5, 5, 7)), faults=Faults(), settings=QUICK)
+    writer = Writer(world)
+    election_ms, gaps = QUICK.election_ms, []
+    world.run(5 * election_ms * MS)
+    for _ in range(6):
+        if rng.random() < 0.5:
+            world.heal()
+        cut_at_random(world, rng)
+        if hubs(world):
+            gaps.append(100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms)
+            for _ in range(20):  # And it stays so.
+                gaps.append(100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms)
+                world.run(rng.randint(0, election_ms // 2) * MS)
+        else:
+            world.run(rng.randint(0, 4 * election_ms) * MS)
+    world.settle()
+    return gaps
+
+
+def change_members(world: RaftWorld, *, growth: float) -> None:
+    """Begin one membership change. With the probability `growth`, it is the next step of adding a voter."""
+    leader = leader_of(world)
+    group = leader.engine.membership
+    change: Change
+    if len(group.voters) >= 7 or (len(group.voters) > 2 and world.rng.random() >= growth):
+        change = Remove(world.rng.choice(list(group.members)))
+    elif group.learners:
+        change = Promote(world.rng.choice(list(group.learners)))
+    else:
+        unused = (node for node in world.nodes.values() if not world.history.was_member(node.member))
+        node = next(unused, None) or world.join()
+        change = AddLearner(Member(node.member, node.slot, f"host{node.slot}:1"))
+    world.operator.ask(leader, change)
+
+
+def miss_changes(world: RaftWorld, absent: Node, *, growth: float) -> None:
+    """Change the group several times while `absent` is cut off."""
+    for _ in range(world.rng.randint(1, 8)):
+        world.cut_between({absent.member}, set(world.nodes) - {absent.member})
+        if not hubs(world):
+            return
+        change_members(world, growth=growth)
+        world.cut_between({absent.member}, set(world.nodes) - {absent.member})  # From a new member too.
+        world.run(world.rng.randint(15, 30) * MS)
+
+
+def interrupt_change(world: RaftWorld, witness: Node, *, growth: float) -> None:
+    """Begin a change that only `witness` receives, and give the others time to elect a leader that undoes it."""
+    side = {leader_of(world).member, witness.member}
+    world.cut_between(side, set(world.nodes) - side)
+    change_members(world, growth=growth)
+    world.run(world.rng.randint(2, 4) * world.settings.election_ms * MS)
+
+
+def cut_unless_needed(world: RaftWorld, one: MemberId, other: MemberId) -> None:
+    """Cut a link, unless the last hub needs it."""
+    if one != other and world.is_linked(one, other) and world.is_linked(other, one):
+        had_hub = bool(hubs(world))
+        world.cut_between({one}, {other})
+        if had_hub and not hubs(world):
+            world.mend_between(one, other)
+
+
+def changing_links(seed: int) -> list[int]:
+    """Like `random_links`, but the cuts favor a member whose configuration is stale or will be undone."""
+    rng = Random(seed)
+    world = RaftWorld(seed, members=rng.choice((3, 3, 4, 5)), faults=Faults(), settings=rng.choice((QUICK, COMPACTING)))
+    writer = Writer(world)
+    election_ms, gaps = QUICK.election_ms, []
+    for _ in range(4):
+        world.heal()
+        writer.gap_ms(10 * election_ms)
+        growth = rng.choice((0.2, 0.7, 1.0))
+        for _ in range(rng.randint(0, 1)):
+            change_members(world, growth=growth)
+        world.run(election_ms * MS)
+        group = leader_of(world).engine.membership
+        stale = world.nodes[rng.choice(list(group.learners or group.voters))]
+        rng.choice((miss_changes, miss_changes, interrupt_change))(world, stale, growth=growth)
+        world.heal()
+        star(world, stale) if rng.random() < 0.8 else cut_at_random(world, rng)
+        leaders = [node.member for node in world.awake() if node.leading_epoch]
+        known = list(stale.engine.voters) if hubs(world) and rng.random() < 0.7 else []
+        for name in (*leaders, *known):
+            cut_unless_needed(world, stale.member, name)
+        world.run(5 * MS)  # A change that is in flight arrives, and may leave no hub.
+        if hubs(world):
+            gaps += [100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms for _ in range(3)]
+        else:
+            world.run(rng.randint(2, 4) * election_ms * MS)
+    world.settle()
+    return gaps
+
+
+# --- lives that bring about what bugs of `catch_up.py` need ---
+
+
+def play_links(seed: int) -> None:
+    """Whatever is cut, writes go on if there is a hub."""
+    random_links(seed)
+
+
+def play_changing_links(seed: int) -> None:
+    """Writes go on if there is a hub, whatever membership changes it has missed."""
+    changing_links(seed)
+
+
+def play_copies(seed: int) -> None:
+    """Each master in turn is the only link of the others, and copies what they have. Some messages come late."""
+    faults = Faults(late=0.1, duplicates=0.1, sync_us=(100, 5 * MS))
+    world = RaftWorld(seed, members=5, faults=faults, settings=replace(QUICK, append_bytes_max=40, bulk_bytes_max=150))
+    rng = world.rng
+    for _ in range(30):
+        world.heal()
+        hub, leaf = rng.sample(list(world.nodes.values()), 2)
+        star(world, hub)
+        if rng.random() < 0.5:
+            world.cut_between({hub.member}, {leaf.member})
+        for _ in range(rng.randint(3, 15)):
+            world.propose_somewhere()
+            world.run(rng.randint(1, 20) * MS)
+        if rng.random() < 0.3:
+            hub.crash(power=True)
+            world.run(rng.randint(1, 30) * MS)
+            hub.start()
+    world.settle()
+
+
+def play_replaced_copies(seed: int) -> None:
+    """A member has acknowledged an old entry to a leader, and copies another one in its place. The leader is back.
+
+    It begins as figure 8 of the Raft paper.
+    """
+    world = RaftWorld(seed, members=5, faults=Faults(), settings=ONE_BY_ONE)
+    names = set(world.nodes)
+    fifth, third = begin_figure_8(world)[1:]
+    world.heal()
+    world.cut_between({third.member, fifth.member}, names - {third.member, fifth.member})
+    fifth.start()
+    world.run(world.rng.randint(3, 6) * ONE_BY_ONE.election_ms * MS)
+    world.heal()
+    world.settle()
+
+
+def play_last_holder(seed: int) -> None:
+    """Of the three that have the last entry, one is left, and meets an old leader with more entries of its own."""
+    world = RaftWorld(seed, members=5, faults=Faults(), settings=QUICK)
+    names = set(world.nodes)
+    for _ in range(3):
+        old = leader_of(world)
+        world.run(100 * MS)
+        world.cut_between({old.member}, names - {old.member})
+        for _ in range(10):
+            old.propose(b"1:old")
+        leader = leader_of(world, names - {old.member})
+        left, behind, other = world.rng.sample(sorted(names - {old.member, leader.member}), 3)
+        world.cut_between({behind}, names)
+        assert leader.propose(b"2:new")
+        last = leader.engine.log.last_index
+        assert world.run(1_000 * MS, lambda leader=leader, last=last: leader.engine.commit_index == last)  # type: ignore[misc]
+        for gone in (leader, world.nodes[other]):
+            gone.crash(power=False)
+        world.heal()
+        world.run(5 * QUICK.election_ms * MS)
+        assert world.nodes[left].running
+        for gone in (leader, world.nodes[other]):
+            gone.start()
+        world.run(100 * MS)
+    world.settle()

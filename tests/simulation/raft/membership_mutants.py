@@ -1,0 +1,140 @@
+"""Rules of membership left out, one at a time, planted into the engine by a monkeypatch."""
+
+import pytest
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core import leader
+from jobrunner.raft.core.admission import Admission
+from jobrunner.raft.core.membership import Change, Membership, Memberships
+from jobrunner.raft.core.messages import Entry
+from jobrunner.raft.core.progress import quorum_index
+from jobrunner.raft.core.roles import Leader
+from jobrunner.raft.core.state import MemberState
+from tests.simulation.raft import blank
+
+
+def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
+    """braft#182, copycat#23: the second change begins before the first is committed."""
+    real = leader.change_members
+
+    def change_members(me: MemberState, role: Leader, wanted: Change, expected: int | None) -> Entry:
+        commit_index = me.commit_index
+        if commit_index >= role.noop_index:
+            me.commit_index = max(commit_index, me.membership.index)
+        try:
+            return real(me, role, wanted, expected)
+        finally:
+            me.commit_index = commit_index
+
+    patch.setattr(leader, "change_members", change_members)
+
+
+def change_before_own_term(patch: pytest.MonkeyPatch) -> None:
+    """The bug of the thesis' single-server algorithm (raft-dev, 2015): a change before an entry of the own term.
+
+    The check that a quorum answers would hide it: nobody has yet answered a new leader.
+    """
+    real = leader.change_members
+
+    def change_members(me: MemberState, role: Leader, wanted: Change, expected: int | None) -> Entry:
+        noop_index, role.noop_index = role.noop_index, 0
+        try:
+            return real(me, role, wanted, expected)
+        finally:
+            role.noop_index = noop_index
+
+    patch.setattr(leader, "change_members", change_members)
+    patch.setattr(leader, "_check_quorum_after", lambda *_: None)
+
+
+def effective_on_commit(patch: pytest.MonkeyPatch) -> None:
+    """etcd#7625 and its kin: the newest configuration counts only when it is committed."""
+
+    def membership(me: MemberState) -> Membership:
+        return me.log.memberships.at(me.commit_index)
+
+    real = leader.advance_commit
+
+    def advance_commit(me: MemberState, role: Leader) -> None:
+        real(me, role)
+        leader.track_all_members(me, role)
+
+    patch.setattr(MemberState, "membership", property(membership))
+    patch.setattr(MemberState, "voters", property(lambda me: membership(me).voters))
+    patch.setattr(MemberState, "members", property(lambda me: membership(me).members))
+    patch.setattr(leader, "advance_commit", advance_commit)
+
+
+def quorum_of_the_old_configuration(patch: pytest.MonkeyPatch) -> None:
+    """A change is committed by those whom it replaces."""
+    real = leader.advance_commit
+
+    def advance_commit(me: MemberState, role: Leader) -> None:
+        newest = me.membership
+        if newest.index <= me.commit_index:
+            real(me, role)
+            return
+        old = me.log.memberships.at(newest.index - 1).voters
+        with pytest.MonkeyPatch.context() as inner:
+            inner.setattr(
+                MemberState, "voters", property(lambda _: {one: old[one] for one in old if _known(me, role, one)})
+            )
+            real(me, role)
+
+    patch.setattr(leader, "advance_commit", advance_commit)
+
+
+def _known(me: MemberState, role: Leader, member: MemberId) -> bool:
+    return member == me.member or member in role.progress
+
+
+def learner_counted(patch: pytest.MonkeyPatch) -> None:
+    """NuRaft#463: whoever gets the log is taken for one who decides."""
+    patch.setattr(MemberState, "voters", property(lambda me: me.members))
+
+
+def configuration_kept_on_truncation(patch: pytest.MonkeyPatch) -> None:
+    """A change that another leader took back goes on counting here."""
+    real = Memberships.truncate
+
+    def truncate(self: Memberships, index: int) -> None:
+        if index == 0:
+            real(self, index)
+
+    def add(self: Memberships, entry: Entry) -> None:
+        real(self, entry.index)
+        real_add(self, entry)
+
+    real_add = Memberships.add
+    patch.setattr(Memberships, "truncate", truncate)
+    patch.setattr(Memberships, "add", add)
+
+
+def removed_leader_counts_itself(patch: pytest.MonkeyPatch) -> None:
+    """Thesis, 4.2.2: it manages a group that it is no longer part of."""
+
+    def advance_commit(me: MemberState, role: Leader) -> None:
+        others = [progress.match for member, progress in role.progress.items() if member in me.voters]
+        index = quorum_index([me.log.durable_index, *others])
+        if index > me.commit_index and me.log.term_at(index) == me.term:
+            me.commit_index = index
+            leader.retire_if_removed(me, role)
+
+    patch.setattr(leader, "advance_commit", advance_commit)
+
+
+def snapshot_with_a_later_configuration(patch: pytest.MonkeyPatch) -> None:
+    """The newest configuration, which may yet be taken back, is written into the state."""
+    patch.setattr(Memberships, "at", lambda self, index: self.current)
+
+
+def new_directory_takes_the_old_place(patch: pytest.MonkeyPatch) -> None:
+    """What `master --init` did on an empty disk: it began the group again under its old uuid, and voted."""
+    patch.setattr(blank, "admit_new", lambda *_, **__: Admission.BOOTSTRAP)
+
+
+ALL = (
+    two_changes_at_once, change_before_own_term, effective_on_commit, quorum_of_the_old_configuration, learner_counted,
+    configuration_kept_on_truncation, removed_leader_counts_itself, snapshot_with_a_later_configuration,
+    new_directory_takes_the_old_place,
+)  # fmt: skip

@@ -1,0 +1,127 @@
+"""Which directed life finds which planted bug of Raft, and by which invariant.
+
+`python -m tests.simulation.raft.mutation_report [SEEDS [NAMES]]` prints in how many seeds each is found.
+"""
+
+import logging
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+
+from tests.simulation.raft import link_mutants as copies
+from tests.simulation.raft import links, plays
+from tests.simulation.raft import membership_mutants as members
+from tests.simulation.raft import membership_plays as changes
+from tests.simulation.raft import mutants as core
+from tests.simulation.raft import order_mutants as order
+from tests.simulation.raft.plays import Play
+
+PLAYS: tuple[Play, ...] = (
+    plays.play_hard, plays.play_failing, plays.play_lossy_leaders, plays.play_figure_8, plays.play_elections,
+    plays.play_reads, plays.play_reads_of_new_leaders, plays.play_snapshots, changes.play_changes,
+    changes.play_overlapping_changes, changes.play_changes_taken_back, changes.play_changes_while_cut_off,
+    changes.play_lost_disks, changes.play_first_starts, links.play_links, links.play_copies, links.play_replaced_copies,
+    links.play_last_holder, links.play_changing_links,
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Planted:
+    """`plant` changes the engine; `says`: what a finding has in it, "" for anything."""
+
+    plant: Callable[[pytest.MonkeyPatch], None]
+    play: Play
+    says: str = ""
+    first: int = 1  # The seed to begin with: one that was seen to find it so, where the first is not.
+
+
+PLANTED = {
+    one.plant.__name__: one
+    for one in (
+        Planted(core.vote_not_saved, plays.play_elections, "voted in term|two leaders"),
+        Planted(core.ack_before_save, plays.play_hard, "have synced"),
+        Planted(core.own_ack_before_save, plays.play_hard, "have synced"),
+        Planted(core.commits_older_terms, plays.play_figure_8, "without the committed entry|another"),
+        Planted(core.truncates_always, plays.play_hard),
+        Planted(core.votes_for_any_log, plays.play_lossy_leaders, "without the committed entry"),
+        Planted(core.any_answer_confirms, plays.play_reads, "serves a read"),
+        Planted(core.reads_without_own_term, plays.play_reads_of_new_leaders, "serves a read"),
+        Planted(core.trusts_what_it_reads, plays.play_failing),
+        Planted(members.two_changes_at_once, changes.play_changes_while_cut_off),
+        Planted(members.change_before_own_term, changes.play_overlapping_changes, "without the committed entry"),
+        Planted(members.effective_on_commit, changes.play_changes),
+        Planted(members.quorum_of_the_old_configuration, changes.play_changes, "have synced"),
+        Planted(members.learner_counted, changes.play_changes, "have synced"),
+        Planted(members.configuration_kept_on_truncation, changes.play_changes_taken_back, "its log says"),
+        Planted(members.removed_leader_counts_itself, changes.play_changes, "have synced", first=4),
+        Planted(members.snapshot_with_a_later_configuration, changes.play_changes_taken_back, "writes a snapshot"),
+        Planted(
+            members.new_directory_takes_the_old_place, changes.play_lost_disks, "without the committed|log ends at"
+        ),
+        Planted(
+            copies.copy_of_a_log_that_is_behind, links.play_last_holder, "have synced|without the committed|replace"
+        ),
+        Planted(copies.copy_counts_as_committed, links.play_copies, "have synced"),
+        Planted(copies.term_kept_when_a_copy_replaces, links.play_replaced_copies, "commits .*, another"),
+        Planted(copies.nothing_is_copied, links.play_links, "no write succeeds"),
+        Planted(copies.quorum_not_checked, links.play_links, "no write succeeds"),
+        Planted(copies.learner_never_copies, links.play_changing_links, "no write succeeds"),
+        Planted(copies.only_known_members_are_donors, links.play_changing_links, "no write succeeds"),
+        Planted(copies.campaign_after_promotion_is_undone, links.play_changing_links, "is no voter"),
+        Planted(order.half_is_enough, plays.play_elections, "has two leaders"),
+        Planted(order.entry_before_not_compared, plays.play_lossy_leaders, "writes .* after one of term", first=2),
+        Planted(order.commit_not_bounded_by_match, plays.play_lossy_leaders, "commits .*, another", first=2),
+        Planted(order.state_not_installed, plays.play_snapshots, "two machines differ"),
+        Planted(order.state_not_restored, plays.play_hard, "key .* is gone", first=3),
+        Planted(order.log_cut_past_the_snapshot, plays.play_snapshots, "indexes out of order"),
+        Planted(order.older_term_taken, plays.play_hard, "went back from term"),
+        Planted(order.vote_forgotten, plays.play_hard, "had voted in term"),
+        Planted(order.commit_taken_as_told, plays.play_hard, "went back from commit"),
+        Planted(order.older_snapshot_installed, plays.play_snapshots, "went back from applied", first=13),
+    )
+}
+
+# openraft's twelve, each with a bug that is found by it before anything else has broken.
+INVARIANTS = {
+    "election safety": order.half_is_enough,
+    "log matching": order.entry_before_not_compared,
+    "leader completeness": core.votes_for_any_log,
+    "state machine safety": order.state_not_installed,
+    "committed on a quorum": core.ack_before_save,
+    "committed is immutable": order.commit_not_bounded_by_match,
+    "state ordering": order.log_cut_past_the_snapshot,
+    "monotonic term": order.older_term_taken,
+    "monotonic commit": order.commit_taken_as_told,
+    "monotonic applied": order.older_snapshot_installed,
+    "monotonic vote": order.vote_forgotten,
+    "monotonic keys of the machine": order.state_not_restored,
+}
+
+
+def finding(play: Play, seed: int) -> str | None:
+    """What a life ends with, if not well."""
+    try:
+        play(seed)
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    return None
+
+
+def statistics(planted: dict[str, Planted], seeds: int) -> None:
+    """Print in how many seeds each is found, and how many findings say what they should."""
+    for name, one in planted.items():
+        with pytest.MonkeyPatch.context() as patch:
+            one.plant(patch)
+            found = {seed: text for seed in range(1, seeds + 1) if (text := finding(one.play, seed))}
+        so = [seed for seed, text in found.items() if re.search(one.says, text)]
+        first = f"first in {min(found, default=0)}, so in {so[:3]}"
+        print(f"{name}: found in {len(found)} of {seeds} seeds of {one.play.__name__}, {first}", flush=True)
+
+
+if __name__ == "__main__":
+    logging.disable(logging.ERROR)
+    wanted = {name: one for name, one in PLANTED.items() if re.search((sys.argv[2:] or [""])[0], name)}
+    statistics(wanted, int(sys.argv[1]) if len(sys.argv) > 1 else 20)

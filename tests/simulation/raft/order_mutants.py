@@ -1,0 +1,138 @@
+"""Rules left out one at a time so that each of the twelve invariants is broken by its own kind of bug."""
+
+from collections.abc import Collection, Mapping
+
+import msgspec
+import pytest
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core import elections, follower
+from jobrunner.raft.core import leader as replication
+from jobrunner.raft.core.engine import Engine
+from jobrunner.raft.core.messages import Append, AppendReply, Heartbeat, Message, SnapshotPiece, SnapshotReply
+from jobrunner.raft.core.progress import Progress, VoteResult, tally
+from jobrunner.raft.core.ready import Send
+from jobrunner.raft.core.snapshot import IncomingSnapshot, SnapshotReader
+from jobrunner.raft.core.state import MemberState
+from tests.simulation.raft.node import Node
+
+
+def half_is_enough(patch: pytest.MonkeyPatch) -> None:
+    """A majority that is rounded down: of five voters, two."""
+
+    def count(votes: Mapping[MemberId, bool], voters: Collection[MemberId]) -> VoteResult:
+        found = tally(votes, voters)
+        granted = sum(1 for voter in voters if votes.get(voter))
+        return VoteResult.WON if found is VoteResult.PENDING and granted >= len(voters) // 2 else found
+
+    patch.setattr(elections, "tally", count)
+
+
+def entry_before_not_compared(patch: pytest.MonkeyPatch) -> None:
+    """Raft, 5.3: entries are taken after an entry that is another one here."""
+    real = follower.on_append
+
+    def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
+        term = me.log.term_at(message.prev_index)
+        real(me, sender, message if term is None else msgspec.structs.replace(message, prev_term=term))
+
+    patch.setattr(follower, "on_append", on_append)
+
+
+def commit_not_bounded_by_match(patch: pytest.MonkeyPatch) -> None:
+    """The leader's commit index is taken for a log of which only the beginning was compared (thesis, figure 3.1)."""
+    real = follower.on_append
+
+    def append_to(me: MemberState, member: MemberId, progress: Progress, *, first: int, last: int) -> bool:
+        sent = real_append_to(me, member, progress, first=first, last=last)
+        if sent:
+            send = me.send_now[-1]
+            message = msgspec.structs.replace(send.message, commit=me.commit_index)
+            me.send_now[-1] = Send(send.to, message, send.bulk)
+        return sent
+
+    def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
+        fits = message.prev_index >= me.commit_index and me.log.matches(message.prev_index, message.prev_term)
+        real(me, sender, message)
+        if fits:
+            me.commit_index = max(me.commit_index, min(message.commit, me.log.last_index))
+
+    real_append_to = replication._append_to
+    patch.setattr(replication, "_append_to", append_to)
+    patch.setattr(follower, "on_append", on_append)
+
+
+def state_not_installed(patch: pytest.MonkeyPatch) -> None:
+    """etcd#13766: the index moves, the state that belongs to it does not."""
+    real = Node.restore
+    patch.setattr(Node, "restore", lambda self, data: None if self.chain else real(self, data))
+
+
+def state_not_restored(patch: pytest.MonkeyPatch) -> None:
+    """hashicorp/raft#85: a process starts from less state than its log was shortened for."""
+    real = Node.restore
+    patch.setattr(Node, "restore", lambda self, data: real(self, data) if self.chain else None)
+
+
+def log_cut_past_the_snapshot(patch: pytest.MonkeyPatch) -> None:
+    """What is applied is taken for what the snapshot holds."""
+    real = Engine.compact
+
+    def compact(self: Engine, snapshot: SnapshotReader, trailing: int) -> None:
+        real(self, snapshot, trailing)
+        self.log.compact(min(self.applied_index, self.log.durable_index))
+
+    patch.setattr(Engine, "compact", compact)
+
+
+def older_term_taken(patch: pytest.MonkeyPatch) -> None:
+    """nebula#2405: whoever claims to lead is followed, into an older term."""
+    real = Engine._answer_older
+
+    def answer_older(self: Engine, sender: MemberId, message: Message) -> None:
+        if isinstance(message, Append | Heartbeat):
+            self.term = message.term
+            self.become_follower(sender)
+        real(self, sender, message)
+
+    patch.setattr(Engine, "_answer_older", answer_older)
+
+
+def vote_forgotten(patch: pytest.MonkeyPatch) -> None:
+    """microsoft/CCF#8094: who becomes a follower again has not voted, in the same term."""
+    real = MemberState.become_follower
+
+    def become_follower(self: MemberState, leader: MemberId | None) -> None:
+        self.vote = None
+        real(self, leader)
+
+    patch.setattr(MemberState, "become_follower", become_follower)
+
+
+def commit_taken_as_told(patch: pytest.MonkeyPatch) -> None:
+    """A late message knows of less than is known here."""
+    real = follower.on_heartbeat
+
+    def on_heartbeat(me: MemberState, sender: MemberId, message: Heartbeat) -> None:
+        real(me, sender, message)
+        me.commit_index = min(message.commit, me.log.last_index)
+
+    patch.setattr(follower, "on_heartbeat", on_heartbeat)
+
+
+def older_snapshot_installed(patch: pytest.MonkeyPatch) -> None:
+    """A snapshot that was late replaces what is newer (etcd ignores it by its index)."""
+
+    def on_snapshot_piece(me: MemberState, sender: MemberId, message: SnapshotPiece) -> None:
+        follower.accept_leader(me, sender)
+        if me.installing:
+            return
+        if me.incoming is None or not me.incoming.matches(message):
+            me.incoming = IncomingSnapshot(message.index, message.snapshot_term, message.size)
+        me.received_snapshot = me.incoming.add(message)
+        if me.received_snapshot is not None:
+            me.send_after_save(sender, AppendReply(me.term, message.index))
+        else:
+            me.send(sender, SnapshotReply(me.term, message.index, len(me.incoming.data)))
+
+    patch.setattr(follower, "on_snapshot_piece", on_snapshot_piece)

@@ -1,0 +1,47 @@
+"""A member that is new, or was away, catches up while the others go on writing."""
+
+import pytest
+from msgspec.structs import replace
+
+from jobrunner.raft.core.membership import AddLearner
+from jobrunner.raft.core.messages import Member
+from tests.simulation.raft.node import Node
+from tests.simulation.raft.plays import ONE_BY_ONE, leader_of
+from tests.simulation.raft.world import MS, Faults, RaftWorld
+
+# The state takes longer on its way than the next snapshot is away.
+SETTINGS = replace(ONE_BY_ONE, inflight_max=8, snapshot_bytes=2_000, snapshot_piece_bytes=2, trailing_entries=0)
+
+
+@pytest.mark.parametrize("padding", [0, 5_000], ids=["slow", "large"])
+def test_a_new_member_catches_up_although_snapshots_follow_each_other_quickly(
+    padding: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log that follows a snapshot was gone before that had arrived, so that the next one was sent, for ever.
+
+    After an hour of chaos a group's state was so large that more than ten were made while one was on its way.
+    """
+    settings = SETTINGS
+    if padding:
+        settings = replace(SETTINGS, snapshot_bytes=40, snapshot_piece_bytes=64, segment_bytes_max=100)
+        snapshot, restore = Node.snapshot, Node.restore
+        monkeypatch.setattr(Node, "snapshot", lambda node: snapshot(node) + bytes(padding))
+        monkeypatch.setattr(Node, "restore", lambda node, data: restore(node, data[:-padding]))
+    world = RaftWorld(1, members=3, faults=Faults(), settings=settings)
+    assert world.run(1_000 * MS, lambda: any(node.leading_epoch for node in world.nodes.values()))
+    leader = leader_of(world)
+
+    def write() -> None:
+        world.propose_somewhere()
+        world.at(1 * MS, write)
+
+    write()
+    world.run(500 * MS)
+    assert leader.engine.snapshot is not None
+    learner = world.join()
+    world.operator.ask(leader, AddLearner(Member(learner.member, learner.slot, "host4:1")))
+
+    def has_caught_up() -> bool:
+        return learner.engine.log.last_index >= leader.engine.commit_index - 5 > 0
+
+    assert world.run(5_000 * MS, has_caught_up), "the learner gets one snapshot after the other"

@@ -1,0 +1,63 @@
+"""A majority that is alive finds itself, whoever of it knows whom."""
+
+import pytest
+
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.membership import AddLearner, Change, Promote, Remove
+from jobrunner.raft.core.messages import Member
+from tests.simulation.raft.node import Node
+from tests.simulation.raft.plays import ONE_BY_ONE
+from tests.simulation.raft.world import MS, Faults, RaftWorld
+
+
+def play_all_replaced_but_one(world: RaftWorld) -> None:
+    """m3 is down while both others are replaced; one of the new ones dies; m3 is back, and knows neither."""
+    asleep, *old = (world.nodes[MemberId(name)] for name in ("m3", "m1", "m2"))
+    fresh: list[Node] = []
+
+    def is_done(leader: Node, wanted: Change) -> bool:
+        group = leader.engine.membership
+        match wanted:
+            case AddLearner(member):
+                return member.id in group.learners
+            case Promote(name):
+                return name in group.voters
+            case Remove(name):
+                return name not in group.members
+
+    def ask(wanted: Change) -> None:
+        """Until it is committed."""
+
+        def done() -> bool:
+            leaders = [node for node in world.awake() if node.leading_epoch]
+            for leader in leaders:
+                if not is_done(leader, wanted):
+                    world.operator.ask(leader, wanted)
+                elif leader.engine.membership.index <= leader.engine.commit_index:
+                    return True
+            return False
+
+        assert world.run(5_000 * MS, done), wanted
+
+    world.run(500 * MS)
+    asleep.crash(power=False)
+    for gone in old:
+        fresh.append(world.join())
+        ask(AddLearner(Member(fresh[-1].member, fresh[-1].slot, "host:1")))
+        ask(Promote(fresh[-1].member))
+        ask(Remove(gone.member))
+    world.run(500 * MS)
+    fresh[1].crash(power=False)
+    asleep.start()
+    assert world.run(5_000 * MS, lambda: fresh[0].leading_epoch > 0), "nobody leads"
+    fresh[1].start()
+    world.settle()
+
+
+def test_a_member_answers_one_that_its_log_does_not_name_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a majority that is alive and whole stands still: the one that was down longest holds no link to
+    the others, and only they could tell it who they are."""
+    play_all_replaced_but_one(RaftWorld(1, members=3, faults=Faults(), settings=ONE_BY_ONE))
+    monkeypatch.setattr(RaftWorld, "answers_who_dials", False)
+    with pytest.raises(AssertionError, match=r"nobody leads|no progress"):
+        play_all_replaced_but_one(RaftWorld(1, members=3, faults=Faults(), settings=ONE_BY_ONE))

@@ -1,0 +1,367 @@
+"""A group of Raft members in one thread, from one seed: real engine, real store, faulty disks, faulty network.
+
+`RaftWorld` is a heap of (time, number, event); time is simulated microseconds, and every draw comes from one random
+number generator, so a seed repeats a run exactly. `Node` (raft_node.py) is a member, `Operator` (raft_operator.py) who
+changes the group, `History` (raft_history.py) what must hold. Use `RaftWorld.at` to bring other actors.
+
+Faults: messages lost, doubled, late and out of order; links cut one way or both, singly too; crashes of a process or of
+its machine, inside a write too; processes stopped and woken; clocks that drift and jump; disks that stall, fail, and
+are lost; connections that break for no reason; members that come, go, and come back after they were removed.
+"""
+
+import heapq
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+
+from jobrunner.errors import Refused
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.raft.core.messages import Member, first_entry
+from jobrunner.raft.core.roles import Leader
+from tests.simulation.raft.blank import BlankStart
+from tests.simulation.raft.faults import MS, Faults, draw_settings
+from tests.simulation.raft.history import Broken, History
+from tests.simulation.raft.node import Node, key_of
+from tests.simulation.raft.operator import Operator
+
+
+class RaftWorld:
+    """The group, its network and its faults. `play` for a while, then `settle` with all faults off."""
+
+    node_class: type[Node] = Node
+    answers_who_dials = True  # False: the bug of members that can only speak to whom their own log names.
+
+    def __init__(
+        self,
+        seed: int,
+        *,
+        members: int | None = None,
+        faults: Faults | None = None,
+        settings: RaftSettings | None = None,
+        blank: bool = False,
+    ) -> None:
+        """`blank`: no member has a directory yet; each is started by the command line that makes one."""
+        self.seed = seed
+        self.rng = Random(seed)
+        self.faults = faults or Faults.draw(self.rng)
+        self.settings = settings or draw_settings(self.rng)
+        self.now_us = 0
+        self.trace: list[str] = []
+        self._events: list[tuple[int, int, Callable[[], None]]] = []
+        self._numbers = 0
+        self._serial = 0
+        self.marks: Counter[str] = Counter()  # What happened, and how often: what did not happen was not tested.
+        self._cut: set[tuple[MemberId, MemberId]] = set()  # (from, to)
+        count = members or self.rng.choice((1, 3, 3, 3, 5))
+        names = [MemberId(f"m{slot}") for slot in range(1, count + 1)]
+        self.members = tuple(Member(name, slot, f"host{slot}:1") for slot, name in enumerate(names, 1))
+        self.history = History(names, first_entry(self.members))
+        self.nodes = {name: self.node_class(self, name, slot, blank=blank) for slot, name in enumerate(names, 1)}
+        self.operator = Operator(self)
+        for node in self.nodes.values():
+            if blank:
+                self.at(self.rng.randint(0, 200 * MS), lambda node=node: self.start_blank(node))  # type: ignore[misc]
+            else:
+                node.start()
+
+    # --- time ---
+
+    def at(self, delay_us: int, event: Callable[[], None]) -> None:
+        """Run `event` in `delay_us`; events of one instant run in the order they were made."""
+        self._numbers += 1
+        heapq.heappush(self._events, (self.now_us + delay_us, self._numbers, event))
+
+    def later(self, node: Node, delay_us: int, event: Callable[[Node], None]) -> None:
+        """Run `event` on `node` if the same process then still runs; when it is paused, after it wakes."""
+        life = node.life
+
+        def run() -> None:
+            if not node.running or node.life != life:
+                return
+            if node.paused_since is not None:
+                self.at(10 * MS, run)
+                return
+            event(node)
+
+        self.at(delay_us, run)
+
+    def run(self, duration_us: int, until: Callable[[], bool] | None = None) -> bool:
+        """Play events for `duration_us`, or until `until`; whether it came true."""
+        end = self.now_us + duration_us
+        while self._events and self._events[0][0] <= end:
+            self.now_us, _, event = heapq.heappop(self._events)
+            event()
+            if until is not None and until():
+                return True
+        self.now_us = end
+        return False
+
+    def note(self, text: str) -> None:
+        self.trace.append(f"{self.now_us / MS:10.3f} ms  {text}")
+
+    def mark(self, what: str) -> None:
+        self.marks[what] += 1
+
+    def restart_later(self, node: Node) -> None:
+        self.at(self.rng.randint(1, 300 * MS), lambda: None if node.running or node.wiped else node.start())
+
+    def start_blank(self, node: Node) -> None:
+        """The command line of a member that has lost its disk runs again, as whatever supervises it does."""
+        if node.wiped and node.blank is None and node.successor is None:
+            BlankStart(self, node)
+
+    def join(self) -> Node:
+        """A fresh member's process begins; nobody knows it yet."""
+        slot = len(self.nodes) + 1
+        name = MemberId(f"m{slot}")
+        self.history.joined(name)
+        node = self.nodes[name] = self.node_class(self, name, slot, joins=True)
+        node.start()
+        return node
+
+    # --- the network ---
+
+    def _dialled(self, sender: Node, to: Node) -> bool:
+        """A member dials whom its configuration names, and says where it listens: then it can be answered."""
+        if to.member in sender.dials():
+            return True
+        return self.answers_who_dials and to.running and sender.member in to.dials()
+
+    def is_linked(self, sender: MemberId, to: MemberId) -> bool:
+        """Whether the link from `sender` to `to` is whole."""
+        return (sender, to) not in self._cut
+
+    def is_heard(self, sender: MemberId, to: MemberId) -> bool:
+        """Whether what `sender` says just now arrives."""
+        return self.is_linked(sender, to) and self.rng.random() >= self.faults.loss
+
+    def send(self, sender: Node, to: MemberId, message: bytes) -> None:
+        if not self._dialled(sender, self.nodes[to]):
+            self.mark("no link")
+            sender.engine.report_unreachable(to)
+            return
+        if not self.is_heard(sender.member, to):
+            self.mark("message lost")
+            if self.rng.random() < 0.2:  # A transport may notice that it drops, or not.
+                sender.engine.report_unreachable(to)
+            return
+        copies = 2 if self.rng.random() < self.faults.duplicates else 1
+        if copies > 1:
+            self.mark("message doubled")
+        for _ in range(copies):
+            delay_us = self.rng.randint(*self.faults.delay_us)
+            if self.rng.random() < self.faults.late:
+                self.mark("message late")
+                delay_us = self.rng.randint(0, self.faults.late_us)
+            self.at(delay_us, lambda: self._deliver(sender.member, to, message))
+
+    def _deliver(self, sender: MemberId, to: MemberId, message: bytes) -> None:
+        if self.nodes[to].running:
+            self.nodes[to].receive(sender, message)
+
+    def connected(self, one: Node, other: Node) -> None:
+        self.later(one, MS, lambda node: node.engine.peer_connected(other.member))
+        self.later(other, MS, lambda node: node.engine.peer_connected(one.member))
+
+    def sync_delay_us(self) -> int:
+        if self.rng.random() < self.faults.stalls:
+            self.mark("sync stalled")
+            return self.rng.randint(0, 200 * MS)
+        return self.rng.randint(*self.faults.sync_us)
+
+    # --- faults and load ---
+
+    def play(self, duration_us: int, *, proposals: float = 100) -> None:
+        """Run with the faults and with clients that propose `proposals` times a second."""
+        end = self.now_us + duration_us
+        actions: list[tuple[float, Callable[[], None]]] = [
+            (proposals, self.propose_somewhere),
+            (self.faults.crashes, self._crash_one),
+            (self.faults.pauses, self._pause_one),
+            (self.faults.cuts, self._cut_some),
+            (self.faults.breaks, self._break_one),
+            (self.faults.transfers, self._transfer_one),
+            (self.faults.failed_syncs, self._fail_syncs_of_one),
+            (self.faults.jumps, self._jump_one),
+            (self.faults.changes, self.operator.change_something),
+            (self.faults.wipes, self.operator.lose_a_disk),
+            (proposals / 2, self._read_somewhere),
+        ]
+
+        def repeat(rate: float, action: Callable[[], None]) -> None:
+            if self.now_us < end:
+                action()
+                self.at(1 + int(self.rng.expovariate(rate) * 1_000_000), lambda: repeat(rate, action))
+
+        for rate, action in actions:
+            if rate > 0:
+                self.at(
+                    int(self.rng.expovariate(rate) * 1_000_000), lambda rate=rate, action=action: repeat(rate, action)
+                )
+        self.run(duration_us)
+        self.history.check_logs([node.engine for node in self.nodes.values() if node.running])
+
+    def settle(self, bound_us: int = 5_000 * MS) -> None:
+        """End all faults; the group must then commit a new entry, on every member, within `bound_us`."""
+        self.faults = Faults()
+        self._cut.clear()
+        for node in self.nodes.values():
+            node.disk.fail_syncs = False
+            if node.wiped:
+                continue
+            if not node.running:
+                node.start()
+            elif node.paused_since is not None:
+                node.wake()
+        last = b"last:"
+
+        def has_it(node: Node) -> bool:
+            return key_of(last) in node.keys
+
+        def group() -> list[Node]:
+            """Who is a member, by the newest configuration of whoever leads, and has a disk."""
+            leaders = [node for node in self.nodes.values() if node.leading_epoch]
+            if not leaders:
+                return []
+            newest = max(leaders, key=lambda node: node.leading_epoch)
+            return [self.nodes[name] for name in newest.engine.members if not self.nodes[name].wiped]
+
+        def done() -> bool:
+            members = group()
+            return bool(members) and all(has_it(node) for node in members)
+
+        def ask() -> None:
+            for node in self.nodes.values():
+                if node.running and node.leading_epoch and not has_it(node):
+                    node.propose(last)
+            self.at(100 * MS, ask)
+
+        self.at(100 * MS, ask)
+        if not self.run(bound_us, done):
+            states = {
+                name: (type(node.engine.role).__name__, node.engine.term, str(node.engine.membership))
+                for name, node in self.nodes.items()
+            }
+            raise Broken(f"no progress within {bound_us // MS} ms without faults: {states}")
+        self.history.check_logs([node.engine for node in self.nodes.values() if node.running])
+
+    def propose_somewhere(self) -> None:
+        self._serial += 1
+        data = b"%d:" % self._serial + b"x" * self.rng.choice((0, 0, 10, 300))
+        for node in self.awake():
+            if isinstance(node.engine.role, Leader):
+                node.propose(data)
+
+    def _read_somewhere(self) -> None:
+        """Whoever takes itself for the leader is asked, deposed ones too: that is the point."""
+        node = self.rng.choice(list(self.nodes.values()))
+        if not node.running or node.paused_since is not None or not isinstance(node.engine.role, Leader):
+            return
+        self.read_at(node)
+
+    def read_at(self, node: Node) -> None:
+        """A linearizable read, checked when it is served."""
+        committed = len(self.history.committed)
+
+        def served(ok: bool) -> None:
+            if ok:
+                self.mark("read served")
+                self.history.read(node.engine, committed)
+
+        node.read(served)
+
+    def _transfer_one(self) -> None:
+        for node in self.awake():
+            if isinstance(node.engine.role, Leader):
+                try:
+                    node.engine.transfer(self.rng.choice(list(self.nodes)))
+                except Refused:  # Of a learner, or of one that was removed.
+                    self.mark("transfer refused")
+                    continue
+                self.mark("transfer asked for")
+                node.pump()
+
+    def _fail_syncs_of_one(self) -> None:
+        self.rng.choice(list(self.nodes.values())).disk.fail_syncs = True  # Until the process has ended by it.
+
+    def _jump_one(self) -> None:
+        self.rng.choice(list(self.nodes.values())).clock_ahead_us += self.rng.randint(1, 5_000 * MS)
+        self.mark("clock jumped")
+
+    def awake(self) -> list[Node]:
+        return [node for node in self.nodes.values() if node.running and node.paused_since is None]
+
+    def _crash_one(self) -> None:
+        node = self.rng.choice(list(self.nodes.values()))
+        leaders = [one for one in self.awake() if isinstance(one.engine.role, Leader)]
+        if leaders and self.rng.random() < 0.3:
+            node = self.rng.choice(leaders)
+        if node.running:
+            power = self.rng.random() < 0.7
+            self.mark("power cut" if power else "process killed")
+            node.crash(power=power)
+            self.restart_later(node)
+
+    def _pause_one(self) -> None:
+        if awake := self.awake():
+            node = self.rng.choice(awake)
+            node.pause()
+            self.mark("process stopped")
+            life = node.life
+            self.at(self.rng.randint(1, 600 * MS), lambda: self._wake(node, life))
+
+    def _wake(self, node: Node, life: int) -> None:
+        if node.running and node.life == life and node.paused_since is not None:
+            node.wake()
+
+    def _cut_some(self) -> None:
+        names = list(self.nodes)
+        if len(names) > 2 and self.rng.random() < 0.5:
+            self._cut_single_links(names)
+            return
+        side = set(self.rng.sample(names, self.rng.randint(0, len(names) - 1)))
+        one_way = self.rng.random() < 0.3
+        links = {(a, b) for a in names for b in names if a in side and b not in side}
+        self._cut |= links if one_way else links | {(b, a) for a, b in links}
+        self.mark("links cut one way" if one_way else "links cut")
+        self.at(self.rng.randint(1, 500 * MS), self._cut.clear)
+
+    def _cut_single_links(self, names: list[MemberId]) -> None:
+        """Some members then reach others only through a third, which no message of Raft does."""
+        pairs = [(a, b) for a in names for b in names if a < b]
+        one_way = self.rng.random() < 0.3
+        for one, other in self.rng.sample(pairs, self.rng.randint(1, len(pairs))):
+            self._cut |= {(one, other)} if one_way else {(one, other), (other, one)}
+        self.mark("single links cut one way" if one_way else "single links cut")
+        self.at(self.rng.randint(1, 1_000 * MS), self._cut.clear)
+
+    def cut_between(self, some: set[MemberId], others: set[MemberId]) -> None:
+        """Both ways, until `heal`."""
+        self._cut |= {(a, b) for a in some for b in others} | {(b, a) for a in some for b in others}
+
+    def cut_one_way(self, some: set[MemberId], others: set[MemberId]) -> None:
+        """What `some` say is not heard by `others`, until `heal`."""
+        self._cut |= {(a, b) for a in some for b in others}
+
+    def mend_between(self, one: MemberId, other: MemberId) -> None:
+        self._cut -= {(one, other), (other, one)}
+
+    def heal(self) -> None:
+        self._cut.clear()
+
+    def cut_off(self, node: Node) -> None:
+        """From some of the others, for a while."""
+        names = [name for name in node.engine.members if name != node.member]
+        some = set(self.rng.sample(names, self.rng.randint(0, len(names))))
+        self.cut_between({node.member}, some)
+        self.at(self.rng.randint(1, 500 * MS), self.heal)
+
+    def _break_one(self) -> None:
+        awake = self.awake()
+        if len(awake) >= 2:
+            one, other = self.rng.sample(awake, 2)
+            one.lost(other.member)
+            other.lost(one.member)
+            self.mark("connection broken")
+            self.connected(one, other)

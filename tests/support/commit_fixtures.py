@@ -1,0 +1,129 @@
+"""Plans, whole jobs and disks for the tests of commit/, on directories and (with tests/support/stores/jobs.py) on
+stores."""
+
+import contextlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
+from jobrunner.commit.directory.disk import Disk, PosixDisk
+from jobrunner.commit.directory.paths import BAD_RECORDS
+from jobrunner.errors import StorageFailed
+from jobrunner.ids import Token, job_id_from_number
+from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.spec.formats import Text
+from jobrunner.spec.plan_values import CommitKind, CommitPlan, IfExists, InputFile, OutputPlan
+
+AnyCommit = DirectoryCommitter | ObjectStoreCommitter
+
+
+def make_plan(
+    number: int, url: str, if_exists: IfExists = "error", commit: CommitKind = "directory", **capabilities: bool
+) -> CommitPlan:
+    """The plan of a job with one input file. `capabilities` are those of OutputPlan: `can_swap` and others."""
+    output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
+    return CommitPlan(job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], 3, 500)
+
+
+def no_sleep(seconds: float) -> None:
+    pass
+
+
+def make_commit(
+    output: Path | str,
+    number: int = 1,
+    *,
+    if_exists: IfExists = "error",
+    disk: Disk | None = None,
+    sleep: Callable[[float], None] = no_sleep,
+) -> DirectoryCommitter:
+    return DirectoryCommitter(make_plan(number, str(output), if_exists), disk=disk, sleep=sleep)
+
+
+def run_attempt(
+    commit: AnyCommit, partition: int, *, attempt: int = 0, token: int = 0, text: str = "", bad: str = ""
+) -> Winner:
+    """One attempt from its start to seal; its text names job, partition, attempt and token unless given. `bad`: what it
+    writes beside the output's parts."""
+    token = token or 100 + partition
+    data = (text or text_of(commit, partition, attempt, token)).encode()
+    with commit.open_attempt(partition, attempt, token) as output:
+        writer = output.create(f"part-{partition:05d}.txt")
+        writer.write(data, records=data.count(b"\n"))
+        if bad:
+            output.create(f"{BAD_RECORDS}/part-{partition:05d}.jsonl", BAD_RECORDS).write(bad.encode(), records=1)
+        return Winner(partition, attempt, Token(token), output.seal())
+
+
+def text_of(commit: AnyCommit, partition: int, attempt: int, token: int) -> str:
+    return f"{commit.paths.job}\t{partition}-{attempt}-{token}\n"
+
+
+def prepare(commit: AnyCommit, parts: int = 2) -> Winners:
+    """Set-up and every attempt of a job, up to CommitJob."""
+    commit.set_up()
+    return Winners([run_attempt(commit, partition) for partition in range(parts)], {"lines": 7})
+
+
+def run_job(commit: AnyCommit, parts: int = 2) -> None:
+    """A whole job without accidents."""
+    commit.publish(prepare(commit, parts))
+    commit.clean_up()
+
+
+def run_job_struck(commit: AnyCommit) -> None:
+    """A whole job of two parts in which an armed failpoint may end any step once; each is then done by another."""
+    with contextlib.suppress(StorageFailed):
+        commit.set_up()
+    commit.set_up()
+    winners = []
+    for partition in range(2):
+        with contextlib.suppress(StorageFailed):
+            winners.append(run_attempt(commit, partition, bad="{}\n"))
+        if len(winners) == partition:
+            winners.append(run_attempt(commit, partition, attempt=1, token=200 + partition, bad="{}\n"))
+    for step in (lambda: commit.publish(Winners(winners, {"lines": 7})), commit.clean_up):
+        with contextlib.suppress(StorageFailed):
+            step()
+        step()
+
+
+def contents(directory: Path | str) -> dict[str, str]:
+    """Names and texts of an output."""
+    return {name: (Path(directory) / name).read_text() for name in sorted(os.listdir(directory))}
+
+
+def beside(output: Path) -> list[str]:
+    """What is in the parent but for the output."""
+    return sorted(name for name in os.listdir(output.parent) if name != output.name)
+
+
+class FaultyDisk(PosixDisk):
+    """The real disk, but for the calls that `fault` answers with an error."""
+
+    def __init__(self, fault: Callable[[str, str], OSError | None]) -> None:
+        self.fault = fault
+        self.calls: list[str] = []
+
+    def _pass(self, name: str, path: str) -> None:
+        self.calls.append(name)
+        error = self.fault(name, path)
+        if error is not None:
+            raise error
+
+    def mkdir(self, path: str) -> None:
+        self._pass("mkdir", path)
+        super().mkdir(path)
+
+    def rename(self, source: str, target: str) -> None:
+        self._pass("rename", target)
+        super().rename(source, target)
+
+    def write_new(self, path: str, data: bytes) -> None:
+        self._pass("write_new", path)
+        super().write_new(path, data)
+
+    def sync_directory(self, path: str) -> None:
+        self._pass("sync_directory", path)
+        super().sync_directory(path)

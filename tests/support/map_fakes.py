@@ -1,0 +1,24 @@
+"""A map function over a file, without a worker around it."""
+
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from jobrunner.formats.bad_records import BadRecords
+from jobrunner.functions.user_function import ready_function
+from jobrunner.runtime.inputs import Split
+from jobrunner.runtime.map_task import MapRunner
+from jobrunner.spec.formats import Text
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+
+
+def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
+    """A split of two pieces of one file, and the function over it."""
+    size = path.stat().st_size
+    file = InputFile(url=path.as_uri(), bytes=size, mtime_ns=path.stat().st_mtime_ns, etag="")
+    words = InputPlan(Text(), "replace", 1 << 20)
+    plan: Any = SimpleNamespace(inputs=[file], input_of=lambda _: words)
+    task = task or SimpleNamespace(clock=time.monotonic, progress=lambda: None, split=None, counted=dict)
+    pieces = [Piece(0, 0, size // 2), Piece(0, size // 2, size - size // 2)]
+    return MapRunner(Split(plan, pieces, task, BadRecords(words)), ready_function(function), task)

@@ -1,0 +1,218 @@
+"""Conditions that must hold for every MasterState. Tests and the simulator check them after every entry."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from jobrunner.external_locks.table import GuardState
+from jobrunner.ids import StageName
+from jobrunner.locks.table import SealedOutput
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAttempt, Stage, TaskState
+from jobrunner.protocol.client import OutputTotals, SubmitJob
+from jobrunner.protocol.locks import OUTPUT_PREFIX
+from jobrunner.protocol.values import CHARGED, TaskKind
+from tests.support.lock_invariants import broken_locks
+
+_PUBLISH = StageName(TaskKind.PUBLISH.value)
+
+
+def check_state(state: MasterState) -> None:
+    """Raises AssertionError with all conditions that do not hold."""
+    broken = list(_broken(state))
+    assert not broken, "; ".join(broken)
+
+
+def _broken(state: MasterState) -> Iterator[str]:
+    yield from _sessions(state)
+    yield from broken_locks(state.service)
+    yield from _output_locks(state)
+    for id, notices in state.outbox.pending.items():
+        if id not in state.jobs or not notices:
+            yield f"{id}: notices of a job that is forgotten, or none"
+        if any(one.event not in state.outbox.wanted.get(one.sink, ()) for one in notices):
+            yield f"{id}: notices that no sink wants"
+    for id, lock in state.guards.locks.items():
+        owner = state.active.get(id)
+        if lock.is_over != (owner is None) or (owner and owner.lacks_lock != (lock.state != GuardState.HELD)):
+            yield f"{id}: its lock at a guard is {lock}"
+        if owner and lock.state == GuardState.WAITING and owner.commit_stages[_PUBLISH].running:
+            yield f"{id}: is published without its lock"
+    for id, job in state.jobs.items():
+        if (id in state.active) == job.cleaned_up:
+            yield f"{id}: active and cleaned up disagree"
+        listed = (id in state.queued, id in state.begun)
+        if listed != (job.phase == JobPhase.QUEUED, job.phase != JobPhase.QUEUED and not job.cleaned_up):
+            yield f"{id}: {job.phase} but listed as queued, begun: {listed}"
+        holder = state.locks.paths.get(job.submit.output)
+        if (holder == id) == job.cleaned_up:
+            yield f"{id}: {job.phase} but its output path is held by {holder}"
+        if job.ended != (job.finished_ms is not None):
+            yield f"{id}: {job.phase} but finished_ms is {job.finished_ms}"
+        for stage in job.all_stages():
+            yield from (f"{id}/{stage.spec.name}: {text}" for text in _stage(job, stage))
+        yield from _job(state, job)
+
+
+def _sessions(state: MasterState) -> Iterator[str]:
+    if set(state.attempts) != set(state.sessions.live):
+        yield "attempts are kept for other sessions than the live ones"
+    listed = {token: running for attempts in state.attempts.values() for token, running in attempts.items()}
+    in_tables = {
+        running.token: running
+        for job in state.jobs.values()
+        for stage in job.all_stages()
+        for running in stage.attempts()
+    }
+    if listed != in_tables:
+        yield f"running attempts disagree: by session {sorted(listed)}, by task {sorted(in_tables)}"
+    yield from _slots(state)
+    if any(token > state.locks.last_token for token in listed):
+        yield "a token above the counter"
+    for directory in state.sessions.draining:
+        if directory not in state.sessions.by_directory and directory not in state.sessions.lost:
+            yield f"directory {directory} drains and is not known"
+    for directory, id in state.sessions.by_directory.items():
+        session = state.sessions.live.get(id)
+        if session is None or session.directory != directory:
+            yield f"directory {directory} points to session {id}"
+
+
+def _slots(state: MasterState) -> Iterator[str]:
+    """Each attempt has its slots, or waits for them, or follows another attempt."""
+    submits: list[SubmitJob] = []  # Of the job of each slot that is in use.
+    for id, attempts in state.attempts.items():
+        waiting: Mapping[int, SubmitJob] = state.assigned.waiting.get(id, {})
+        free = state.sessions.live[id].slots
+        for one in attempts.values():
+            if one.kind not in COMMIT_KINDS and one.token not in waiting and not state.assigned.follows(one):
+                free -= one.size.slots
+                submits += [state.jobs[one.attempt.job].submit] * one.size.slots
+        if free < 0 or (waiting and attempts[next(iter(waiting))].size.slots <= free):
+            yield f"session {id} has {free} free slots, and {list(waiting)} wait"
+    counts = state.assigned.slots
+    for what, listed, found in (
+        ("queues", counts.queues, Counter(submit.queue for submit in submits)),
+        ("users", counts.users, Counter((submit.queue, submit.user) for submit in submits)),
+        ("jobs", counts.jobs, Counter(submit.job for submit in submits)),
+    ):
+        if listed != found:
+            yield f"slots of {what} are {found}, but counted as {listed}"
+    in_line = {id for line in state.lines.values() for id in line}
+    if in_line != set(state.queued):
+        yield f"jobs that wait for their set-up are {list(state.queued)}, but in line are {sorted(in_line)}"
+
+
+def _output_locks(state: MasterState) -> Iterator[str]:
+    reserved = {name: lock.job for name, lock in state.service.names.locks.items() if lock.job is not None}
+    paths = {OUTPUT_PREFIX + url: job for url, job in state.locks.paths.items()}
+    if reserved != paths:
+        yield f"output locks of jobs are {reserved}, output paths {paths}"
+    tokens = [place.token for lock in state.service.names.locks.values() for place in lock.holders.values()]
+    if any(token > state.locks.last_token for token in tokens):
+        yield "a lock's token above the counter"
+
+
+def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
+    states = [TaskState(value) for value in stage.state]
+    if stage.done != states.count(TaskState.DONE):
+        yield f"done counter {stage.done}, in truth {states.count(TaskState.DONE)}"
+    running = {partition for partition, value in enumerate(states) if value == TaskState.RUNNING}
+    if running != set(stage.running):
+        yield f"running {sorted(running)}, attempts {sorted(stage.running)}"
+    if stage.started != sum(stage.ends.values()) + len(stage.attempts()):
+        yield f"{stage.started} started, {sum(stage.ends.values())} ended, {len(stage.attempts())} running"
+    for partition, second in stage.extra.items():
+        first = stage.running.get(partition)
+        if first is None or first.session == second.session or first.token >= second.token:
+            yield f"task {partition} has a second attempt {second}, and the first is {first}"
+    missing = {p for p, value in enumerate(states) if value == TaskState.OPEN} - set(stage.reopened)
+    if missing:
+        yield f"open tasks that nobody will take: {sorted(missing)}"
+    recorded = [p for p in range(len(states)) if stage.done_token[p]]
+    if stage.recorded != (len(recorded) if not stage.spec.final else 0):
+        yield f"{stage.recorded} recorded outputs, in truth {len(recorded)}"
+    if stage.digest_sum != sum(stage.digest) & DIGEST_MASK:
+        yield "the sum of digests is wrong"
+    owners = Counter(
+        owner for owner, value in zip(stage.owner, states, strict=True) if owner and value == TaskState.DONE
+    )
+    if stage.outputs != owners:
+        yield f"outputs by worker are {dict(owners)}, but counted as {stage.outputs}"
+    charged = sum(stage.ends.get(cause, 0) for cause in CHARGED)
+    if sum(stage.faults.values()) > charged:
+        yield f"{sum(stage.faults.values())} faults charged, {charged} were"
+
+
+def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
+    id = job.submit.job
+    files = [file for stage in job.final_stages() for one in state.locks.winners.get((id, stage.spec.name), {}).values()
+             for file in one.files]  # fmt: skip
+    written = OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files))
+    if job.written != written:
+        yield f"{id}: the sealed partitions hold {written}, but are counted as {job.written}"
+    for stage in job.final_stages():
+        winners: Mapping[int, SealedOutput] = state.locks.winners.get((id, stage.spec.name), {})
+        done = {partition for partition, value in enumerate(stage.state) if value == TaskState.DONE}
+        if set(winners) != done:
+            yield f"{id}/{stage.spec.name}: sealed {sorted(winners)}, done {sorted(done)}"
+        for partition, claim in winners.items():
+            if not stage.was_assigned(partition, claim.attempt, claim.token):
+                yield f"{id}/{stage.spec.name}/{partition}: the winner was never assigned"
+    if job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING, JobPhase.COMMITTED) and not job.all_sealed():
+        yield f"{id}: {job.phase} without all partitions"
+    if job.ended and any(stage.running for stage in job.stages.values()):
+        yield f"{id}: {job.phase} with running attempts"
+    for stage in job.stages.values():
+        for running in stage.attempts():
+            yield from _order(state, job, stage, running)
+    yield from _waits(state, job)
+    yield from _exclusions(state, job)
+
+
+def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
+    id, exclusions = job.submit.job, job.exclusions
+    sources = {source.id for reader in exclusions.cut_off.values() for source in reader.sources}
+    if not sources.issuperset(exclusions.unreachable):
+        yield f"{id}: workers {exclusions.unreachable} are unreachable, but no reader says so"
+    if not job.cleaned_up and (
+        lost := {*exclusions.denied, *exclusions.cut_off, *sources} - state.sessions.live.keys()
+    ):
+        yield f"{id}: lost workers {sorted(lost)} are excluded"
+    for name, losses in job.losses.items():
+        stage = job.stage(name)
+        if stage is None or any(stage.state_of(partition) == TaskState.DONE for partition in losses):
+            yield f"{id}/{name}: losses are counted against finished tasks"
+
+
+def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:
+    """Check that an attempt has something to read, or follows the attempt that makes it."""
+    before = state.assigned.by_token.get(running.after)
+    source = job.source(stage, running.attempt.partition)
+    if before is not None:
+        if before.session != running.session or running not in state.assigned.followers(before):
+            yield f"{running.attempt} follows {before.attempt}, which is elsewhere"
+    elif job.phase == JobPhase.QUEUED or (source is not None and not source.recorded):
+        yield f"{running.attempt} runs too early, and follows no other attempt"
+
+
+def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
+    """Check that every job that has not ended has a running attempt, a task to assign, or a commit to decide."""
+    if job.cleaned_up or (job.phase == JobPhase.RUNNING and job.all_sealed()):
+        return
+    if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
+        yield f"{job.submit.job}: {job.phase} and nothing runs or can be assigned"
+    for stage in job.stages.values():
+        maps = job.stages.get(stage.spec.reads)
+        if job.phase != JobPhase.RUNNING or maps is None or stage.complete:
+            continue
+        if not maps.complete and not (maps.open_count or maps.running):
+            yield f"{job.submit.job}/{stage.spec.name}: waits for maps that nobody runs"
+        gone = [
+            partition
+            for partition in job.needed_outputs(maps.spec.name, range(len(maps.state)))
+            if maps.state_of(partition) == TaskState.DONE and maps.owner[partition] not in state.sessions.live
+        ]
+        if gone:
+            yield f"{job.submit.job}/{stage.spec.name}: needs outputs {gone} of {maps.spec.name}, which are gone"

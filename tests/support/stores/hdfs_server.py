@@ -1,0 +1,236 @@
+"""HDFS as its two clients see it: WebHDFS over HTTP, and pyarrow's file system, both on a tree in memory.
+
+Fakes of documented behaviour, not the real thing: a NameNode needs Java and takes long to start.
+"""
+
+import io
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+from urllib.parse import parse_qs, unquote, urlsplit
+
+import pyarrow as pa
+from pyarrow.fs import FileInfo, FileSelector, FileSystemHandler, FileType, PyFileSystem
+
+from jobrunner.storage.hdfs import FsspecTree
+from tests.support.stores.trees import FakeTree, MovesInside
+
+_PREFIX = "/webhdfs/v1"
+BLOCK_BYTES = 1_024  # The blocks of a file lie on the hosts d1, d0, d1 ...
+
+
+class Handler(BaseHTTPRequestHandler):
+    """`knows_options`: a NameNode; an HttpFS gateway ignores `renameoptions` and renames as libhdfs does."""
+
+    tree: FakeTree
+    lock: threading.Lock
+    knows_options: bool
+    protocol_version = "HTTP/1.1"
+    wbufsize = 1 << 16  # One packet an answer: two cost 40 ms each.
+
+    def log_message(self, format: str, *args: Any) -> None:
+        pass
+
+    def do_GET(self) -> None:
+        self._answer()
+
+    do_PUT = do_POST = do_DELETE = do_GET
+
+    def _answer(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        url = urlsplit(self.path)
+        query = {name: values[0] for name, values in parse_qs(url.query).items()}
+        path = unquote(url.path).removeprefix(_PREFIX).rstrip("/")
+        with self.lock:
+            status, headers, data = self._do(query, path, body)
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.send_header("Content-Length", str(len(data)))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def _do(self, query: dict[str, str], path: str, body: bytes) -> tuple[int, dict[str, str], bytes]:
+        op = query["op"]
+        if op in ("OPEN", "CREATE", "APPEND") and "datanode" not in query:
+            if op == "OPEN" and path not in self.tree.entries:
+                return _failed("FileNotFoundException", path)
+            host = self.headers["Host"]
+            return 307, {"Location": f"http://{host}{self.path}&datanode=1"}, b""
+        action = getattr(self, f"_{op.lower()}")
+        try:
+            return action(query, path, body)  # type: ignore[no-any-return]
+        except FileNotFoundError:
+            return _failed("FileNotFoundException", path)
+        except OSError as error:
+            return _failed("IOException", str(error))
+
+    def _getfilestatus(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        return _json({"FileStatus": self._status(path, "")})
+
+    def _liststatus(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        found = [self._status(f"{path}/{name}", name) for name in self.tree.names(path)]
+        return _json({"FileStatuses": {"FileStatus": found}})
+
+    def _get_block_locations(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        size = len(self.tree.read(path))
+        blocks = [
+            {
+                "startOffset": start,
+                "block": {"numBytes": min(BLOCK_BYTES, size - start)},
+                "locations": [{"hostName": f"d{number % 2}.example.org", "ipAddr": f"10.0.0.{number % 2}"}],
+            }
+            for number, start in enumerate(range(0, size, BLOCK_BYTES), 1)
+        ]
+        return _json({"LocatedBlocks": {"locatedBlocks": blocks}})
+
+    def _mkdirs(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        self.tree.make(path)
+        return _json({"boolean": True})
+
+    def _create(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        with self.tree.write(path) as file:
+            file.write(body)
+        return 201, {}, b""
+
+    def _append(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        held = self.tree.read(path)
+        with self.tree.write(path) as file:
+            file.write(held + body)
+        return 200, {}, b""
+
+    def _open(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        start = int(query.get("offset", "0"))
+        data = self.tree.read(path)
+        return 200, {}, data[start : start + int(query.get("length", len(data)))]
+
+    def _rename(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        target = query["destination"]
+        is_strict = self.knows_options and query.get("renameoptions") == "NONE"
+        if is_strict and target in self.tree.entries:
+            return _failed("FileAlreadyExistsException", target)
+        try:
+            self.tree.rename(path, target)
+        except OSError as error:
+            return _failed("IOException", str(error)) if is_strict else _json({"boolean": False})
+        return _json({"boolean": True})
+
+    def _delete(self, query: dict[str, str], path: str, body: bytes) -> Any:
+        if query.get("recursive") != "true" and self.tree.entries.get(path, b"") is None and self.tree.names(path):
+            return _failed("PathIsNotEmptyDirectoryException", path)
+        self.tree.delete(path)
+        return _json({"boolean": True})
+
+    def _status(self, path: str, suffix: str) -> dict[str, Any]:
+        entry = self.tree.info(path)
+        if entry is None:
+            raise FileNotFoundError(path)
+        kind = "DIRECTORY" if entry.is_directory else "FILE"
+        return {"type": kind, "length": entry.bytes, "pathSuffix": suffix, "modificationTime": 1_700_000_000_000}
+
+
+def _json(value: object) -> tuple[int, dict[str, str], bytes]:
+    return 200, {"Content-Type": "application/json"}, json.dumps(value).encode()
+
+
+def _failed(name: str, message: str) -> tuple[int, dict[str, str], bytes]:
+    status = 404 if name == "FileNotFoundException" else 403
+    about = {"exception": name, "javaClassName": name, "message": message}
+    return status, {"Content-Type": "application/json"}, json.dumps({"RemoteException": about}).encode()
+
+
+@contextmanager
+def webhdfs(*, knows_options: bool = True) -> Iterator[tuple[str, FakeTree]]:
+    """A server's URL (`webhdfs://host:port`), and what it holds."""
+    tree = FakeTree(moves_inside=True)
+    handler = type("OneServer", (Handler,), {"tree": tree, "lock": threading.Lock(), "knows_options": knows_options})
+    server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
+    server.daemon_threads = True
+    thread = threading.Thread(target=server.serve_forever, daemon=True)
+    thread.start()
+    try:
+        yield f"webhdfs://127.0.0.1:{server.server_port}", tree
+    finally:
+        server.shutdown()
+        server.server_close()
+        thread.join()
+
+
+class _Pipe(io.BytesIO):
+    def __init__(self, tree: FakeTree, path: str) -> None:
+        super().__init__()
+        self._file = tree.write(path)
+
+    def close(self) -> None:
+        if not self.closed:
+            self._file.write(self.getvalue())
+            self._file.close()
+        super().close()
+
+
+class ArrowHandler(FileSystemHandler):  # type: ignore[misc]
+    """What pyarrow.fs.HadoopFileSystem does with libhdfs, on a tree."""
+
+    def __init__(self, tree: FakeTree) -> None:
+        self.tree = tree
+
+    def get_type_name(self) -> str:
+        return "hdfs"
+
+    def normalize_path(self, path: str) -> str:
+        return path
+
+    def get_file_info(self, paths: list[str]) -> list[FileInfo]:
+        return [self._info(path) for path in paths]
+
+    def _info(self, path: str) -> FileInfo:
+        entry = self.tree.info(path)
+        if entry is None:
+            return FileInfo(path, FileType.NotFound)
+        kind = FileType.Directory if entry.is_directory else FileType.File
+        return FileInfo(path, kind, **({} if entry.is_directory else {"size": entry.bytes}))
+
+    def get_file_info_selector(self, selector: FileSelector) -> list[FileInfo]:
+        return [self._info(f"{selector.base_dir}/{name}") for name in self.tree.names(selector.base_dir)]
+
+    def create_dir(self, path: str, recursive: bool) -> None:
+        self.tree.make(path)
+
+    def delete_dir(self, path: str) -> None:
+        self.tree.delete(path)
+
+    def delete_dir_contents(self, path: str, missing_dir_ok: bool) -> None:
+        raise NotImplementedError
+
+    def delete_root_dir_contents(self) -> None:
+        raise NotImplementedError
+
+    def delete_file(self, path: str) -> None:
+        self.tree.delete(path)
+
+    def move(self, source: str, target: str) -> None:
+        self.tree.rename(source, target)
+
+    def copy_file(self, source: str, target: str) -> None:
+        raise NotImplementedError
+
+    def open_input_stream(self, path: str) -> Any:
+        return pa.PythonFile(io.BytesIO(self.tree.read(path)), mode="r")
+
+    open_input_file = open_input_stream
+
+    def open_output_stream(self, path: str, metadata: Any) -> Any:
+        return pa.PythonFile(_Pipe(self.tree, path), mode="w")
+
+    def open_append_stream(self, path: str, metadata: Any) -> Any:
+        raise NotImplementedError
+
+
+def arrow_tree() -> FsspecTree:
+    """fsspec's wrapper of pyarrow, as for hdfs:// URLs."""
+    from fsspec.implementations.arrow import ArrowFSWrapper
+
+    return FsspecTree(ArrowFSWrapper(PyFileSystem(ArrowHandler(MovesInside()))), "hdfs")

@@ -1,0 +1,46 @@
+"""Commits to stores, and what their readers see; whole jobs are run by tests/support/commit_fixtures.py."""
+
+from jobrunner.commit.committer import ObjectStoreCommitter
+from jobrunner.commit.manifest import decode_manifest
+from jobrunner.ids import JobId
+from jobrunner.spec.plan_values import CommitKind, IfExists
+from jobrunner.storage.object_store import ObjectStore
+from tests.support.commit_fixtures import make_plan, no_sleep, text_of
+
+OUTPUT = "test/results/out"
+
+
+def make_commit(
+    store: ObjectStore,
+    number: int = 1,
+    *,
+    if_exists: IfExists = "replace",
+    path: str = OUTPUT,
+    commit: CommitKind | None = None,
+    conditions: bool = True,
+    can_withdraw: bool = True,
+) -> ObjectStoreCommitter:
+    capabilities = {"can_create": conditions, "can_swap": conditions, "can_withdraw": can_withdraw}
+    plan = make_plan(number, f"s3://{path}", if_exists, commit or store.kind, **capabilities)
+    return ObjectStoreCommitter(plan, store=store, sleep=no_sleep)
+
+
+def seen_by_readers(store: ObjectStore, path: str = OUTPUT) -> tuple[JobId, dict[str, bytes]] | None:
+    """What a reader finds that trusts only the manifest: the job and its parts, each with the size that is listed."""
+    try:
+        manifest = decode_manifest(store.read(f"{path}/_SUCCESS")[0], where=path)
+    except FileNotFoundError:
+        return None
+    found = {part.name: store.read(f"{path}/{part.path or part.name}")[0] for part in manifest.files}
+    assert all(len(found[part.name]) == part.bytes for part in manifest.files), "a part is not what was committed"
+    return manifest.job, {part.name: found[part.name] for part in manifest.parts}
+
+
+def expected(commit: ObjectStoreCommitter, parts: int = 2, *, attempt: int = 0) -> tuple[JobId, dict[str, bytes]]:
+    texts = (text_of(commit, n, attempt, 100 + n).encode() for n in range(parts))
+    return commit.paths.job, {f"part-{n:05d}.txt": text for n, text in enumerate(texts)}
+
+
+def files(store: ObjectStore, path: str = OUTPUT) -> list[str]:
+    """All that is below an output."""
+    return [name.removeprefix(f"{path}/") for name in store.list_files(path)]

@@ -1,0 +1,68 @@
+"""Files that travel with a job: what is taken, under which name, and what is refused."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from jobrunner import Job, task
+from jobrunner.api.shipping.pickling import pack_job
+from jobrunner.api.shipping.side_files import read_side_files
+from jobrunner.errors import SpecError
+from jobrunner.testing import run_inline
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    Path("data/a.txt").write_text("a")
+    Path("data/a#b.txt").write_text("ab")
+
+
+def names(*files: str) -> list[str]:
+    return [file.name for file in read_side_files(Job(map=str.split, files=files), bytes_max=1000)]
+
+
+def test_a_file_has_its_own_name_or_a_given_one() -> None:
+    """As Hadoop's -files; a file whose name has a # in it is itself."""
+    assert names("data/a.txt", "data/a.txt#b/c", "data/a#b.txt") == ["a.txt", "b/c", "a#b.txt"]
+    assert names("data") == ["data/a#b.txt", "data/a.txt"]
+
+
+@pytest.mark.parametrize(
+    ("files", "line"),
+    [
+        (["none.txt"], "files: found 'none.txt', but there is no such file"),
+        (["s3://bucket/a"], "allowed: files of this machine; a function can open a URL by itself"),
+        (["data/a.txt", "./data/a.txt"], "files: found two named 'a.txt'"),
+        (["data/a.txt#../x"], "allowed: a relative path without .."),
+        (["large"], r"found .*large of 9 MiB, allowed: 1000 bytes .* \(fsspec\.open\)"),
+    ],
+)
+def test_a_wrong_file_is_refused_by_name(files: list[str], line: str) -> None:
+    """Before anything starts."""
+    Path("large").write_bytes(bytes(9 << 20))
+    with pytest.raises(SpecError, match=line):
+        names(*files)
+
+
+def test_a_job_that_brings_too_much_names_the_largest() -> None:
+    """The masters replicate it: the limit is theirs."""
+    Path("noise").write_bytes(os.urandom(5000))
+    with pytest.raises(SpecError, match=r"brings \d+ bytes along, most of it in noise of 0.0 MiB"):
+        pack_job(Job(map=str.split, files=["data", "noise"]), bytes_max=2000)
+    with pytest.raises(SpecError, match="files: found 'data', allowed: a list of paths"):
+        Job(map=str.split, files="data")
+
+
+def test_functions_find_files_inline_too(tmp_path: Path) -> None:
+    """Tests of a job must not need a cluster."""
+
+    def read(line: str) -> list[tuple[str, str]]:
+        return [(line, Path("a.txt").read_text() + Path(task().file("a.txt")).read_text() + str(Path("data").is_dir()))]
+
+    assert run_inline(Job(map=read, files=["data/a.txt"]), ["x"]) == [("x", "aaTrue")]
+    assert Path.cwd() == tmp_path
+    with pytest.raises(SpecError, match=r"file 'a\.txt' is not one of the job's: none; bring it with --file"):
+        run_inline(Job(map=lambda line: [(task().file("a.txt"), 1)]), ["x"])

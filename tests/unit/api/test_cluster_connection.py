@@ -1,0 +1,154 @@
+"""Blocking calls over a loop in another thread: results, errors, interrupts, and the end."""
+
+import asyncio
+import concurrent.futures
+import signal
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from jobrunner.api.cluster_connection import Calls, ClusterConnection
+from jobrunner.errors import Refused, Unavailable
+from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.spec.settings import LimitsSection
+from tests.support.cli_fakes import FakeMasters
+
+
+@pytest.fixture
+def remote() -> Iterator[ClusterConnection]:
+    async def connect() -> Calls:
+        raise Unavailable("there is no cluster here")
+
+    made = ClusterConnection(connect, LimitsSection())
+    yield made
+    made.close()
+
+
+def test_results_and_errors_come_back_to_whichever_thread_asked(remote: ClusterConnection) -> None:
+    """Several threads of a program share a client: each must get its own answer."""
+    answers: list[int | str] = []
+
+    async def double(number: int) -> int:
+        await asyncio.sleep(0)
+        if number == 3:
+            raise Refused("three")
+        return 2 * number
+
+    def work(number: int) -> None:
+        for _ in range(50):
+            try:
+                answers.append(remote.run(double(number)))
+            except Refused as error:
+                answers.append(str(error))
+
+    threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert sorted(answers, key=str) == sorted([0, 2, 4, "three"] * 50, key=str)
+
+
+def test_an_interrupt_cancels_what_it_waits_for(remote: ClusterConnection) -> None:
+    """After Ctrl-C a lock that is still being waited for would be granted to nobody."""
+    cancelled = threading.Event()
+
+    async def wait_for_ever() -> None:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
+
+    with pytest.raises(KeyboardInterrupt):
+        remote.run(wait_for_ever())
+    assert cancelled.wait(60)
+
+
+def test_an_interrupt_that_comes_just_before_the_wait_is_not_lost(remote: ClusterConnection) -> None:
+    """It does not end the wait then, as one that another thread of the program takes: the call would go on for ever."""
+
+    async def interrupt() -> None:
+        signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+        await asyncio.Event().wait()
+
+    with pytest.raises(KeyboardInterrupt):
+        remote.run(interrupt())
+
+
+def test_an_interrupt_between_the_start_of_a_call_and_the_wait_cancels_it(
+    remote: ClusterConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody would wait for the answer, and the masters would carry out what was asked."""
+    begun, cancelled = threading.Event(), threading.Event()
+
+    class Interrupted:
+        """The lock under which a call is started."""
+
+        def __enter__(self) -> None:
+            pass
+
+        def __exit__(self, *error: object) -> None:
+            assert begun.wait(60)
+            raise KeyboardInterrupt
+
+    async def wait_for_ever() -> None:
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    with monkeypatch.context() as patched:
+        patched.setattr(remote, "_lock", Interrupted())
+        with pytest.raises(KeyboardInterrupt):
+            remote.run(wait_for_ever())
+    assert cancelled.wait(60)
+
+
+def test_who_waits_for_masters_that_are_down_is_told_so(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """`jobrunner jobs` beside a cluster that is down said nothing for a minute."""
+
+    class Slow(FakeMasters):
+        async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
+            while not caplog.messages:
+                await asyncio.sleep(0.001)
+            return await super().call(message, deadline_s=deadline_s, timeout_s=timeout_s)
+
+    async def connect() -> Calls:
+        return Slow()
+
+    monkeypatch.setattr("jobrunner.api.cluster_connection._SILENT_S", 0.01)
+    remote = ClusterConnection(connect, LimitsSection())
+    remote.call(GetCluster(), ClusterInfo)
+    remote.close()
+    assert caplog.messages == ["no master has answered for 0.01 s; giving up after 60 s"]
+
+
+def test_a_call_that_waits_when_the_client_is_closed_ends(remote: ClusterConnection) -> None:
+    """Otherwise a thread of the program would wait for ever, and the program with it."""
+    begun, ends = threading.Event(), list[str]()
+
+    async def wait_for_ever() -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    def work() -> None:
+        try:
+            remote.run(wait_for_ever())
+        except concurrent.futures.CancelledError:
+            ends.append("cancelled")
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    assert begun.wait(60)
+    remote.close()
+    thread.join(60)
+    assert ends == ["cancelled"]
+    with pytest.raises(Unavailable):
+        remote.run(wait_for_ever())

@@ -1,0 +1,104 @@
+"""Inputs with formats and map functions of their own."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+
+from jobrunner import Collect, Csv, Input, Job, SpecError, Sum, TotalOrder, count_words
+from jobrunner.api.prepare import make_request, prepare
+from jobrunner.formats.input_formats import open_records
+from jobrunner.planner.code_bundle import open_code
+from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.testing import run_inline
+
+
+def orders(row: dict[str, Any]) -> Iterator[Any]:
+    yield row["user"], row["amount"]
+
+
+def customers(row: dict[str, Any]) -> Iterator[Any]:
+    yield row["id"], row["name"]
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Path:
+    (tmp_path / "orders").mkdir()
+    for day in range(3):
+        (tmp_path / "orders" / f"{day}.csv").write_text(f"user;amount\nu1;{day}\n")
+    pa.parquet.write_table(pa.table({"id": ["u1"], "name": ["Ada"]}), tmp_path / "customers.parquet")
+    return tmp_path
+
+
+def joined(shop: Path) -> Job:
+    return Job(
+        inputs=[
+            Input(shop / "orders/*.csv", Csv(delimiter=";"), map=orders),
+            Input(shop / "customers.parquet", "parquet"),
+        ],
+        map=customers,
+        reduce=Collect(),
+    )
+
+
+def test_each_input_is_read_by_its_own_format_and_function(shop: Path) -> None:
+    """Two tables are joined on a key, and nearly never come from one program."""
+    job = joined(shop)
+    settings = Settings(input=InputSection(split_bytes=1 << 20))
+    built = prepare(job, make_request(job, output=shop / "out"), settings, slots=lambda: 1)
+    (code,) = open_code(built.blobs[built.plan.code]).load()
+    pairs = []
+    for partition, pieces in enumerate(built.plan.splits):
+        function = code.for_source(built.plan.source_of(partition)).map
+        for piece in pieces:
+            words = built.plan.input_of(piece.file)
+            records = open_records(words, built.plan.inputs, [piece], {})
+            pairs.append([pair for some in records for record in some for pair in function(record)])
+    assert len(built.plan.splits) == 2  # Small files share a split, but not with those of another function.
+    assert pairs == [[("u1", "0")], [("u1", "1")], [("u1", "2")], [("u1", "Ada")]]
+
+
+def test_other_input_takes_their_place_only_if_they_are_read_alike(shop: Path) -> None:
+    """Nobody could say which of two functions is meant."""
+    with pytest.raises(SpecError, match="allowed: none, because the job's own inputs have several formats"):
+        make_request(joined(shop), input="x", output="out")
+    alike = Job(inputs=[Input("a", "csv"), Input(["b", "c"], "csv")], map=orders)
+    assert make_request(alike, output="out").input == (("a",), ("b", "c"))
+    assert make_request(alike, input="x", output="out").input == (("x",),)
+    with pytest.raises(SpecError, match="input: found none"):
+        make_request(Job(map=orders), output="out")
+
+
+def test_all_that_is_missing_is_named_at_once(shop: Path) -> None:
+    """Also where it is of two inputs."""
+    job = Job(inputs=[Input(shop / "a", map=orders), Input([shop / "b", shop / "orders"], "csv", map=orders)])
+    with pytest.raises(SpecError, match=r"/a: No such file or directory; .*/b: No such file or directory"):
+        prepare(job, make_request(job, output=shop / "out"), Settings(), slots=lambda: 1)
+
+
+@pytest.mark.parametrize(
+    ("words", "what"),
+    [
+        ({"inputs": ["a"], "map": orders}, r"inputs: found \['a'\], allowed: a list of Input"),
+        ({"inputs": [Input("a")]}, "map: not given"),
+        ({"inputs": [Input("a", "xml")], "map": orders}, "input_format: found 'xml'"),
+        ({"inputs": [Input("a")], "map": orders, "input_format": "csv"}, r"in each Input\(..., format\)"),
+        ({"inputs": [Input("a", "csv", map=count_words())], "reduce": Sum()}, "WordCounter reads text"),
+        (
+            {"inputs": [Input("a"), Input("b", "csv")], "map": orders, "reduce": Sum(), "partition": TotalOrder()},
+            "found TotalOrder",
+        ),
+    ],
+)
+def test_inputs_that_cannot_be_are_refused(words: dict[str, Any], what: str) -> None:
+    with pytest.raises(SpecError, match=what):
+        Job(**words)
+
+
+def test_inputs_with_functions_of_their_own_run_inline(shop: Path) -> None:
+    """Else nobody could test a join."""
+    found = run_inline(joined(shop), [[{"user": "u1", "amount": 5}], [{"id": "u1", "name": "Ada"}]])
+    assert found == [("u1", [5, "Ada"])]

@@ -1,0 +1,155 @@
+"""What a run does with the files that other jobs have staged for its output."""
+
+import os
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from jobrunner.api.leftovers import tidy_output
+from jobrunner.cluster import run_directory
+from jobrunner.cluster.run_directory import delete_killed_run, hold, killed_runs, mark_kept, record_job
+from jobrunner.commit.directory.disk import PosixDisk
+from jobrunner.commit.directory.staging import move_to_trash
+from jobrunner.commit.recovery import DirectoryOutput, open_location, recover
+from jobrunner.errors import CommitRefused, StorageFailed
+from jobrunner.failpoints import arm
+from jobrunner.host import this_host
+from jobrunner.ids import job_id_from_number
+from jobrunner.spec.settings import Settings
+from tests.support.commit_fixtures import beside, contents, make_commit, prepare, run_job
+
+KILLED, NEXT = job_id_from_number(2), job_id_from_number(3)
+
+
+@pytest.fixture
+def output(tmp_path: Path) -> Path:
+    (tmp_path / "data").mkdir()
+    return tmp_path / "data" / "out"
+
+
+@pytest.fixture
+def run(tmp_path: Path, output: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The directory of a killed run of job KILLED."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    path = tmp_path / "jobrunner-run"
+    path.mkdir()
+    record_job(path, KILLED, str(output), is_unique=True)
+    return path
+
+
+def stop_replacement_at(point: str, output: Path) -> dict[str, str]:
+    """Commit an output, and let job KILLED stop while it replaces that. Return the old output's files."""
+    run_job(make_commit(output, 1))
+    old, commit = contents(output), make_commit(output, 2, if_exists="replace")
+    winners = prepare(commit)
+    arm(f"{point}=error")
+    try:
+        with pytest.raises((StorageFailed, CommitRefused)):
+            commit.publish(winners)
+    finally:
+        arm("")
+    return old
+
+
+def test_undecided_replacement_is_deleted_silently(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
+    old = stop_replacement_at("commit.record.temp", output)
+    (output.parent.parent / "link").symlink_to(output.parent)
+    tidy_output(str(output.parent.parent / "link" / "out"), NEXT, Settings())
+    assert (beside(output), contents(output), caplog.text) == ([], old, "")
+
+
+@pytest.mark.parametrize("doubt", ["alive", "kept", "gone", "chosen id", "other machine"])
+def test_job_that_may_be_alive_is_only_named(
+    run: Path, output: Path, doubt: str, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
+) -> None:
+    prepare(commit := make_commit(output, 2))
+    if doubt == "alive":
+        held = hold(run)
+        request.addfinalizer(lambda: os.close(held))
+    elif doubt == "kept":
+        mark_kept(run)
+    elif doubt == "gone":
+        run.rename(run.with_name("elsewhere"))
+    elif doubt == "chosen id":
+        record_job(run, KILLED, str(output), is_unique=False)
+    else:
+        with pytest.MonkeyPatch.context() as patch:
+            other = msgspec.structs.replace(this_host(), hostname="other", boot_id="other")
+            patch.setattr(run_directory, "this_host", lambda: other)
+            record_job(run, KILLED, str(output), is_unique=True)
+    delete_killed_run(run)
+    tidy_output(str(output), NEXT, Settings())
+    assert os.listdir(commit.paths.attempts)
+    assert commit.paths.staging in caplog.text and f"`jobrunner gc {output} --delete`" in caplog.text
+
+
+def test_run_waits_for_the_last_processes_of_a_killed_run(
+    run: Path, output: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare(make_commit(output, 2))
+    held = hold(run)
+    monkeypatch.setattr(run_directory, "process_alive", lambda _: False)
+    monkeypatch.setattr(run_directory.time, "sleep", lambda _: os.close(held))
+    tidy_output(str(output), NEXT, Settings())
+    assert beside(output) == []
+
+
+def test_run_with_the_same_chosen_id_starts_afresh(run: Path, output: Path) -> None:
+    prepare(make_commit(output, 2))
+    record_job(run, KILLED, str(output), is_unique=False)
+    tidy_output(str(output), KILLED, Settings())
+    assert beside(output) == []
+
+
+def test_job_of_the_cluster_is_not_named(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
+    prepare(make_commit(output, 1))
+    tidy_output(str(output), NEXT, Settings(), lambda: {job_id_from_number(1)})
+    assert beside(output) and not caplog.text
+
+
+@pytest.mark.parametrize("point", ["commit.record.after", "commit.replace.moved", "commit.publish.before"])
+def test_decided_commit_is_kept_for_recover(
+    run: Path, output: Path, point: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    stop_replacement_at(point, output)
+    tidy_output(str(output), NEXT, Settings())
+    assert f"`jobrunner recover {output}`" in caplog.text
+    assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
+
+
+def test_old_output_in_the_trash_of_a_killed_retraction_is_kept(run: Path, output: Path) -> None:
+    old = stop_replacement_at("commit.replace.moved", output)
+    move_to_trash(make_commit(output, 2).paths, PosixDisk())
+    assert delete_killed_run(run)
+    assert [one.is_decided for one in open_location(str(output)).leftovers()] == [True], "gc would delete it"
+    recover(str(output))
+    assert contents(output) == old
+
+
+def test_commit_that_is_decided_during_the_deletion_is_kept(output: Path) -> None:
+    class LatePublisher(PosixDisk):
+        def rename(self, source: str, target: str) -> None:
+            if target == commit.paths.trash:
+                arm("commit.replace.moved=error")
+                with suppress(StorageFailed, CommitRefused):
+                    commit.publish(winners)
+                arm("")
+            super().rename(source, target)
+
+    run_job(make_commit(output, 1))
+    commit = make_commit(output, 2, if_exists="replace")
+    winners = prepare(commit)
+    DirectoryOutput(str(output), LatePublisher()).discard(KILLED)
+    assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
+
+
+def test_other_runs_delete_local_files_and_keep_the_record_of_a_store(run: Path, output: Path) -> None:
+    prepare(make_commit(output, 2))
+    on_store = run.with_name("jobrunner-store")
+    (on_store / "worker-0").mkdir(parents=True)
+    record_job(on_store, NEXT, "s3://bucket/out", is_unique=True)
+    assert [delete_killed_run(path, keep_record=True) for path in killed_runs()] == [True, False]
+    assert beside(output) == [] and os.listdir(on_store) == ["temporary"]

@@ -1,0 +1,116 @@
+"""What people say about a job's slots reaches the masters, and a wrong word is refused in one line."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from jobrunner import Client, Job
+from jobrunner.errors import Refused, SpecError
+from jobrunner.master.service.handlers import Requests
+from jobrunner.protocol.client import SubmitJob
+from jobrunner.protocol.values import Priority
+from jobrunner.spec.load import load_settings
+from jobrunner.spec.settings import QueueSection, Settings
+from jobrunner.spec.settings_file import dump_toml, parse_settings, read_settings
+from tests.support.cli_fakes import FakeMasters, invoke, masters  # noqa: F401 - a fixture
+
+SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--user", "ann")
+
+
+def submitted(masters: FakeMasters) -> SubmitJob:  # noqa: F811
+    (job,) = (message for message in masters.told if isinstance(message, SubmitJob))
+    return job
+
+
+@pytest.mark.parametrize("command", ["submit", "run"])
+def test_every_word_about_sharing_reaches_the_masters(masters: FakeMasters, command: str) -> None:  # noqa: F811
+    """A job in the wrong queue takes the slots of others."""
+    invoke(command, "wordcount.py", "in.txt", "--output", "out", *SHARING)
+    job = submitted(masters)
+    assert (job.queue, job.priority, job.slots_max, job.user) == ("etl", Priority.VERY_HIGH, 3, "ann")
+
+
+def test_python_takes_the_same_words(masters: FakeMasters, tmp_path: Path) -> None:  # noqa: F811
+    """And the defaults are those of the command."""
+    with Client.over(masters) as client:
+        client.submit(
+            Job(map=str.split), input="in.txt", output=tmp_path / "a", queue="etl", priority="low", slots_max=2
+        )
+    job = submitted(masters)
+    assert (job.queue, job.priority, job.slots_max) == ("etl", Priority.LOW, 2) and job.user
+
+
+def test_the_priority_of_a_job_can_be_changed(masters: FakeMasters) -> None:  # noqa: F811
+    """And `status` shows what is not as usual."""
+    job = invoke("submit", "wordcount.py", "in.txt", "--output", "out")[0].strip()
+    assert "sharing" not in invoke("status", job)[0]
+    invoke("priority", job, "high")
+    assert masters.jobs[job].priority == Priority.HIGH  # type: ignore[index]
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (("--priority", "urgent"), "priority: found 'urgent', allowed: very-high, high, normal, low, very-low"),
+        (("--slots-max", "0"), "slots_max: found 0, allowed: an integer, at least 1"),
+        (("--user", "a\nb"), "user: found 'a\\nb', allowed: up to 200 characters"),
+    ],
+)
+def test_a_wrong_word_is_refused_before_anything_is_sent(
+    masters: FakeMasters,  # noqa: F811
+    words: tuple[str, str],
+    line: str,
+) -> None:
+    """One line must be enough to mend it."""
+    assert line in invoke("submit", "wordcount.py", "in.txt", "--output", "out", *words, status=2)[1]
+    assert not masters.told
+
+
+def test_an_unknown_queue_is_refused_with_those_that_exist(masters: FakeMasters) -> None:  # noqa: F811
+    """Before the log: so every master of the next days may have other queues in its settings."""
+    invoke("submit", "wordcount.py", "in.txt", "--output", "out", "--queue", "elt")
+    settings, state = Settings(queues={"etl": QueueSection(0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
+    master: Any = SimpleNamespace(settings=settings, state=state, leading=lambda: None)
+    with pytest.raises(Refused, match=r"^queue: found elt, allowed: default, etl$"):
+        asyncio.run(Requests(master).answer(submitted(masters)))  # type: ignore[arg-type]
+
+
+def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:
+    """In the order of all settings; and daemons read back what the launcher has written."""
+    file = tmp_path / "x.toml"
+    file.write_text("[queues.etl]\nshare = 0.5\nshare_max = 0.9\n[queues.web]\n")
+    environ = {"JOBRUNNER_QUEUES__ETL__SHARE": "0.4"}
+    settings = load_settings(file, ["queues.etl.share_max=0.7"], environ)
+    assert settings.queues == {"etl": QueueSection(0.4, 0.7), "web": QueueSection()}
+    file.write_text(dump_toml(settings))
+    assert read_settings(file) == settings
+
+
+@pytest.mark.parametrize(
+    ("setting", "line"),
+    [
+        ("queues.etl.share=2", "queues.etl.share: found 2, allowed: a number from 0 to 1"),
+        (
+            "queues.etl.share=half",
+            "queues.etl.share (--set queues.etl.share): found 'half', allowed: a number from 0 to 1",
+        ),
+        ("queues.etl.shares=1", "queues.etl.shares (--set queues.etl.shares): no such key, allowed: share, share_max"),
+        ("queues.etl.share_max=0", "queues.etl.share_max: found 0, allowed: a number above 0"),
+        ("queues.a b.share=0.1", "queues: found the name 'a b'"),
+        ("queues.etl=1", "allowed: a table"),
+    ],
+)
+def test_a_wrong_queue_is_named(setting: str, line: str) -> None:
+    """Shares that nobody gets would be found out in the next busy night."""
+    with pytest.raises(SpecError) as caught:
+        load_settings(None, [setting], {})
+    assert line in str(caught.value)
+
+
+def test_shares_add_up_to_no_more_than_all_slots() -> None:
+    """Else no queue could have what it was promised."""
+    with pytest.raises(SpecError, match=r"cluster.toml: queues: found shares that add up to 1\.1, allowed: at most 1"):
+        parse_settings("[queues.a]\nshare = 0.6\n[queues.b]\nshare = 0.5\n", "cluster.toml")

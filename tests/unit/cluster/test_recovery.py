@@ -1,0 +1,246 @@
+"""Restoring a backup and going on without a quorum, on directories alone: no process runs."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from jobrunner.cli.app import make_app
+from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
+from jobrunner.cluster.recovery import Recovery, restore_cluster
+from jobrunner.errors import CorruptData, SpecError
+from jobrunner.ids import ClientId, Epoch, MemberId
+from jobrunner.master.group.backup import state_of
+from jobrunner.master.state.commands import (
+    AnyCommand,
+    BeginClient,
+    CommandEntry,
+    RunOperation,
+    StopMaster,
+    encode_entry,
+)
+from jobrunner.master.state.snapshot import decode_state
+from jobrunner.protocol.locks import Put, Transact
+from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.raft.core.messages import Entry as LogEntry
+from jobrunner.raft.core.messages import EntryKind
+from jobrunner.raft.core.ready import HardState, Save
+from jobrunner.raft.storage.store import Store, read_identity, replay
+from jobrunner.spec.settings import ClusterSection, Settings
+from jobrunner.system import process_started
+from jobrunner.worker.directory import open_directory
+
+NOW_MS = 1_800_000_000_000
+SETTINGS = Settings(cluster=ClusterSection(masters=3))
+
+
+def make(path: Path, *, odd: int | None = None) -> ClusterDir:
+    """Three masters; the log of each is one key longer than that of the one before it. The last entry of all that have
+    three keys tells the master `odd` to stop."""
+    cluster = create_cluster_dir(path, SETTINGS, workers=1, slots=2)
+    for slot in range(3):
+        cluster.init_master(slot)
+        write_log(cluster, slot, keys=slot + 1, stops=cluster.file.masters[odd].member if odd is not None else "")
+    for daemon in cluster.file.masters:
+        daemon.joins = daemon.id == 1  # As one that was added, or replaced another.
+    cluster.write()
+    return cluster
+
+
+def write_log(cluster: ClusterDir, slot: int, *, keys: int, stops: str = "") -> None:
+    commands: list[AnyCommand] = [BeginClient("k", "k", 1000)]
+    commands += [RunOperation(ClientId(1), n + 1, 1, Transact([], [Put(f"key{n}", b"v")], [])) for n in range(keys)]
+    if stops and keys == 3:
+        commands.append(StopMaster(MemberId(stops), 4, "another hash"))
+    store = Store.open(str(cluster.path / f"master-{slot}"), RaftSettings())
+    for index, command in enumerate(commands, 2):
+        data = encode_entry(CommandEntry(1, NOW_MS - 1000, Epoch(2), command))
+        store.write(Save(HardState(2, None, 1), (LogEntry(index, 2, EntryKind.DATA, data),)))
+    store.sync()
+    store.close()
+
+
+def keys_of(path: Path) -> list[str]:
+    """What the state holds with which the member in `path` begins."""
+    found: list[bytes] = []
+    replay(str(path), RaftSettings(), restore=found.append, apply=lambda data: None)
+    return list(decode_state(found[0]).service.keys.items)
+
+
+def test_the_best_log_that_is_left_counts(tmp_path: Path) -> None:
+    """What was acknowledged is in the longest log of the newest term, if it is anywhere."""
+    cluster = make(tmp_path / "c")
+    shutil.rmtree(cluster.path / "master-2")
+    found = Recovery(cluster.path)
+    assert [master.log is not None for master in found.masters] == [True, True, False]
+    assert (found.best.slot, found.has_quorum) == (1, True)
+    assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
+
+
+def test_a_master_whose_state_differed_is_not_gone_on_from(tmp_path: Path) -> None:
+    """What is wrong in its memory or on its disk would become the state of all new masters."""
+    cluster = make(tmp_path / "c", odd=2)
+    shutil.rmtree(cluster.path / "master-0")
+    found = Recovery(cluster.path)
+    assert found.best.slot == 1
+    assert "since entry 4 or before, and it was told to stop: another hash" in found.masters[2].problem
+    assert not found.has_quorum, "the other one may have agreed with it on what only its log has"
+    assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
+    said = CliRunner().invoke(make_app(), ["masters", "recover", "--dir", str(cluster.path)])
+    assert said.exit_code == 2
+    assert "master 2: cannot be used: its state differed" in said.output
+    assert "another hash (log up to entry 6 of epoch 2)\n" in said.output and "goes on from master 1" in said.output
+
+
+def test_the_log_of_a_master_whose_state_differed_still_shows_that_nothing_is_lost(tmp_path: Path) -> None:
+    """The operator would be told of a loss, and restore an old backup instead."""
+    cluster = make(tmp_path / "c", odd=1)
+    shutil.rmtree(cluster.path / "master-0")
+    write_log(cluster, 1, keys=3, stops=cluster.file.masters[1].member)
+    found = Recovery(cluster.path)
+    assert (found.best.slot, found.has_quorum, bool(found.masters[1].problem)) == (2, True, True)
+
+
+def test_if_only_a_master_whose_state_differed_is_left_a_backup_is_asked_for(tmp_path: Path) -> None:
+    """There is nobody who could tell what of it is right."""
+    cluster = make(tmp_path / "c", odd=2)
+    for slot in range(2):
+        shutil.rmtree(cluster.path / f"master-{slot}")
+    with pytest.raises(CorruptData, match=r"master 2: its state differed.*Restore a backup"):
+        Recovery(cluster.path)
+
+
+def test_new_masters_begin_where_the_best_log_ends(tmp_path: Path) -> None:
+    """New ids, so that the old masters are strangers; the same addresses, so that clients find them."""
+    before = make(tmp_path / "c")
+    shutil.rmtree(before.path / "master-2")
+    damage(before.path / "master-1" / "00000001.log")
+    found = Recovery(before.path)
+    assert not found.has_quorum and "have been told" in found.losses()
+    found.make_new_group(NOW_MS)
+    after = ClusterDir.read(before.path)
+    assert after.addresses == before.addresses and after.cluster_id != before.cluster_id
+    assert not {daemon.member for daemon in after.file.masters} & {daemon.member for daemon in before.file.masters}
+    for slot in range(3):
+        place = after.path / f"master-{slot}"
+        identity = read_identity(str(place))
+        assert (identity.cluster_id, identity.member) == (after.cluster_id, after.file.masters[slot].member)
+        assert keys_of(place) == ["key0"]
+    assert sorted(path.name for path in after.path.glob("master-*.old-*")) == ["master-0.old-1", "master-1.old-1"]
+
+
+def test_a_recovery_that_was_killed_anywhere_is_done_or_can_be_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second disaster, in the middle of the repair of the first, must not be the last."""
+    origin = make(tmp_path / "origin").path
+    for step in range(100):
+        path = tmp_path / str(step)
+        shutil.copytree(origin, path)
+        if not _killed_at(path, step, monkeypatch):
+            assert step > 5
+            return
+        found = Recovery(path)
+        found.make_new_group(NOW_MS)
+        cluster = ClusterDir.read(path)
+        cluster.settle()
+        for daemon in cluster.file.masters:
+            assert keys_of(path / f"master-{daemon.id}") == ["key0", "key1", "key2"]
+            assert read_identity(str(path / f"master-{daemon.id}")).member == daemon.member
+        assert not list(path.glob(".master-*"))
+
+
+def _killed_at(path: Path, step: int, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Begin anew, and die at the rename number `step`; False: it was done before."""
+    real, count = os.rename, 0
+
+    def rename(*args: object, **more: object) -> None:
+        nonlocal count
+        count += 1
+        if count > step:
+            raise KeyboardInterrupt
+        real(*args, **more)  # type: ignore[arg-type]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", rename)
+        try:
+            Recovery(path).make_new_group(NOW_MS)
+        except KeyboardInterrupt:
+            return True
+    return False
+
+
+def test_workers_keep_their_uuid_and_their_blocks(tmp_path: Path) -> None:
+    """A directory of the old cluster's would be refused, and all map output be made again."""
+    cluster = make(tmp_path / "c")
+    worker = open_directory(str(cluster.path / "worker-0"), cluster.cluster_id)
+    with pytest.raises(SpecError, match="in use by a worker"):
+        Recovery(cluster.path).make_new_group(NOW_MS)
+    os.close(worker.lock)
+    Recovery(cluster.path).make_new_group(NOW_MS)
+    again = open_directory(worker.path, ClusterDir.read(cluster.path).cluster_id)
+    assert again.uuid == worker.uuid
+    os.close(again.lock)
+
+
+def test_nothing_is_recovered_beside_a_cluster_that_runs(tmp_path: Path) -> None:
+    """Two groups would go on from one log."""
+    cluster = make(tmp_path / "c")
+    store = Store.open(str(cluster.path / "master-1"), RaftSettings())
+    with pytest.raises(SpecError, match="in use"):
+        Recovery(cluster.path)
+    store.close()
+    daemon = cluster.file.masters[0]
+    daemon.pid, daemon.started = os.getpid(), process_started(os.getpid())
+    cluster.write()
+    with pytest.raises(SpecError, match="cluster down"):
+        Recovery(cluster.path)
+
+
+def test_no_master_left_means_a_backup(tmp_path: Path) -> None:
+    """The operator must be told what else there is."""
+    cluster = make(tmp_path / "c")
+    for slot in range(3):
+        damage(cluster.path / f"master-{slot}" / "00000001.log")
+    with pytest.raises(CorruptData, match=r"damaged record at offset \d+.*Restore a backup"):
+        Recovery(cluster.path)
+
+
+def test_a_restored_cluster_is_another_one_with_the_same_state(tmp_path: Path) -> None:
+    """A clone with the same id would take the original's workers and clients."""
+    cluster = make(tmp_path / "c")
+    backup = Recovery(cluster.path).backup()
+    made = restore_cluster(backup, "b", tmp_path / "new", SETTINGS, workers=2, now_ms=backup.about.made_ms)
+    read = ClusterDir.read(made.path)
+    assert read.cluster_id != cluster.cluster_id and read.token != cluster.token
+    assert (read.file.hash_seed, read.file.slots) == (cluster.file.hash_seed, cluster.file.slots)
+    for daemon in read.file.masters:
+        read.init_master(daemon.id)  # As `cluster up` does: what is there is left alone.
+        assert keys_of(read.path / f"master-{daemon.id}") == ["key0", "key1", "key2"]
+
+
+def test_a_restore_refuses_what_it_would_overwrite_and_a_clock_behind(tmp_path: Path) -> None:
+    """A slip in --dir must not cost a cluster; tokens made from an old time may have been given out."""
+    cluster = make(tmp_path / "c")
+    backup = Recovery(cluster.path).backup()
+    with pytest.raises(SpecError, match="not empty"):
+        restore_cluster(backup, "b", cluster.path, SETTINGS, workers=0, now_ms=backup.about.made_ms)
+    with pytest.raises(SpecError, match="clock"):
+        restore_cluster(backup, "b", tmp_path / "n", SETTINGS, workers=0, now_ms=backup.about.made_ms - 1)
+    assert not (tmp_path / "n" / CLUSTER_FILE).exists()
+
+
+def test_a_wiped_master_is_not_made_again_under_its_id(tmp_path: Path) -> None:
+    """It would vote again with an empty memory, and a majority might forget what it had agreed on."""
+    cluster = make(tmp_path / "c")
+    shutil.rmtree(cluster.path / "master-1")
+    with pytest.raises(CorruptData, match="masters add --replace 1"):
+        ClusterDir.read(cluster.path).init_master(1)
+
+
+def damage(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 0xFF
+    path.write_bytes(data)

@@ -1,0 +1,166 @@
+"""Names, and what one attempt writes."""
+
+import os
+import zlib
+from pathlib import Path
+
+import pytest
+
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.disk import AHEAD_BYTES, FileSink, PosixDisk
+from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, part_name, staging_paths
+from jobrunner.errors import Refused, SpecError, StageGone
+from jobrunner.ids import job_id_from_number
+from jobrunner.protocol.values import OutputFile
+from tests.support.commit_fixtures import make_commit, run_attempt
+
+JOB = job_id_from_number(7)
+
+
+def test_job_and_token_are_in_every_name_an_attempt_writes() -> None:
+    """Two attempts that share a name could write into each other's files."""
+    names = staging_paths("/data/out", JOB)
+    path = names.attempt(partition=3, attempt=1, token=99)
+    assert path == f"/data/.out.jr-{JOB}/attempts/3-1-99"
+    assert names.trash == f"/data/.out.jr-{JOB}-trash"
+    assert staging_paths("file:///data/out/", JOB) == names
+    assert part_name(7, ".txt") == "part-00007.txt"
+
+
+@pytest.mark.parametrize("url", ["s3://bucket/out", "out", "/", "", "/" + "x" * 230])
+def test_an_output_that_cannot_be_is_refused_in_one_line(url: str) -> None:
+    """A relative path means another directory on each worker."""
+    with pytest.raises(SpecError, match="output:") as caught:
+        staging_paths(url, JOB)
+    assert "\n" not in str(caught.value)
+
+
+def test_a_stage_is_told_from_other_hidden_names() -> None:
+    """`recover` acts on what it finds by name."""
+    for output in ("/data/a.jr-b", "/data/a\nb"):
+        names = StagingPaths(output, JOB)
+        assert parse_staging_path(names.staging) == (names, False)
+        assert parse_staging_path(names.trash) == (names, True)
+    for name in (".a.jr-", f"a.jr-{JOB}", f".a.jr-{JOB}x", ".a.jr-j-" + "z" * 26, f".jr-{JOB}"):
+        assert parse_staging_path(f"/data/{name}") is None
+
+
+def test_what_is_sealed_is_described_by_size_records_and_checksum(tmp_path: Path) -> None:
+    """The manifest is made of these alone; nobody reads the files again."""
+    commit = make_commit(tmp_path / "out")
+    commit.set_up()
+    pieces = [b"a\n", b"", b"x" * (1 << 20) + b"\n", bytearray(b"b\nc\n"), memoryview(b"d\n"), b"y" * 999_999 + b"\n"]
+    with commit.open_attempt(0, 2, 5) as attempt:
+        writer = attempt.create("part-00000.txt")
+        for piece in pieces:
+            writer.write(piece, records=bytes(piece).count(b"\n"))
+        side = attempt.create("bad-00000.txt", output="bad")
+        assert writer.tell() == sum(map(len, pieces)) and writer.writable() and not writer.closed
+        files = attempt.seal()
+    data = b"".join(map(bytes, pieces))
+    assert files == [
+        OutputFile("bad", "bad-00000.txt", 0, 0, "crc32:00000000"),
+        OutputFile("main", "part-00000.txt", 6, len(data), f"crc32:{zlib.crc32(data):08x}"),
+    ]
+    assert (Path(attempt.path) / "_part-00000_txt.jr").read_bytes() == data
+    assert writer.closed and side.closed
+
+
+def test_an_attempt_never_runs_twice_in_one_directory(tmp_path: Path) -> None:
+    """Its first run may be asleep with the files open."""
+    commit = make_commit(tmp_path / "out")
+    commit.set_up()
+    run_attempt(commit, 0, token=5)
+    with pytest.raises(Refused, match="has run before"):
+        commit.open_attempt(0, 0, 5)
+
+
+def test_a_file_is_made_once(tmp_path: Path) -> None:
+    """Opening an existing name for writing would empty what may be sealed."""
+    commit = make_commit(tmp_path / "out")
+    commit.set_up()
+    with commit.open_attempt(0, 0, 5) as attempt:
+        attempt.create("part-00000.txt")
+        with pytest.raises(FileExistsError):
+            attempt.create("part-00000.txt")
+
+
+def test_an_attempt_that_fails_leaves_nothing(tmp_path: Path) -> None:
+    """A thousand failed attempts must not fill the disk until the job ends."""
+    commit = make_commit(tmp_path / "out")
+    commit.set_up()
+
+    def fail() -> None:
+        with commit.open_attempt(0, 0, 5) as attempt:
+            attempt.create("part-00000.txt").write(b"x")
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        fail()
+    run_attempt(commit, 0, attempt=1, token=6)
+    commit.discard_attempt(0, 1, 6)
+    commit.discard_attempt(0, 1, 6)
+    assert os.listdir(commit.paths.attempts) == []
+
+
+@pytest.mark.parametrize("moment", ["create", "seal"])
+def test_an_attempt_whose_job_ended_meanwhile_is_told_so(tmp_path: Path, moment: str) -> None:
+    """Not an error of its own: nobody must count it as the task's failure."""
+    commit = make_commit(tmp_path / "out")
+    commit.set_up()
+    attempt = commit.open_attempt(0, 0, 5)
+    if moment == "create":
+        commit.clean_up()
+        with pytest.raises(StageGone):
+            attempt.create("part-00000.txt")
+    else:
+        attempt.create("part-00000.txt").write(b"x")
+        commit.clean_up()
+        with pytest.raises(StageGone):
+            attempt.seal()
+    attempt.discard()
+    assert os.listdir(tmp_path) == []
+
+
+def test_a_full_disk_is_told_by_the_name_of_the_file() -> None:
+    """What was written last hindered the discarding: the job failed of a BufferError, and the part filled the disk."""
+    writer = OutputWriter(FileSink(os.open("/dev/full", os.O_WRONLY), "/data/out/part-00000.txt"), "part-00000.txt")
+    writer.write(b"x")
+    with pytest.raises(OSError, match=r"No space left on device: '/data/out/part-00000.txt'") as caught:
+        writer.flush()
+    assert caught.value.__traceback__ is not None  # Its frames, which hold the buffer, are there while it is handled.
+    writer.abandon()
+
+
+def test_a_sync_that_failed_while_more_was_written_is_told_at_every_sync() -> None:
+    """The system tells it once: a last sync that knows nothing of it would seal what never reached the disk."""
+    sink = FileSink(os.open("/dev/null", os.O_WRONLY))  # Takes everything, and refuses to be synced.
+    sink.write(memoryview(bytes(AHEAD_BYTES)))
+    for _ in range(2):
+        with pytest.raises(OSError, match="Invalid argument"):
+            sink.sync()
+    with pytest.raises(OSError, match="Invalid argument"):
+        sink.write(memoryview(bytes(AHEAD_BYTES)))
+    sink.close()
+    sink.close()
+
+
+def test_a_large_file_is_whole_though_it_was_synced_in_between(tmp_path: Path) -> None:
+    """The thread that syncs must neither hold up nor lose what comes meanwhile."""
+    sink = PosixDisk().open_new(str(tmp_path / "file"))
+    piece = bytes(range(256)) * (AHEAD_BYTES >> 10)
+    for _ in range(9):
+        sink.write(memoryview(piece))
+    sink.sync()
+    sink.close()
+    assert (tmp_path / "file").read_bytes() == piece * 9
+
+
+def test_set_up_does_not_read_all_names_beside_the_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each job would take longer with each earlier output."""
+    for number in range(10):
+        (tmp_path / f"day-{number}").mkdir()
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "listdir")
+        PosixDisk().make_parents(str(tmp_path / "new"))
+    assert (tmp_path / "new").is_dir() and len(PosixDisk().list_two(str(tmp_path))) == 2

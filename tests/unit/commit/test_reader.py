@@ -1,0 +1,190 @@
+"""Readers, recover, gc and verify: on a directory, and on a store in memory that is opened by its URL."""
+
+import importlib
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import jobrunner
+from jobrunner.commit.committer import ObjectStoreCommitter
+from jobrunner.commit.directory.paths import part_name
+from jobrunner.commit.manifest import encode_record
+from jobrunner.commit.reader import open_output, verify_output
+from jobrunner.commit.recovery import RecoveryOutcome, open_location
+from jobrunner.errors import CorruptData, SpecError
+from jobrunner.formats.output_formats import writing
+from jobrunner.formats.text import unescaped
+from jobrunner.ids import Token, job_id_from_number
+from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.spec.formats import EXTENSIONS, Arrow, Csv, JsonLines, Parquet, Text
+from jobrunner.spec.plan_values import OutputPlan
+from jobrunner.storage.urls import canonical_url, shown_url
+from tests.support.commit_fixtures import make_commit as make_directory_commit
+from tests.support.commit_fixtures import make_plan, prepare, run_job
+
+URL = "memory://reader/out"
+
+
+@pytest.fixture
+def store() -> Iterator[None]:
+    import fsspec
+
+    yield
+    memory = fsspec.filesystem("memory")
+    if memory.exists("/reader"):
+        memory.rm("/reader", recursive=True)
+
+
+def commit_to(url: str, number: int = 1) -> ObjectStoreCommitter:
+    return ObjectStoreCommitter(make_plan(number, url, "error", "manifest", can_swap=False))
+
+
+def test_a_reader_gets_what_the_manifest_lists(tmp_path: Path, store: None) -> None:
+    """Strays are not output, and a part that has changed is not what was committed."""
+    run_job(make_directory_commit(tmp_path / "out"), 2)
+    (tmp_path / "out" / "part-00009.txt").write_text("stray\t1\n")
+    run_job(commit_to(URL), 2)
+    assert jobrunner.open_output is open_output
+    for url in (tmp_path / "out", str(tmp_path / "out"), f"file://{tmp_path}/out", URL):
+        output = open_output(url)
+        records = list(output)
+        assert output.job == job_id_from_number(1) and output.counters == {"lines": 7}
+        assert len(records) == 2 and all(key == output.job for key, _ in records)
+        table = output.arrow().to_table()
+        assert table.column_names == ["key", "value"] and table.num_rows == 2
+    (tmp_path / "out" / "part-00000.txt").write_text("other\t1\n")
+    with pytest.raises(CorruptData, match="bytes, not"):
+        list(open_output(str(tmp_path / "out")))
+    (tmp_path / "out" / "part-00001.txt").unlink()
+    with pytest.raises(CorruptData, match="is missing"):
+        open_output(str(tmp_path / "out")).open(output.parts[1])
+
+
+def test_an_output_that_is_replaced_while_it_is_read_is_no_mixture(tmp_path: Path) -> None:
+    """A rerun over the same keys often has parts of the same size: half the counts would be yesterday's."""
+    run_job(make_directory_commit(tmp_path / "out", 1), 2)
+    records = iter(open_output(str(tmp_path / "out")))
+    next(records)
+    run_job(make_directory_commit(tmp_path / "out", 2, if_exists="replace"), 2)
+    with pytest.raises(CorruptData, match="has checksum"):
+        list(records)
+
+
+@pytest.mark.parametrize("url", ["memory://reader/none", "/nowhere/at/all"])
+def test_where_nothing_is_committed_there_is_no_output(url: str) -> None:
+    """Files without a manifest are those of a job that runs, or failed."""
+    with pytest.raises(SpecError, match="no committed output"):
+        open_output(url)
+
+
+def test_escapes_of_text_are_undone() -> None:
+    r"""A key may hold a tab; a reader that splits at the first one must get it back."""
+    assert unescaped(r"a\tb\nc\\t\x41") == "a\tb\nc\\t\\x41"
+
+
+def test_a_decided_output_on_a_store_is_finished_without_masters(store: None) -> None:
+    """All masters may be lost for good between the decision and the end."""
+    commit = commit_to(URL)
+    winners = prepare(commit, 2)
+    place = open_location(URL)
+    assert [(one.outcome, one.job) for one in place.recover()] == [(RecoveryOutcome.UNDECIDED, commit.paths.job)]
+    from jobrunner.commit.manifest import record_of
+
+    commit.store.put(commit.paths.record, encode_record(record_of(commit._plan, winners)))
+    assert [left.is_decided for left in place.leftovers()] == [True]
+    assert [one.outcome for one in place.recover()] == [RecoveryOutcome.PUBLISHED]
+    assert len(list(open_output(URL))) == 2 and place.recover() == [] and place.leftovers() == []
+    assert verify_output(URL).ok
+
+
+def test_leftovers_of_dead_jobs_are_found_and_deleted(tmp_path: Path, store: None) -> None:
+    """A job whose masters are gone for good leaves its stage; what is committed is none of it."""
+    run_job(commit_to(URL, 1), 2)
+    dead = commit_to(URL, 2)
+    prepare(dead, 1)
+    prepare(make_directory_commit(tmp_path / "out", 2))
+    for url in (URL, str(tmp_path / "out")):
+        place = open_location(url)
+        (left,) = place.leftovers()
+        assert (left.job, left.is_decided) == (dead.paths.job, False) and left.files
+        place.delete(left)
+        assert place.leftovers() == []
+    assert verify_output(URL).ok and list(tmp_path.iterdir()) == []
+
+
+def test_damage_on_a_store_is_named(store: None) -> None:
+    """As on disk: what is not as it was committed is said, part by part."""
+    commit = commit_to(URL)
+    run_job(commit, 2)
+    part = open_output(URL).parts[0]
+    commit.store.put(commit.paths.part(part.path), b"other")
+    problems = "\n".join(verify_output(URL).problems)
+    assert "bytes, not" in problems and "has checksum" in problems
+    assert not verify_output("memory://reader/none").ok
+
+
+def test_a_manifest_that_lists_what_is_not_there_is_refused_at_once(store: None) -> None:
+    """On most stores the publisher of a failed job can wake so late that it still creates _SUCCESS."""
+    run_job(commit_to(URL), 2)
+    memory = importlib.import_module("fsspec").filesystem("memory")
+    found = open_output(URL).parts[0]
+    memory.rm_file(f"/reader/out/{found.path}")
+    with pytest.raises(CorruptData, match=r"1 of \d files that _SUCCESS lists are missing; j-\w+ failed, or"):
+        open_output(URL)
+    assert not verify_output(URL).ok
+
+
+def test_an_output_of_no_records_is_read_as_none(tmp_path: Path) -> None:
+    """A job of no partitions leaves its manifest alone."""
+    commit = make_directory_commit(tmp_path / "out")
+    commit.set_up()
+    commit.publish(Winners([], {}))
+    output = open_output(str(tmp_path / "out"))
+    assert list(output) == [] and output.arrow().to_table().column_names == ["key", "value"]
+
+
+@pytest.mark.parametrize(
+    ("shape", "packed"),
+    [*itertools.product([Text(), Csv(), JsonLines()], ["", ".gz", ".zst"]), (Parquet(), ""), (Arrow(), "")],
+)
+def test_parts_are_one_dataset_though_some_are_empty_and_types_differ(tmp_path: Path, shape: Any, packed: str) -> None:
+    """With few keys the first reducer often has none; "007" must not become 7, nor a row the names of columns."""
+    commit = make_directory_commit(tmp_path / "out")
+    commit.set_up()
+    plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)] + packed)
+    winners = []
+    for partition, pairs in enumerate([[], [("007", 1), ("7", 2)], [], [("a", 0.5)]]):
+        with commit.open_attempt(partition, 0, partition + 1) as attempt:
+            file = attempt.create(part_name(partition, plan.extension))
+            with writing(plan, file) as writer:  # type: ignore[arg-type]
+                writer.write_pairs(pairs)
+            file.records = writer.records
+            winners.append(Winner(partition, 0, Token(partition + 1), attempt.seal()))
+    commit.publish(Winners(winners, {}))
+    rows = [tuple(row.values()) for row in open_output(str(tmp_path / "out")).arrow().to_table().to_pylist()]
+    assert [(key, float(value)) for key, value in rows] == [("007", 1), ("7", 2), ("a", 0.5)]
+    assert verify_output(str(tmp_path / "out")).ok
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("s3://bucket/a:b@c", "s3://bucket/a:b@c"),
+        ("ftp://me:secret@host/x", "ftp://me:***@host/x"),
+        ("https://h/x?X-Amz-Signature=abc&part=3", "https://h/x?X-Amz-Signature=***&part=3"),
+        ("cannot open sftp://u:p@h/x: no", "cannot open sftp://u:***@h/x: no"),
+        ("abfs://c@account.host/x?sig=q%3D&sv=1", "abfs://c@account.host/x?sig=***&sv=1"),
+    ],
+)
+def test_what_opens_a_store_is_never_shown(url: str, shown: str) -> None:
+    """Errors, logs and manifests are read by people who may not have it."""
+    assert shown_url(url) == shown
+
+
+def test_one_store_has_one_name() -> None:
+    """Two names of one output would be two path locks."""
+    assert canonical_url("s3a://b/x/") == canonical_url("S3://b/x") == "s3://b/x"
+    assert canonical_url("gcs://b/x") == "gs://b/x"

@@ -1,0 +1,232 @@
+"""Bad records are left out, alone, by every reader, wherever a file is cut; and known by file, byte and line."""
+
+import itertools
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jobrunner import Csv, JsonLines, Parquet, Text
+from jobrunner.errors import BadInput, Fatal
+from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.input_formats import open_batches, open_records
+from jobrunner.ids import RecordPosition
+from jobrunner.spec.formats import InputFormat
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+
+CSV = b'id,name\n1,a\n2\n3,"b\nc"\n4,d,e\n\n5,f\n'
+
+
+def read(
+    path: Path,
+    shape: InputFormat,
+    cuts: tuple[int, ...] = (),
+    *,
+    most: int = 1_000,
+    plain: bool = True,
+    errors: Any = "strict",
+) -> tuple[list[Any], list[dict[str, Any]]]:
+    """Records, the same from both readers, and what they leave out, as it is kept. `plain`: their places are bytes of
+    the file."""
+    found = path.stat()
+    files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
+    ends = sorted({0, found.st_size, *cuts})
+    pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
+    words = InputPlan(shape, errors, 1 << 20, bad_records="keep", bad_records_max=most)
+    bad, bad_of_batches, placed = BadRecords(words), BadRecords(words), []
+    records = []
+    data = path.read_bytes()
+    for piece in pieces:
+        reader = open_records(words, files, [piece], {}, bad.unread)
+        for some in reader:
+            records += some
+            placed += [reader.position(number) for number in range(len(some))]
+    rows = [
+        row
+        for piece in pieces
+        for some in open_batches(words, files, [piece], {}, bad_of_batches.unread).batches()
+        for row in some.to_pylist()
+    ]
+    assert rows == ([{"line": line} for line in records] if isinstance(shape, Text) else records)
+    assert bad.lines() == bad_of_batches.lines()
+    for record, place in zip(records, placed, strict=True) if plain else ():
+        assert place is not None
+        value = record if isinstance(record, str) else str(next(iter(record.values())))
+        assert value.encode() in data[place.offset : place.offset + len(value) + 20], (record, place)
+    return records, [json.loads(line) for _, line in bad.lines()]
+
+
+def test_rows_of_another_width_are_left_out(tmp_path: Path) -> None:
+    """One torn row ended a job of hours."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(CSV)
+    records, bad = read(path, Csv())
+    assert [row["id"] for row in records] == ["1", "3", "5"]
+    assert [(one["byte"], one["line"], one["record"]) for one in bad] == [(12, 3, "2"), (22, 6, "4,d,e")]
+    assert bad[0]["file"] == str(path) and bad[0]["reason"] == "1 fields, expected 2"
+
+
+def test_lines_that_are_no_json_are_left_out(tmp_path: Path) -> None:
+    """A writer that was killed leaves half a line."""
+    path = tmp_path / "in.jsonl"
+    path.write_bytes(b'{"a": 1}\n{"a": \n\n{"a": 2}\n{"a": "\xff"}')
+    records, bad = read(path, JsonLines())
+    assert records == [{"a": 1}, {"a": 2}]
+    assert [(one["line"], one["record"]) for one in bad] == [(2, '{"a": '), (5, '{"a": "\\xff"}')]
+
+
+def test_lines_that_are_no_text_are_left_out_where_text_is_strict(tmp_path: Path) -> None:
+    """`strict` alone ends the job."""
+    path = tmp_path / "in.txt"
+    path.write_bytes(b"a\nb\xff\nc\n")
+    records, bad = read(path, Text())
+    assert records == ["a", "c"] and [one["line"] for one in bad] == [2]
+
+
+def test_values_of_another_type_are_left_out(tmp_path: Path) -> None:
+    """n/a in a column of numbers."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(b"id,n\na,1\nb,n/a\nc,3\n")
+    records, bad = read(path, Csv(types={"n": "int64"}))
+    assert records == [{"id": "a", "n": 1}, {"id": "c", "n": 3}]
+    assert bad[0]["reason"] == "column n: 'n/a' is no int64"
+
+
+def test_bytes_that_are_no_text_are_no_number(tmp_path: Path) -> None:
+    """Looking for the row that is bad ended the job."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(b"id,n\na,1\nb,\xff\nc,\n")
+    records, bad = read(path, Csv(types={"n": "int64"}), errors="surrogateescape")
+    assert records == [{"id": "a", "n": 1}, {"id": "c", "n": None}]
+    assert bad[0]["reason"] == "column n: '\\udcff' is no int64"
+
+
+def test_a_row_with_a_stray_quote_is_left_out(tmp_path: Path) -> None:
+    """Python's `csv` refuses it, and the row with it."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(b'id,name\n1,"a"b\n2,"b"\n')
+    records, bad = read(path, Csv())
+    assert [row["id"] for row in records] == ["2"] and bad[0]["line"] == 2
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b'id,name\n1,"a"b\n2,"c\nd"\n',  # Who can say that the field with the line end is not a part of row 1?
+        b'id,name\n1,"a\n2,b\n3,c\n',
+    ],
+)
+def test_what_may_end_anywhere_is_never_left_out(tmp_path: Path, data: bytes) -> None:
+    """Rows behind it would be taken for others than they are."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(data)
+    with pytest.raises(BadInput):
+        read(path, Csv())
+
+
+def test_one_too_many_is_one_too_many(tmp_path: Path) -> None:
+    """A file in another format than thought has nothing but bad records, and an empty output looks like any other."""
+    path = tmp_path / "in.jsonl"
+    path.write_bytes(b"no json\n" * 3)
+    assert len(read(path, JsonLines(), most=3)[1]) == 3
+    with pytest.raises(
+        Fatal, match=r"more than input.bad_records_max = 2 bad records; the last one is the record at .*, byte 16"
+    ):
+        read(path, JsonLines(), most=2)
+
+
+@given(st.lists(st.sampled_from(["1,a", "2,é", '3,"x,y"', "4", "5,a,b", "", '"6",z']), max_size=30), st.data())
+@settings(max_examples=75, deadline=None)
+def test_cuts_change_nothing(tmp_path_factory: pytest.TempPathFactory, lines: list[str], data: st.DataObject) -> None:
+    """Whatever is left out, a split must neither lose nor repeat what is beside it."""
+    path = tmp_path_factory.mktemp("cuts") / "in.csv"
+    text = "id,name\n" + "".join(f"{line}\n" for line in lines)
+    path.write_text(text)
+    size = len(text.encode())
+    cuts = tuple(data.draw(st.lists(st.integers(0, size), max_size=4)))
+    records, bad = read(path, Csv(), cuts)
+    expected = [(number, line) for number, line in enumerate(lines, 2) if line in ("4", "5,a,b")]
+    assert [(one["line"], one["record"]) for one in bad] == expected
+    assert len(records) == sum(line not in ("4", "5,a,b", "") for line in lines)
+
+
+def test_what_json_cannot_hold_is_kept_as_python_shows_it() -> None:
+    """A record of map may be anything."""
+    bad = BadRecords(InputPlan(Parquet(), "strict", 0, on_error="keep"))
+    for number, record in enumerate([{"a": "\udcff"}, "\udcff", {"a": 1 << 70, "b": {1, 2}}]):
+        bad.unmapped(RecordPosition("a.parquet", number), record, "ValueError: no")
+    records = [json.loads(line)["record"] for _, line in bad.lines()]
+    assert records[0] == "{'a': '\\udcff'}" and records[1] == "\\udcff" and "1180591620717411303424" in str(records[2])
+
+
+def test_a_record_that_is_cut_says_so(tmp_path: Path) -> None:
+    """Nobody should take the start of a record for all of it."""
+    path = tmp_path / "in.jsonl"
+    path.write_bytes(b'{"a": 1}\n{"a": "' + b"x" * 70_000 + b"\n{\n")
+    cut, whole = read(path, JsonLines())[1]
+    assert cut["is_cut"] and cut["record"].startswith('{"a": "xxx') and len(cut["record"]) == 65_536
+    assert whole["record"] == "{" and "is_cut" not in whole
+
+
+def test_a_record_is_kept_in_the_encoding_of_its_file(tmp_path: Path) -> None:
+    """Its letters were there as bytes."""
+    path = tmp_path / "in.csv"
+    path.write_bytes("id,n\nGr\u00f6\u00dfe\n".encode("latin-1"))
+    assert read(path, Csv(encoding="latin-1"))[1][0]["record"] == "Gr\u00f6\u00dfe"
+
+
+def test_line_numbers_go_on_over_blocks(tmp_path: Path) -> None:
+    """They are counted from the start of the file, in pieces of a megabyte."""
+    path = tmp_path / "in.txt"
+    path.write_bytes(b"x" * 99 + b"\n" * 30_001 + (b"y" * 99 + b"\n") * 30_000)
+    bad = BadRecords(InputPlan(Text(), "strict", 0, on_error="keep"))
+    for line in (30_000, 50_000):
+        bad.unmapped(RecordPosition(str(path), 100 + 30_000 + (line - 30_000) * 100), "", "no")
+    assert [json.loads(line)["line"] for _, line in bad.lines()] == [30_002, 50_002]
+
+
+@pytest.mark.parametrize("header", [b'id,"na"me', b"id,gr\xf6\xdfe"])
+def test_a_bad_header_is_never_left_out(tmp_path: Path, header: bytes) -> None:
+    """The first row of values was taken for it, and lost."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(header + b"\n1,a\n2,b\n")
+    with pytest.raises(BadInput, match="byte"):
+        read(path, Csv())
+
+
+def test_an_escaped_line_end_is_none(tmp_path: Path) -> None:
+    """A row with a stray quote had those around it cut at every line: one was lost, and the last one came twice."""
+    path = tmp_path / "in.csv"
+    for text in (b"2,c\\\nd", b'2,"c\\"\nd"'):
+        path.write_bytes(b'id,n\n1,"a"b\n' + text + b"\n3,e\n4,f\n")
+        with pytest.raises(BadInput, match="no row of CSV"):
+            read(path, Csv(escape="\\"))
+    path.write_bytes(b'id,n\n1,"a"b\n2,"c\\"d"\n3,e\\\\\n4,f\n')
+    records, bad = read(path, Csv(escape="\\"), plain=False)
+    assert [row["n"] for row in records] == ['c"d', "e\\", "f"] and [one["line"] for one in bad] == [2]
+
+
+@pytest.mark.parametrize("length", range(508, 516))
+def test_a_line_end_of_two_bytes_is_one_wherever_the_file_is_read_in_blocks(tmp_path: Path, length: int) -> None:
+    """The first block ends after 512 bytes, and its last one counted as a line end of its own."""
+    path = tmp_path / "in.csv"
+    path.write_bytes(b"a,b\r\n".ljust(length, b"x") + b",\r\n\r\r\n2\r\n")
+    assert read(path, Csv())[1][0]["line"] == 5
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32", "utf-8-sig"])
+def test_lines_have_numbers_in_every_encoding(tmp_path: Path, encoding: str) -> None:
+    """All of them were line 1 in a file that is decoded as it is read."""
+    path = tmp_path / "in.csv"
+    path.write_bytes("id,n\n1,\u00e4\n2\n3,b\n4\n".encode(encoding))
+    assert [one["line"] for one in read(path, Csv(), plain=False)[1]] == [3, 5]
+
+
+def test_a_file_whose_name_is_no_text_is_named(tmp_path: Path) -> None:
+    """JSON cannot hold such a name, and the job ended at it."""
+    path = tmp_path / "caf\udce9.csv"
+    path.write_bytes(CSV)
+    assert [one["file"] for one in read(path, Csv())[1]] == [f"{tmp_path}/caf\\udce9.csv"] * 2

@@ -1,0 +1,97 @@
+"""What Hadoop and Spark leave, as they wrote it: files in hadoop_files, see its README."""
+
+import io
+import itertools
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.input_formats import open_batches, open_records
+from jobrunner.formats.sequence import read_header
+from jobrunner.spec.formats import InputFormat, SequenceFile, Text
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.storage.compression import BadCompression
+
+FILES = Path(__file__).parents[2] / "data" / "hadoop_files"
+LINES = ["one two", "café"]
+LONG = [" ".join(str(number % 977) for number in range(100_000)) + " ", "end"]
+PAIRS = [("a", -1), ("café", 1 << 30), ("x" * 300, 7)]
+
+
+def read(path: Path, shape: InputFormat, piece_bytes: int = 1 << 30) -> list[Any]:
+    """Records one by one; those in batches must be the same."""
+    found = path.stat()
+    files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
+    words = InputPlan(shape, "surrogateescape", 1 << 20)
+    starts = range(0, found.st_size, piece_bytes)
+    pieces = [Piece(0, start, min(piece_bytes, found.st_size - start)) for start in starts]
+    records = [record for piece in pieces for some in open_records(words, files, [piece], {}) for record in some]
+    batches = [batch for piece in pieces for batch in open_batches(words, files, [piece], {}).batches()]
+    rows = [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
+    assert rows == (records if isinstance(shape, SequenceFile) else [(record,) for record in records])
+    return records
+
+
+@pytest.mark.parametrize("suffix", [".deflate", ".lz4", ".snappy"])
+def test_what_hadoops_codecs_wrote_is_read(suffix: str) -> None:
+    """It is neither what `lz4` writes nor what python-snappy does: words of packed bytes would be counted."""
+    assert read(FILES / f"text{suffix}", Text()) == LINES
+    assert read(FILES / f"text-big{suffix}", Text()) == LINES + LONG
+
+
+@pytest.mark.parametrize(("suffix", "kept"), [*itertools.product([".deflate", ".lz4", ".snappy"], [3, 12, 19])])
+def test_a_file_that_is_cut_off_is_named(tmp_path: Path, suffix: str, kept: int) -> None:
+    """A part of a file that counts as a whole one would be lost data without a word."""
+    path = tmp_path / f"x{suffix}"
+    path.write_bytes((FILES / f"text{suffix}").read_bytes()[:kept])
+    with pytest.raises(BadCompression, match=rf"x\{suffix}: not to be unpacked"):
+        read(path, Text())
+
+
+@pytest.mark.parametrize("path", sorted(FILES.glob("texts*.seq")), ids=lambda path: path.stem)
+def test_sequence_files_are_pairs_however_they_are_compressed(path: Path) -> None:
+    """Each record alone, many in a block, or none of them."""
+    assert read(path, SequenceFile()) == PAIRS
+    assert read(path, SequenceFile(), piece_bytes=50) == PAIRS
+
+
+def test_numbers_and_bytes_of_sequence_files_are_what_they_were() -> None:
+    """Hadoop has a number format of its own, whose first byte tells sign and length."""
+    far = 1 << 50
+    assert read(FILES / "longs.seq", SequenceFile()) == [(-5, b"\x00\x01\xff"), (1 << 62, b"")]
+    assert read(FILES / "vints.seq", SequenceFile()) == [(-200, far), (5, -far), (-113, 128)]
+    assert read(FILES / "doubles.seq", SequenceFile()) == [(None, 1.5), (None, -0.25)]
+    assert read(FILES / "bools.seq", SequenceFile()) == [(True, 0.5), (False, -2.0)]
+    assert read(FILES / "shorts.seq", SequenceFile()) == [(-3, -4)]
+
+
+def test_a_sequence_file_with_many_marks_is_read_in_pieces(tmp_path: Path) -> None:
+    """A segment in two pieces would be counted twice, one in none lost."""
+    data = (FILES / "texts-block-DefaultCodec.seq").read_bytes()
+    mark = read_header(io.BytesIO(data)).end
+    path = tmp_path / "many.seq"
+    path.write_bytes(data + data[mark:] * 20)
+    for piece_bytes in (1, 7, 100, 1_000):
+        assert read(path, SequenceFile(), piece_bytes) == PAIRS * 21
+
+
+def test_a_sequence_file_that_is_cut_off_is_named(tmp_path: Path) -> None:
+    """Its last records would be missing."""
+    for name in ("texts.seq", "texts-block-DefaultCodec.seq"):
+        path = tmp_path / name
+        path.write_bytes((FILES / name).read_bytes()[:-5])
+        with pytest.raises(BadInput, match="damaged or cut off"):
+            read(path, SequenceFile())
+
+
+def test_a_class_that_is_not_read_is_named_before_the_job_starts(tmp_path: Path) -> None:
+    """As pickled Java objects: their bytes are no values."""
+    from jobrunner.api.input_check import check_sequence_files
+    from jobrunner.storage.listing import list_inputs
+
+    data = (FILES / "texts.seq").read_bytes().replace(b"IntWritable", b"MapWritable")
+    (tmp_path / "x.seq").write_bytes(data)
+    with pytest.raises(SpecError, match=r"x\.seq is a SequenceFile with MapWritable, of which only Text, "):
+        check_sequence_files(list_inputs([str(tmp_path)]).files)

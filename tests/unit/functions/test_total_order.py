@@ -1,0 +1,116 @@
+"""TotalOrder(): ranges of keys, cut where a sample says, the same for every attempt."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jobrunner import Count, Each, Job, SpecError, Sum, TotalOrder, batch, count_words, whole_split
+from jobrunner.api.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
+from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.functions.keys import encode_key, encode_keys
+from jobrunner.functions.total_order import cut_order, cut_points
+from jobrunner.shuffle.kernels.columns import compose
+from jobrunner.shuffle.kernels.sorting import sort_order
+from jobrunner.testing import run_inline
+
+keys = st.lists(st.binary(max_size=3), max_size=30)
+
+
+@settings(max_examples=100, deadline=None)
+@given(keys, keys, st.integers(1, 6), st.booleans())
+def test_every_reducer_gets_its_range(sample: list[bytes], given_keys: list[bytes], reducers: int, both: bool) -> None:
+    """A key on the wrong side of a cut is out of order in the output."""
+    cuts = cut_points(map(encode_key, sample), reducers)
+    column = encode_keys(given_keys)
+    rows = compose(column, encode_keys([1] * len(given_keys))) if both else column
+    order = sort_order(rows)
+    ends = cut_order(rows, order, cuts, composite=both)
+    assert len(ends) == reducers - 1
+    for cut, end in zip(cuts, ends, strict=True):
+        ordered = [encode_key(given_keys[row]) for row in order.tolist()]
+        assert all(key < cut for key in ordered[:end]) and all(key >= cut for key in ordered[end:])
+
+
+@batch
+def by_line(lines: pa.RecordBatch) -> pa.RecordBatch:
+    return pa.record_batch({"key": lines.column("line"), "value": pa.nulls(len(lines))})
+
+
+@settings(max_examples=30, deadline=None)
+@given(st.lists(st.text("ab", max_size=3), max_size=30))
+def test_all_lines_come_out_in_order(lines: list[str]) -> None:
+    """Equal lines are all kept: nothing is reduced."""
+    for function in (by_line, lambda line: [(line, None)]):
+        job = Job(map=function, reduce=Each(), partition=TotalOrder())
+        assert [key for key, _ in run_inline(job, lines, reducers=3)] == sorted(lines)
+
+
+def test_the_plan_holds_the_same_cuts_every_time() -> None:
+    """Two attempts of a map that cut at different keys would lose rows and double others."""
+    with TemporaryDirectory() as name:
+        for number in range(3):
+            Path(name, f"{number}").write_text("".join(f"{i * 7919 % 50_000:05}\n" for i in range(number, 50_000, 3)))
+        job = Job(map=by_line, reduce=Each(), partition=TotalOrder(), output_format="lines")
+        plans = []
+        for _ in range(2):
+            request = make_request(job, input=name, output=f"{name}-out", reducers=4)
+            plans.append(prepare(job, request, resolve_settings(None), slots=lambda: 2).plan)
+        cuts = plans[0].shuffle.cuts
+        assert cuts is not None and cuts == plans[1].shuffle.cuts
+        assert [int(cut[1:]) // 1_000 for cut in cuts] == pytest.approx([12, 25, 37], abs=1)
+
+
+@batch
+class Lengths:
+    """Gives its table when all lines are read."""
+
+    def setup(self) -> None:
+        self.lines: list[str] = []
+
+    def __call__(self, lines: pa.RecordBatch) -> None:
+        self.lines += lines.column("line").to_pylist()
+
+    def close(self) -> pa.Table:
+        return pa.table({"key": self.lines, "value": [1] * len(self.lines)})
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        Job(map=lambda line: [line], reduce=Count(), partition=TotalOrder()),
+        Job(map=whole_split(lambda lines: [*lines]), reduce=Count(), partition=TotalOrder()),
+        Job(map=count_words(), reduce=Sum(), partition=TotalOrder()),
+        Job(map=Lengths, reduce=Sum(), partition=TotalOrder()),
+    ],
+    ids=["bare keys", "bare keys of a split", "blocks", "a table at the end"],
+)
+def test_the_sample_takes_what_the_job_takes(tmp_path: Path, job: Job) -> None:
+    """A job that runs well without TotalOrder() would be refused with it."""
+    lines = [f"{i:03}" for i in range(300)]
+    (tmp_path / "in").write_text("".join(f"{line}\n" for line in lines))
+    request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
+    cuts = prepare(job, request, resolve_settings(None), slots=lambda: 2).plan.shuffle.cuts
+    assert cuts == [encode_key("100"), encode_key("200")]
+    assert run_inline(job, lines, reducers=3) == [(line, 1) for line in lines]
+
+
+def test_a_map_that_fails_on_the_sample_is_named(tmp_path: Path) -> None:
+    """The job is not submitted yet: nobody else would say what went wrong."""
+    (tmp_path / "in").write_text("a\n")
+    job = Job(map=lambda line: 1 // 0, reduce=Each(), partition=TotalOrder())
+    request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=2)
+    with pytest.raises(SpecError, match=r"partition: map .* failed on a sample .* ZeroDivisionError"):
+        prepare(job, request, resolve_settings(None), slots=lambda: 2)
+
+
+def test_places_are_spread_over_all_files() -> None:
+    """A sample of the first file alone knows nothing of sorted input."""
+    places = plan_samples([10 << 20, 0, 30 << 20], whole_files=False)
+    assert len(places) == SAMPLES and {place.file for place in places} == {0, 2}
+    assert sum(place.file == 2 for place in places) == SAMPLES * 3 // 4
+    assert all(0 < place.length <= SAMPLE_BYTES for place in places)
+    assert plan_samples([5, 0, 7], whole_files=False)[0].length == 5

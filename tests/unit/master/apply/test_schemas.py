@@ -1,0 +1,108 @@
+"""All tables of an output have one schema, though tasks that do not know each other write them."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from jobrunner.ids import SessionId
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views.jobs import winners
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import OutputDone, Start, Verdict
+from jobrunner.spec.column_types import merge_schemas, merge_types
+from tests.support.fake_cluster import JOB, REDUCE, FakeCluster
+
+INT, FLOAT, NONE = '["str","int"]', '["str","float"]', '["null","null"]'
+
+
+class Tables(FakeCluster):
+    """Reduces write tables, each of the types that its own values need."""
+
+    def __init__(self, own: list[str]) -> None:
+        super().__init__()
+        self.own = own
+        self.sealed: list[tuple[int, str]] = []  # Partition and schema of each, in order.
+
+    def finish(self, session: SessionId, start: Start, digest: int | None = None) -> Verdict:
+        if start.attempt.stage != REDUCE:
+            return super().finish(session, start, digest)
+        self.held[session].pop(start.token, None)
+        return self.report(session, self.table(start))
+
+    def table(self, start: Start, schema: str = "") -> OutputDone:
+        partition = start.attempt.partition
+        schema = schema or merge_schemas(start.schema, self.own[partition]) or self.own[partition]
+        self.sealed.append((partition, schema))
+        file = OutputFile("main", f"part-{partition}", 1, 1, "crc32:0", schema=schema)
+        input_digest = next(iter(self.state.jobs[JOB].stages.values())).digest_sum
+        return OutputDone(start.attempt, start.token, [file], input_digest, {"r": 1})
+
+
+def run(own: list[str], slots: int) -> Tables:
+    cluster = Tables(own)
+    cluster.register(1, slots)
+    cluster.submit(reduces=len(own))
+    cluster.run()
+    return cluster
+
+
+@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize("own", [[NONE, INT, FLOAT], [FLOAT, NONE, INT], [INT, INT, INT], ["", "", ""]])
+def test_narrower_tables_are_written_again_before_anything_is_published(own: list[str], slots: int) -> None:
+    """Readers take the schema of one part for all: the others would not be read, or rounded."""
+    cluster = run(own, slots)
+    job = cluster.state.jobs[JOB]
+    assert job.state is JobState.COMMITTED and job.counters == {"m": 2, "r": 3}
+    found = {file.schema for winner in winners(cluster.state, JOB, 0).winners for file in winner.files}
+    assert found == {FLOAT if FLOAT in own else own[1]}
+    assert len(cluster.sealed) == 3 + sum(schema not in found for _, schema in cluster.sealed)
+
+
+def test_a_late_report_of_a_table_that_is_written_again_does_not_win() -> None:
+    """The agent sends a report until it is answered: it may come again after the decision."""
+    cluster = Tables([INT, FLOAT])
+    session = cluster.register(1, 4)
+    cluster.submit(reduces=2)
+    for stage in ("setup", "map"):
+        cluster.run_stage(stage)
+    first, second = [
+        start for _, start in sorted(cluster.running("reduce"), key=lambda each: each[1].attempt.partition)
+    ]
+    assert cluster.report(session, cluster.table(first, INT)) is Verdict.WON
+    assert cluster.report(session, cluster.table(second, FLOAT)) is Verdict.WON
+    cluster.held[session].clear()
+    cluster.tick()
+    assert cluster.state.jobs[JOB].stages[REDUCE].done == 1
+    assert cluster.report(session, cluster.table(first, INT)) is Verdict.GONE
+    cluster.state = decode_state(encode_state(cluster.state))
+    cluster.run()
+    assert cluster.state.jobs[JOB].state is JobState.COMMITTED and cluster.state.jobs[JOB].counters["r"] == 2
+
+
+def test_tables_that_no_schema_holds_fail_the_job_and_say_why() -> None:
+    """A column of numbers here and of text there is no column."""
+    cluster = run([INT, '["str","str"]'], 1)
+    error = cluster.state.jobs[JOB].error
+    assert cluster.state.jobs[JOB].state is JobState.FAILED and error is not None
+    assert 'types ["str","str"], other parts ["str","int"]: a table has one type a column' in error.message
+
+
+@pytest.mark.parametrize(
+    ("types", "merged"),
+    [
+        (["null", "int"], "int"), (["int", "uint"], "bigint"), (["int", "float"], "float"), (["int", "bool"], None),
+        (["decimal 18", "int"], "decimal 18"), (["decimal 18", "decimal 30"], "decimal 30"),
+        (["decimal 12", "decimal 30"], None), (["decimal 18", "float"], None), (["date", "datetime"], None),
+        (["datetime UTC", "datetime Asia/Tokyo"], "datetime UTC"), (["datetime", "datetime UTC"], None),
+        ([["tuple", "str", "null"], ["tuple", "str", "int"]], ["tuple", "str", "int"]),
+        ([["tuple", "int"], ["tuple", "int", "float"]], ["list", "float"]), ([["tuple", "int"], "int"], None),
+        ([{"a": "int"}, {"b": "str"}], {"a": "int", "b": "str"}), ([{"a": "int"}, {"a": "str"}], None),
+    ],
+)  # fmt: skip
+def test_the_merged_type_holds_the_values_of_both(types: list[Any], merged: Any) -> None:
+    """Masters decide it, in whatever order the parts come."""
+    assert merge_types(types) == merge_types(types[::-1]) == merged
+    assert merge_types([*types, "null"]) == merged
+    assert msgspec.json.decode(msgspec.json.encode(merged)) == merged

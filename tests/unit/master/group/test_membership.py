@@ -1,0 +1,236 @@
+"""Who the masters are and how the group is changed, with a driver that only says what it would: no process, no disk."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from jobrunner.errors import MemberBehind, QuorumAtRisk, Refused, Unavailable
+from jobrunner.ids import MemberId
+from jobrunner.master.config import MasterConfig
+from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
+from jobrunner.master.group.peers import Roster
+from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
+from jobrunner.raft.core.interfaces import FollowerStatus, Members
+from jobrunner.raft.core.messages import Member
+from jobrunner.rpc.connection import Peer
+from jobrunner.spec.settings import RaftSection, Settings
+
+A, B, C, D = (MemberId(letter * 32) for letter in "abcd")
+SETTINGS = Settings(raft=RaftSection(heartbeat_ms=5, election_ms=60, replace_after_ms=1000))
+
+
+def member(id: MemberId, slot: int) -> Member:
+    return Member(id, slot, f"127.0.0.1:{1000 + slot}")
+
+
+class FakeDriver:
+    """A leader of A, B, C; `silent` do not answer. Changes are agreed on at once."""
+
+    def __init__(self) -> None:
+        self.members = Members(1, True, (member(A, 0), member(B, 1), member(C, 2)))
+        self.silent: set[MemberId] = set()
+        self.behind: set[MemberId] = set()
+
+    def status(self) -> Any:
+        others = [one.id for one in (*self.members.voters, *self.members.learners) if one.id != A]
+        follows = tuple(
+            FollowerStatus(id, 1, "replicate", 5_000 if id in self.silent else 0, id not in self.silent | self.behind)
+            for id in others
+        )
+        return SimpleNamespace(members=self.members, followers=follows, leader=A)
+
+    async def read_barrier(self) -> None:
+        pass
+
+    async def add_learner(self, wanted: Member) -> Members:
+        return self._become(learners=(*self.members.learners, wanted))
+
+    async def promote(self, id: MemberId) -> Members:
+        if id in self.behind:
+            raise MemberBehind("behind", member=id)
+        found = next(one for one in self.members.learners if one.id == id)
+        rest = tuple(one for one in self.members.learners if one.id != id)
+        return self._become(voters=(*self.members.voters, found), learners=rest)
+
+    async def remove(self, id: MemberId) -> Members:
+        voters = tuple(one for one in self.members.voters if one.id != id)
+        return self._become(voters=voters, learners=tuple(one for one in self.members.learners if one.id != id))
+
+    def _become(self, **parts: tuple[Member, ...]) -> Members:
+        found = {"voters": self.members.voters, "learners": self.members.learners} | parts
+        self.members = Members(self.members.index + 1, True, **found)
+        return self.members
+
+
+def play(scene: Callable[[GroupMembership, FakeDriver], Awaitable[None]]) -> None:
+    async def main() -> None:
+        driver = FakeDriver()
+        changes = GroupMembership(
+            config(),
+            driver,
+            leading=lambda: None,
+            addresses=list,
+            on_fatal=lambda error: None,  # type: ignore[arg-type]
+        )
+        await scene(changes, driver)
+        await changes.stop()
+
+    asyncio.run(main())
+
+
+def config() -> MasterConfig:
+    places = {A: (0, "127.0.0.1:1000"), B: (1, "127.0.0.1:1001")}
+    return MasterConfig("c", "t", Path("/nowhere"), 0, A, places, SETTINGS)
+
+
+@pytest.mark.parametrize(
+    ("address", "after_ms", "said"),
+    [("a:1", 0, "when it has caught up"), ("b:1", 3000, "silent for 3 s"), ("b:1", 0, "masters add --replace 0")],
+)
+def test_a_master_says_when_it_takes_the_place_of_a_lost_one(address: str, after_ms: int, said: str) -> None:
+    """It asked for a command also where the leader does it by itself."""
+    config = MasterConfig(
+        "c", "t", Path("/d/master-0"), 0, A, {A: (0, "a:1")}, Settings(raft=RaftSection(replace_after_ms=after_ms))
+    )
+    assert said in when_replaced(MasterMember(0, B, address, True), config)
+
+
+def test_a_change_asked_for_again_is_answered_as_the_first_time() -> None:
+    """The reply was lost, the operator runs the command again."""
+
+    async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
+        wanted = AddMaster(3, D, "127.0.0.1:1003")
+        assert await changes.add(wanted) == await changes.add(wanted)
+        assert await changes.promote(D) == await changes.promote(D)
+        assert await changes.remove(D) == await changes.remove(D)
+        assert driver.members.index == 4
+
+    play(scene)
+
+
+def test_a_slot_has_one_learner_and_an_address_one_slot() -> None:
+    """Two directories that both think they are the new master 1 would both be made to vote."""
+
+    async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
+        await changes.add(AddMaster(1, D, "127.0.0.1:1001"))  # In the place of B, at its address.
+        with pytest.raises(Refused, match="has a learner"):
+            await changes.add(AddMaster(1, MemberId("e" * 32), "127.0.0.1:1005"))
+        with pytest.raises(Refused, match="address of master 2"):
+            await changes.add(AddMaster(4, MemberId("e" * 32), "127.0.0.1:1002"))
+
+    play(scene)
+
+
+def test_a_learner_that_is_behind_is_asked_for_again() -> None:
+    """Refused for good, a new master of a large group would never vote."""
+
+    async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
+        await changes.add(AddMaster(3, D, "127.0.0.1:1003"))
+        driver.behind.add(D)
+        with pytest.raises(Unavailable):
+            await changes.promote(D)
+        driver.behind.clear()
+        assert any(one.member == D and one.votes for one in (await changes.promote(D)).masters)
+
+    play(scene)
+
+
+def test_no_change_leaves_a_group_without_an_answering_majority() -> None:
+    """It could not be agreed on, and no later change could mend it."""
+
+    async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
+        driver.silent.add(C)
+        with pytest.raises(QuorumAtRisk, match="2 masters that would vote then, 1 answer"):
+            await changes.remove(B)
+        await changes.remove(C)
+
+    play(scene)
+
+
+def test_only_a_silent_voter_is_replaced_and_only_by_one_that_has_the_log() -> None:
+    """A master that sleeps for a second must find its place when it wakes."""
+    driver = FakeDriver()
+    driver.members = with_parts(driver.members, learners=(member(D, 2),))
+
+    def found(led_s: float = 9.0) -> Any:
+        return replaceable(driver, after_s=2.0, led_s=led_s)  # type: ignore[arg-type]
+
+    assert found() is None
+    driver.silent = {C}
+    assert found() == (member(C, 2), member(D, 2))
+    driver.behind = {D}
+    assert found() is None
+    driver.behind, driver.silent = set(), {B}
+    assert found() is None  # D is of another slot.
+
+
+def with_parts(members: Members, **changes: Any) -> Members:
+    from msgspec.structs import replace
+
+    return replace(members, **changes)
+
+
+class FakeLinks:
+    def __init__(self) -> None:
+        self.members: dict[MemberId, str] = {}
+
+    def set_members(self, members: dict[MemberId, str]) -> None:
+        self.members = dict(members)
+
+
+def roster() -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
+    links, told, removed = FakeLinks(), list[MasterList](), list[str]()
+    made = Roster(
+        config(),
+        links,
+        None,
+        on_change=told.append,
+        on_removed=lambda: removed.append("removed"),  # type: ignore[arg-type]
+    )
+    return made, links, told, removed
+
+
+def test_links_follow_the_log_and_whoever_dials() -> None:
+    """A master that joins is led by one that it has never heard of, and must be able to answer."""
+    made, links, told, _ = roster()
+    made.link()
+    assert set(links.members) == {A, B}
+    stranger = Peer("master", C, "master-2", "127.0.0.1:55555", "127.0.0.1:1002")
+    made.opened(stranger)
+    made.opened(stranger)
+    made.closed(stranger)
+    assert links.members[C] == "127.0.0.1:1002"
+    made.closed(stranger)
+    assert C not in links.members
+    made.on_members(Members(3, True, (member(A, 0), member(C, 2)), (member(D, 3),), (member(B, 1),)))
+    assert set(links.members) == {A, B, C, D}
+    assert [(one.member, one.votes) for one in told[0].masters] == [(A, True), (C, True), (D, False)]
+
+
+def test_address_of_a_leader_that_the_log_does_not_name() -> None:
+    """Clients are redirected to the address that was known when this master began to follow."""
+    made, *_ = roster()
+    assert made.address_of(C) == ""
+    made.opened(Peer("master", C, "master-2", "127.0.0.1:55555", "127.0.0.1:1002"))
+    assert made.address_of(C) == "127.0.0.1:1002"
+
+
+def test_a_change_that_may_be_taken_back_is_told_to_nobody() -> None:
+    """Clients would forget addresses that count again a moment later."""
+    made, _, told, _ = roster()
+    made.on_members(Members(3, False, (member(A, 0),)))
+    assert not told
+
+
+def test_a_master_ends_when_it_is_removed_but_not_while_it_joins() -> None:
+    """One that joins first reads of groups that it did not belong to yet."""
+    made, _, _, removed = roster()
+    made.on_members(Members(1, True, (member(B, 1),)))
+    assert not removed
+    made.on_members(Members(2, True, (member(B, 1),), (member(A, 0),)))
+    made.on_members(Members(3, True, (member(B, 1),)))
+    assert removed == ["removed"]

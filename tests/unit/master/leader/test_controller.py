@@ -1,0 +1,390 @@
+"""The leader's tick: which worker gets what, how much ahead, and who is left alone."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from jobrunner.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
+from jobrunner.master.group.backup import TOKEN_MAX
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.leader.leases import Leases, beat_ms_of
+from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
+from jobrunner.master.state.commands import DropAttempts, EndAttempts, EndSession
+from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.master.views.jobs import job_status, waiting_for, worker_infos
+from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import (
+    CommitTaskDone,
+    Failed,
+    Forget,
+    HeldAttempt,
+    MapDone,
+    Verdict,
+    WorkerHeartbeat,
+)
+from jobrunner.spec.settings import LimitsSection, SessionSection
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
+
+
+def report(cluster: FakeCluster, session: SessionId, item: Any, run_us: int = 0) -> None:  # noqa: F811
+    """A worker's report, as a master takes it."""
+    cluster.held[session].pop(item.token, None)
+    cluster.report(session, item)
+    cluster.leader.reported(session, [item], run_us, cluster.now)
+
+
+def test_a_task_is_kept_from_the_worker_it_failed_on(cluster: FakeCluster) -> None:  # noqa: F811
+    """One full disk fails whatever it is given, fast: a task would use up all its tries there."""
+    sessions = start_job(cluster, maps=4, reduces=1)
+    bad = sessions[0]
+    for _ in range(6):
+        for session, start in cluster.running("map"):
+            if session == bad:
+                report(cluster, session, Failed(start.attempt, start.token, EndCause.STORAGE, "disk full"))
+        cluster.tick()
+        cluster.tick()
+    table = cluster.state.jobs[JOB].stages[MAP]
+    assert max(table.faults.values()) == 1
+    cluster.run()
+    assert cluster.job == "committed"
+
+
+def test_a_task_that_waits_for_another_worker_holds_up_no_other_task(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker that it failed on would idle until the other one has a slot: with long maps, for hours."""
+    first, second = cluster.register(0, slots=1), cluster.register(1, slots=1)
+    cluster.submit(maps=4, reduces=1)
+    cluster.run_stage("setup")
+    start = next(start for session, start in cluster.running("map") if session == first)
+    item = Failed(start.attempt, start.token, EndCause.EXCEPTION, "no")
+    report(cluster, first, item, run_us=60_000_000)
+    cluster.tick()
+    cluster.tick()
+    running = cluster.running("map")
+    assert {session: start.attempt.partition for session, start in running} == {first: 2, second: 1}
+
+
+def test_a_task_that_failed_everywhere_is_tried_anywhere(cluster: FakeCluster) -> None:  # noqa: F811
+    """With one worker there is no other: the task would wait for ever."""
+    (session,) = start_job(cluster, workers=1, maps=1, reduces=1)
+    for _ in range(2):
+        (_, start) = cluster.running("map")[0]
+        report(cluster, session, Failed(start.attempt, start.token, EndCause.EXCEPTION, "no"))
+        cluster.tick()
+        cluster.tick()
+    assert cluster.running("map")
+
+
+def test_short_attempts_wait_at_their_worker_and_come_many_at_once(cluster: FakeCluster) -> None:  # noqa: F811
+    """A slot would wait for the masters after each of them, and each would cost an entry of the log."""
+    (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
+    for _, start in cluster.running("map"):
+        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+    cluster.tick()
+    cluster.tick()
+    assert len(cluster.running("map")) == 2 * (1 + 4), "two slots, and queue_max for each"
+    assert worker_infos(cluster.state, set())[0].running == [f"{JOB}/map/{number}/0" for number in (2, 3)]
+    entries = []
+    for _ in range(5):
+        _, start = cluster.running("map")[0]
+        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+        entries.append(len(cluster.leader.tick(cluster.state, cluster.now)[0]))
+    assert entries == [0, 0, 0, 0, 1], "nothing while half of what waits is still there"
+
+
+def test_what_a_worker_missed_is_said_again_in_messages_that_can_be_sent(cluster: FakeCluster) -> None:  # noqa: F811
+    """One that fits no frame would end the leader that makes it, and then the next one, which has as much to say."""
+    (session,) = start_job(cluster, workers=1, maps=20, reduces=1)
+    for _, start in cluster.running("map"):
+        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+    cluster.tick()
+    assigned = sorted(cluster.state.attempts[session])
+    limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, instructions_max=4)
+    cluster.leader = Controller(Epoch(cluster.epoch), cluster.now, limits)
+    cluster.leader.beat(WorkerHeartbeat(session, Epoch(cluster.epoch), 0, [HeldAttempt(Token(1), True)]), cluster.now)
+    instructs = [one for _ in range(4) for one in cluster.leader.tick(cluster.state, cluster.now)[1]]
+    assert [len(one.items) for one in instructs] == [4, 4, 3]
+    assert [item.token for one in instructs for item in one.items if not isinstance(item, Forget)] == [1, *assigned]
+
+
+def test_what_waits_at_a_large_worker_fits_its_beats(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its agent would end of a beat that fits no frame, and so would the next one."""
+    cluster.leader = Controller(Epoch(cluster.epoch), 0.0, LeaderLimits(5, 512, 3, placements_max=20_000))
+    session = cluster.register(0, slots=96)
+    cluster.submit(maps=20_000, reduces=1)
+    cluster.run_stage("setup")
+    _, start = cluster.running("map")[0]
+    report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=100)
+    cluster.tick()
+    cluster.tick()
+    held = [HeldAttempt(Token(TOKEN_MAX - number), True) for number in range(len(cluster.state.attempts[session]))]
+    beat = WorkerHeartbeat(session, Epoch(cluster.epoch), 1, held)
+    assert len(held) > 5_000
+    assert len(msgspec.msgpack.encode(beat)) < LimitsSection().frame_bytes_max // 2
+
+
+def test_long_attempts_do_not_wait_at_a_worker(cluster: FakeCluster) -> None:  # noqa: F811
+    """Another worker that becomes free could have begun them."""
+    (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
+    for _, start in cluster.running("map"):
+        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=60_000)
+    cluster.tick()
+    cluster.tick()
+    assert len(cluster.running("map")) == 2
+
+
+def end_of(start: Any) -> MapDone:
+    return MapDone(start.attempt, start.token, 0, 0, 0, {})
+
+
+def test_an_attempt_that_waits_behind_a_long_one_moves_to_a_free_worker(cluster: FakeCluster) -> None:  # noqa: F811
+    """It was handed out while attempts were short; the one before it may take ten hours."""
+    (busy,) = start_job(cluster, workers=1, maps=8, reduces=1)
+    _, start = cluster.running("map")[0]
+    report(cluster, busy, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+    cluster.tick()
+    cluster.tick()
+    running, waiting = list(cluster.held[busy])[:2], list(cluster.held[busy])[2:]
+    assert len(waiting) == 5
+    free = cluster.register(1, slots=3)
+    for _ in range(4):
+        held = [HeldAttempt(Token(token), token in running) for token in cluster.held[busy]]
+        cluster.leader.beat(WorkerHeartbeat(busy, Epoch(cluster.epoch), cluster.sequence[busy], held), cluster.now)
+        cluster.beat(free)
+        cluster.tick(beats=False)
+    assert list(cluster.held[busy]) == [*running, *waiting[3:]] and len(cluster.held[free]) == 3
+    assert cluster.state.jobs[JOB].stages[MAP].faults == {}, "nothing is charged to the tasks"
+
+
+def test_one_attempt_that_waited_for_a_processor_does_not_empty_its_worker(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would get two attempts at a time from then on, each pair for a round of the log."""
+    (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
+    (_, quick), (_, slow) = cluster.running("map")
+    report(cluster, session, MapDone(quick.attempt, quick.token, 0, 0, 0, {}), run_us=1_000)
+    report(cluster, session, MapDone(slow.attempt, slow.token, 0, 0, 0, {}), run_us=200_000)
+    cluster.tick()
+    cluster.tick()
+    assert len(cluster.running("map")) > 2
+
+
+def test_a_tick_looks_only_at_workers_that_something_has_changed_for(cluster: FakeCluster) -> None:  # noqa: F811
+    """Ten thousand workers, looked at in every tick, would be all that a leader does."""
+    sessions = start_job(cluster, workers=3, maps=3)
+    cluster.leader.tick(cluster.state, cluster.now)
+    assert not cluster.state.assigned.changed
+    cluster.finish(*cluster.running("map")[0])
+    assert len(cluster.state.assigned.changed) == 1
+    cluster.leader.beat(WorkerHeartbeat(sessions[2], Epoch(cluster.epoch), 0, []), cluster.now)
+    assert set(cluster.leader._changed) == {sessions[2]}
+
+
+def test_a_reduce_is_not_started_again_on_old_word_of_what_it_has_read(cluster: FakeCluster) -> None:  # noqa: F811
+    """It read the last of its input after its worker's last beat, just before another worker was lost."""
+    sessions = start_job(cluster, maps=4, reduces=2)
+    finish_maps(cluster)
+    session, start = next((s, h) for s, h in cluster.running("reduce") if s == sessions[1])
+    cluster.beat(session)
+    cluster.ready.add(start.token)
+    cluster.propose(EndSession(sessions[0], "gone"))
+    proposals, instructs = cluster.leader.tick(cluster.state, cluster.now)
+    assert [instruct.session for instruct in instructs if instruct.ask] == [session]
+    assert not any(isinstance(proposal.command, DropAttempts) for proposal in proposals)
+    cluster.sequence[session] = instructs[0].sequence
+    cluster.beat(session)
+    cluster.tick()
+    assert cluster.finish(session, start) == Verdict.WON
+
+
+def test_a_worker_that_did_not_hear_the_question_is_asked_again(cluster: FakeCluster) -> None:  # noqa: F811
+    """Else a reduce that waits for lost maps keeps the slot that they wait for."""
+    sessions = start_job(cluster, maps=4, reduces=2)
+    finish_maps(cluster)
+    cluster.propose(EndSession(sessions[0], "gone"))
+    asked = 0
+    for _ in range(4):  # Its instructions are lost, its beats arrive.
+        asked += sum(instruct.ask for instruct in cluster.leader.tick(cluster.state, cluster.now)[1])
+        cluster.beat(sessions[1])
+    assert asked == 2 and len(cluster.state.jobs[JOB].stages[REDUCE].running) == 1
+    cluster.tick()
+    cluster.tick()
+    cluster.tick()
+    assert not cluster.state.jobs[JOB].stages[REDUCE].running
+
+
+def test_a_step_that_keeps_failing_is_tried_with_pauses() -> None:
+    """A retraction is tried for ever: without a pause it would fill the log."""
+    failures, attempt = FailureTracker(), AttemptId(JOB, StageName("retract"), 0, 0)
+    pauses = []
+    for _ in range(12):
+        failures.add(SessionId(1), attempt, 100.0)
+        failed = failures.of(JOB, StageName("retract"), 0)
+        assert failed is not None
+        pauses.append(max(0.0, failed.pause_until - 100.0))
+    assert pauses[0] == 0 and pauses[1] == pytest.approx(0.1) and pauses[-1] == 5.0
+    failures.keep_only(set[JobId]())
+    assert not failures.count_of(JOB)
+
+
+def test_open_tasks_come_in_order_without_a_walk_over_all() -> None:
+    """A worker that held a hundred thousand outputs is lost: each tick would sort them all."""
+    table = Stage(StageSpec(MAP, TaskKind.MAP, 50, final=False))
+    for partition in range(20):
+        table.assign(AttemptId(JOB, MAP, partition, 0), Token(partition + 1), SessionId(1))
+    for partition in (17, 3, 11, 3, 5):
+        if table.state_of(partition) is TaskState.RUNNING:
+            table.end_running(table.running[partition], EndCause.LOST_WORKER)
+            table.move(partition, 2)  # type: ignore[arg-type]
+    assert table.next_open(3) == [3, 5, 11]
+    assert table.next_open(6) == [3, 5, 11, 17, 20, 21]
+
+
+def test_many_workers_beat_less_often_and_have_longer_leases() -> None:
+    """Ten thousand beats a second would be most of what a leader can do; a lease must outlast several beats."""
+    times = SessionSection()
+    assert (beat_ms_of(times, 10), beat_ms_of(times, 10_000)) == (1_000, 5_000)
+    leases = Leases(5.0)
+    leases.follow([SessionId(1)], 0.0)
+    leases.ttl_s = 25.0
+    leases.renew(SessionId(1), 0.0)
+    assert not leases.lost(24.0) and leases.lost(25.0)
+
+
+def queue_jobs(cluster: FakeCluster, count: int) -> list[JobId]:  # noqa: F811
+    jobs = [job_id_from_number(number + 1) for number in range(count)]
+    for number, job in enumerate(jobs):
+        cluster.submit(maps=1, reduces=1, job=job, output=f"/out{number}")
+    return jobs
+
+
+def test_the_only_job_waits_for_no_others(cluster: FakeCluster) -> None:  # noqa: F811
+    """A new cluster's first job was told that the workers had jobs before it."""
+    cluster.register(0)
+    (job,) = queue_jobs(cluster, 1)
+    assert waiting_for(cluster.state, cluster.state.jobs[job]) == "set-up of the output's staging directory"
+
+
+def test_a_job_whose_workers_still_import_its_modules_waits_for_that(cluster: FakeCluster) -> None:  # noqa: F811
+    """To install what a job requires takes minutes, in which `status` said that a map was running."""
+    start_job(cluster, workers=1, maps=1, reduces=1)
+    session, start = cluster.running("map")[0]
+    job = cluster.state.jobs[JOB]
+
+    def waits(*held: HeldAttempt) -> bool:
+        cluster.leader.beat(
+            WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], list(held)), cluster.now
+        )
+        status = job_status(cluster.state, job, workers=cluster.leader.workers)
+        return "modules" in str(status.waiting_for)
+
+    assert not waits()
+    assert waits(HeldAttempt(start.token, running=False))
+    assert not waits(HeldAttempt(start.token, running=True))
+
+
+def test_of_a_queue_only_the_next_jobs_are_set_up_and_in_their_order(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each job that is set up has processes at a worker: some hundred end it."""
+    cluster.register(0, slots=1)
+    jobs = queue_jobs(cluster, 3 * JOBS_AHEAD)
+    for _ in range(3):
+        cluster.tick()
+    assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[:JOBS_AHEAD]
+    assert waiting_for(cluster.state, cluster.state.jobs[jobs[0]]) == "set-up of the output's staging directory"
+    assert "its turn" in str(waiting_for(cluster.state, cluster.state.jobs[jobs[-1]]))
+    cluster.finish_all("setup")
+    for _ in range(3):
+        cluster.tick()
+    assert [start.attempt.job for _, start in cluster.running("map")] == jobs[:1]
+    assert [start.attempt.job for _, start in cluster.running("setup")] == [jobs[JOBS_AHEAD]], "one has begun"
+    cluster.run()
+    assert all(cluster.state.jobs[job].state == "committed" for job in jobs[-3:])
+
+
+def test_a_set_up_that_fails_holds_up_no_other_job(cluster: FakeCluster) -> None:  # noqa: F811
+    """One output that nobody can write to would stop the whole queue."""
+    cluster.register(0)
+    jobs = queue_jobs(cluster, 2 * JOBS_AHEAD)
+    for _ in range(2):  # The second failure in a row brings a pause.
+        cluster.tick()
+        cluster.tick()
+        for session, start in cluster.running("setup"):
+            cluster.held[session].pop(start.token)
+            report(cluster, session, Failed(start.attempt, start.token, EndCause.STORAGE, "no"))
+    cluster.tick()
+    cluster.tick()
+    assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[JOBS_AHEAD:]
+
+
+def test_two_jobs_whose_set_ups_end_in_one_report_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """Both had the same number: the leader could not compare them, and refused the report for ever."""
+    session = cluster.register(1, slots=1)
+    cluster.tick()
+    queue_jobs(cluster, 3)
+    cluster.tick()
+    cluster.tick()
+    ends = [CommitTaskDone(start.attempt, start.token, "done") for _, start in cluster.running("setup")]
+    assert len(ends) == 3
+    assert cluster.leader.follow_ups(cluster.state, EndAttempts(session, list(ends)), cluster.now)
+
+
+def test_the_end_of_a_step_of_a_commit_frees_no_slot(cluster: FakeCluster) -> None:  # noqa: F811
+    """A second job's map would take the place of the first one's reduce, and each have its process started twice."""
+    session = cluster.register(0, slots=1)
+    queue_jobs(cluster, 2)
+    cluster.tick()
+    cluster.tick()
+    (_, first), (_, second) = cluster.running("setup")
+    cluster.finish(session, first)
+    cluster.tick()
+    cluster.tick()
+    assert len(cluster.running("map")) == 1
+    done = EndAttempts(session, [CommitTaskDone(second.attempt, second.token, "done")])
+    assert cluster.leader.follow_ups(cluster.state, done, cluster.now) == []
+
+
+def test_a_new_job_is_not_put_behind_a_stranger_while_another_worker_is_idle(cluster: FakeCluster) -> None:  # noqa: F811
+    """What was assigned since the last tick was not counted: its first map waited ten hours, and was called running."""
+    sessions = [cluster.register(number, slots=1) for number in range(2)]
+    for number in range(2):
+        cluster.submit(maps=1, reduces=5, job=job_id_from_number(number + 1), output=f"/out{number}")
+        cluster.tick()
+        cluster.tick(beats=False)
+    for session, start in cluster.running("setup"):  # Both reports come between two ticks.
+        report = EndAttempts(session, [CommitTaskDone(start.attempt, start.token, "done")])
+        then = cluster.leader.follow_ups(cluster.state, report, cluster.now)
+        cluster.propose(report)
+        for proposal in then:
+            cluster.propose(proposal.command)
+            cluster.leader.settled(proposal.key)
+    assert [len(cluster.state.attempts[session]) for session in sessions] == [1, 1]
+
+
+def test_a_short_task_does_not_wait_behind_long_ones(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its job would have no task left for its own slot, lose the slot, and wait until a long task ends."""
+    for number in range(2):
+        cluster.register(number, slots=1)
+    for job, maps in ((job_id_from_number(2), 1), (JOB, 9)):
+        cluster.submit(maps=maps, reduces=5, job=job, output=f"/out{maps}")
+        cluster.tick()
+        cluster.tick()
+        cluster.finish_all("setup")
+        cluster.tick()
+        cluster.tick()
+    ((session, start),) = (one for one in cluster.running("map") if one[1].attempt.job == JOB)
+    cluster.finish(session, start)
+    cluster.leader.reported(session, [MapDone(start.attempt, start.token, 10, 1, 1, {})], 10_000, cluster.now)
+    cluster.tick()
+    assert [one.session for one in cluster.state.jobs[JOB].stages[MAP].attempts()] == [session] * 5
+
+
+def test_attempts_that_fail_at_once_do_not_make_healthy_workers_look_slow(cluster: FakeCluster) -> None:  # noqa: F811
+    """A healthy worker was avoided, and then the broken one could not be: at most a third are."""
+    broken, healthy, _ = (cluster.register(number) for number in range(3))
+    cluster.tick()
+    for task in range(500):
+        attempt, token = AttemptId(JOB, MAP, task, 0), Token(task + 1)
+        if task % 10 < 9:
+            cluster.leader.reported(broken, [Failed(attempt, token, EndCause.STORAGE, "bad disk")], 0, cluster.now)
+        else:
+            cluster.leader.reported(healthy, [MapDone(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
+    assert not cluster.leader.health.is_avoided(healthy)

@@ -1,0 +1,95 @@
+"""Workers that drain: nothing new is assigned to them, and they are known to be free when nobody needs them."""
+
+from jobrunner.ids import SessionId
+from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
+from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views.jobs import draining, waiting_for, worker_infos
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.cluster import Draining
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
+
+
+def drain(cluster: FakeCluster, session: SessionId, *, on: bool = True) -> None:
+    cluster.propose(DrainWorkers([session], on, "new kernel"))
+
+
+def test_a_draining_worker_gets_nothing_new_and_ends_what_it_has() -> None:
+    """It would never be free; or what it runs would run again."""
+    cluster = FakeCluster()
+    first, second = start_job(cluster, maps=8, reduces=2)
+    drain(cluster, first)
+    running = [start for session, start in cluster.running("map") if session == first]
+    assert len(running) == 2
+    for start in running:
+        cluster.finish(first, start)
+    for _ in range(10):
+        cluster.tick()
+        assert not [session for session, _ in cluster.running("map") if session == first]
+        for session, start in cluster.running("map"):
+            cluster.finish(session, start)
+    assert draining(cluster.state, [first]) == Draining(True, 0, 2)
+    assert not draining(cluster.state, [first]).drained
+    cluster.run()
+    assert cluster.job == JobState.COMMITTED
+    assert draining(cluster.state, [first]).drained
+    assert cluster.state.jobs[JOB].stages[MAP].started == 8
+    assert second in cluster.state.sessions.live
+
+
+def test_a_draining_worker_is_not_chosen_for_steps_of_the_commit() -> None:
+    """A publication that begins on a machine about to stop delays the job by a lease."""
+    cluster = FakeCluster()
+    first, _ = start_job(cluster, maps=2, reduces=2)
+    finish_maps(cluster)
+    drain(cluster, first)
+    cluster.finish_all("reduce")
+    cluster.tick()
+    cluster.tick()
+    assert [session for session, _ in cluster.running("publish")] != [first]
+
+
+def test_an_assignment_proposed_before_the_drain_is_not_carried_out_after_it() -> None:
+    """The leader decides on what it knew: in the log the drain may come first."""
+    cluster = FakeCluster()
+    only = start_job(cluster, workers=1, maps=4)[0]
+    cluster.finish_all("map")
+    cluster.beat(only)
+    proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
+    drain(cluster, only)
+    for proposal in proposals:
+        cluster.propose(proposal.command)
+        cluster.leader.settled(proposal.key)
+    assert not cluster.state.attempts[only]
+    assert waiting_for(cluster.state, cluster.state.jobs[JOB]) == "a worker: all are draining"
+    drain(cluster, only, on=False)
+    cluster.run()
+    assert cluster.job == JobState.COMMITTED
+
+
+def test_a_drain_holds_for_the_next_process_of_the_directory() -> None:
+    """A supervisor that starts the agent again would undo what the operator asked for."""
+    cluster = FakeCluster()
+    first, _ = start_job(cluster, maps=8)
+    drain(cluster, first)
+    again = cluster.register(0, process="q")
+    assert [info.state for info in worker_infos(cluster.state, set())] == ["draining", "live"]
+    assert [info.reason for info in worker_infos(cluster.state, set())] == ["new kernel", ""]
+    cluster.run()
+    assert cluster.job == JobState.COMMITTED
+    assert not cluster.state.attempts[again]
+
+
+def test_a_drain_is_in_snapshots_and_in_what_masters_compare_and_goes_with_the_worker() -> None:
+    """A restored master would assign where the others do not; and the table would grow for ever."""
+    cluster = FakeCluster()
+    first, _ = start_job(cluster)
+    part, _ = encode_part(cluster.state, START, PART_ROWS)
+    drain(cluster, first)
+    assert encode_part(cluster.state, START, PART_ROWS)[0] != part
+    restored = decode_state(encode_state(cluster.state))
+    assert restored.sessions.draining == {"dir0": "new kernel"}
+    cluster.propose(EndSession(first, "left"))
+    assert cluster.state.sessions.draining
+    cluster.propose(ForgetWorkers(["dir0"]))
+    assert not cluster.state.sessions.draining

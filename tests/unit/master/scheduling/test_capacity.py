@@ -1,0 +1,147 @@
+"""Tasks that need more than one slot, memory or GPUs: who gets what, and that nobody waits for ever."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from jobrunner.ids import JobId, SessionId, job_id_from_number
+from jobrunner.master.state.resources import slots_for
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views.jobs import misfit
+from jobrunner.master.views.wait_reasons import wait_reason
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, Needs
+from jobrunner.protocol.worker import Start
+from tests.support.fake_cluster import JOB, FakeCluster, cluster  # noqa: F401
+
+GIB = 1 << 30
+OTHER = job_id_from_number(8)
+WORKER = Capacity(4_000, 8 * GIB)
+
+
+def start(cluster: FakeCluster, job: JobId = JOB, **more: object) -> None:  # noqa: F811
+    cluster.submit(job=job, output=f"/{job}", **more)  # type: ignore[arg-type]
+    for _ in range(3):
+        cluster.tick()
+        cluster.finish_all("setup")
+    cluster.tick()
+    cluster.tick()
+
+
+def running(cluster: FakeCluster, job: JobId = JOB) -> list[tuple[SessionId, Start]]:  # noqa: F811
+    return [(id, one) for id, one in cluster.running("map") if one.attempt.job == job]
+
+
+def test_a_task_takes_as_many_slots_as_it_needs_shares() -> None:
+    """A slot is a share of its worker. Too few of them would let the worker run out of memory."""
+    shape = 4, WORKER
+    assert slots_for(Needs(), shape) == slots_for(Needs(1_000, 2 * GIB), shape) == 1
+    assert slots_for(Needs(milli_cpus=1_001), shape) == slots_for(Needs(memory_bytes=2 * GIB + 1), shape) == 2
+    assert slots_for(Needs(memory_bytes=8 * GIB), shape) == 4
+    assert slots_for(Needs(memory_bytes=8 * GIB + 1), shape) == slots_for(Needs(gpus=1), shape) == 0
+    assert slots_for(Needs(9_000, 99 * GIB), (4, Capacity())) == 1, "nothing is known of the worker"
+    assert str(Needs(1_500, GIB // 2, 1)) == "1.5 cpus, 0.5 GiB and 1 gpu"
+
+
+def test_wide_tasks_fill_a_worker_and_no_more(cluster: FakeCluster) -> None:  # noqa: F811
+    """Two that need 3 of 4 slots must not meet."""
+    workers = [cluster.register(number, slots=4, capacity=WORKER) for number in range(2)]
+    start(cluster, maps=4, needs=Needs(memory_bytes=5 * GIB))
+    assert sorted(id for id, _ in running(cluster)) == workers
+    assert {one.size for _, one in running(cluster)} == {AttemptSize(3, 5 * GIB)}
+    assert cluster.state.assigned.slots.jobs == {JOB: 6}
+    assert encode_state(decode_state(encode_state(cluster.state))) == encode_state(cluster.state)
+    cluster.run()
+    assert cluster.job == JobState.COMMITTED
+
+
+def test_a_wide_task_is_not_starved_by_short_ones(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each slot that becomes free would go to a short task, so that two are never free at once."""
+    cluster.register(0, slots=2, capacity=Capacity(2_000, 2 * GIB))
+    start(cluster, maps=40, reduces=1)
+    start(cluster, OTHER, maps=1, reduces=0, needs=Needs(milli_cpus=2_000))
+    for _ in range(8):
+        cluster.finish(*running(cluster)[0]) if running(cluster) else None
+        cluster.tick()
+        cluster.tick()
+        if running(cluster, OTHER):
+            break
+    assert running(cluster, OTHER) and not running(cluster)
+
+
+def test_others_go_on_while_a_task_waits_for_a_gpu(cluster: FakeCluster) -> None:  # noqa: F811
+    """GPUs are few and their tasks long."""
+    with_gpus = cluster.register(0, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
+    cluster.register(1, slots=4, capacity=WORKER)
+    start(cluster, maps=3, reduces=1, needs=Needs(gpus=1))
+    assert [id for id, _ in running(cluster)] == [with_gpus] * 2
+    start(cluster, OTHER, maps=9, reduces=1)
+    assert len(running(cluster, OTHER)) >= 4
+    cluster.run()
+    assert cluster.job == JobState.COMMITTED and cluster.state.jobs[OTHER].state == JobState.COMMITTED
+
+
+def test_a_task_that_ran_out_of_memory_gets_twice_as_much(cluster: FakeCluster) -> None:  # noqa: F811
+    """The size of a partition is often not known before it is read. Only what fails with a whole worker has failed."""
+    cluster.register(0, slots=4, capacity=WORKER)
+    start(cluster, maps=1, reduces=1, faults_max=2)
+    seen = []
+    while cluster.job == JobState.RUNNING:
+        (session, one), *_ = running(cluster)
+        seen.append((one.size.slots, one.size.memory_bytes // GIB, dict(cluster.state.jobs[JOB].stages["map"].faults)))  # type: ignore[index]
+        cluster.fail(session, one, EndCause.MEMORY)
+        cluster.tick()
+        cluster.tick()
+    assert seen == [(1, 0, {}), (2, 4, {}), (4, 8, {}), (4, 8, {0: 1})]
+    assert cluster.job == JobState.FAILED
+
+
+def test_a_job_that_fits_no_worker_says_so(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would wait for ever, and look as if it were next."""
+    needs = Needs(memory_bytes=64 * GIB)
+    assert misfit(cluster.state, needs) == "", "no worker is known"
+    cluster.register(0, slots=4, capacity=WORKER)
+    start(cluster, needs=needs)
+    reason = wait_reason(cluster.state, cluster.state.jobs[JOB])
+    assert reason is not None and reason.text == "a worker with 64 GiB for each task"
+    assert reason.behind == "the workers have 4 cpus and 8 GiB"
+    assert misfit(cluster.state, needs) == "each task needs 64 GiB, but the workers have 4 cpus and 8 GiB"
+    cluster.register(1, slots=1, capacity=Capacity(1_000, 64 * GIB))
+    assert misfit(cluster.state, needs) == ""
+    cluster.run()
+    assert cluster.job == JobState.COMMITTED
+
+
+NEEDS = st.builds(
+    Needs,
+    st.sampled_from([0, 1_000, 2_500]),
+    st.sampled_from([0, GIB, 3 * GIB, 8 * GIB]),
+    st.sampled_from([0, 0, 1, 2]),
+)
+SHAPES = st.tuples(st.integers(1, 4), st.integers(0, 2))
+
+
+@given(st.lists(SHAPES, min_size=1, max_size=3), st.lists(st.tuples(NEEDS, st.integers(1, 5)), min_size=1, max_size=4))
+def test_no_worker_gives_more_than_it_has_and_every_job_ends(
+    shapes: list[tuple[int, int]], jobs: list[tuple[Needs, int]]
+) -> None:
+    """Whatever jobs need, in any mixture. `propose` checks the slots after each entry."""
+    cluster = FakeCluster()  # noqa: F811
+    cluster.register(99, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
+    for number, (slots, gpus) in enumerate(shapes):
+        cluster.register(number, slots=slots, capacity=Capacity(1_000 * slots, 2 * GIB * slots, gpus))
+    ids = [job_id_from_number(number + 1) for number in range(len(jobs))]
+    for id, (needs, maps) in zip(ids, jobs, strict=True):
+        cluster.submit(job=id, output=f"/{id}", maps=maps, reduces=1, needs=needs)
+    for _ in range(400):
+        cluster.tick()
+        for id, session in cluster.state.sessions.live.items():
+            assert cluster.state.assigned.gpus.get(id, 0) <= session.capacity.gpus
+            sized = [one.size.slots for one in cluster.state.attempts[id].values() if one.size != AttemptSize()]
+            assert sum(sized) <= session.slots
+        for stage in ("setup", "map", "reduce", "publish", "cleanup"):
+            for one in cluster.running(stage)[:2]:
+                cluster.finish(*one)
+        if not cluster.state.active:
+            break
+    assert {cluster.state.jobs[id].state for id in ids if id in cluster.state.jobs} <= {JobState.COMMITTED}
+    assert not cluster.state.active

@@ -1,0 +1,197 @@
+"""Chains: all tasks of a tiny job are assigned at once, to one worker."""
+
+import pytest
+
+from jobrunner.ids import JobId, SessionId, StageName
+from jobrunner.master.state.commands import (
+    LEVEL,
+    CommitJob,
+    DropAttempts,
+    EndAttempts,
+    EndSession,
+    Placement,
+    RaiseLevel,
+    Speculate,
+)
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.state.tasks import TaskState
+from jobrunner.master.views.jobs import job_status, worker_infos
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.values import EndCause, OutputFile
+from jobrunner.protocol.worker import CommitTaskDone, Failed, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster  # noqa: F401 - a fixture
+from tests.support.master_invariants import check_state
+
+
+def begin(cluster: FakeCluster, slots: int = 1, reduces: int = 2) -> tuple[SessionId, list[Start]]:  # noqa: F811
+    """Submit a job with one map. Return its worker and what the worker got, by token."""
+    session = cluster.register(1, slots=slots)
+    cluster.tick()
+    cluster.submit(maps=1, reduces=reduces)
+    cluster.tick()
+    cluster.tick()
+    return session, sorted(cluster.held[session].values(), key=lambda start: start.token)
+
+
+def test_a_worker_gets_a_tiny_job_whole_and_each_attempt_after_the_one_that_it_needs(
+    cluster: FakeCluster,  # noqa: F811
+) -> None:
+    """Otherwise each step of the job costs a round of the log."""
+    _, starts = begin(cluster)
+    set_up, map, *reduces = starts
+    assert [start.attempt.stage for start in starts] == ["setup", "map", "reduce", "reduce"]
+    assert (set_up.after, map.after) == (0, set_up.token)
+    assert [start.after for start in reduces] == [map.token, map.token]
+
+
+@pytest.mark.parametrize(
+    ("slots", "reduces", "is_whole"), [(1, 4, True), (2, 5, False), (8, 8, True), (16, 16, True), (32, 17, False)]
+)
+def test_a_job_with_a_reduce_for_each_slot_of_its_worker_is_still_tiny(
+    cluster: FakeCluster,  # noqa: F811
+    slots: int,
+    reduces: int,
+    is_whole: bool,
+) -> None:
+    """That is the default number of reduces."""
+    cluster.propose(RaiseLevel(LEVEL))
+    session, (set_up, *followers) = begin(cluster, slots, reduces)
+    assert len(followers) == (1 + reduces if is_whole else 0)
+    cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
+    assert not cluster.state.attempts[session]
+
+
+def test_masters_of_level_1_get_no_long_chain(cluster: FakeCluster) -> None:  # noqa: F811
+    """They find only three followers."""
+    assert len(begin(cluster, slots=4, reduces=4)[1]) == 1
+
+
+def test_one_report_may_hold_a_whole_job_and_brings_the_publication_with_it(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker has gathered the ends of the chain."""
+    session, (set_up, map, *reduces) = begin(cluster)
+    items: list[CommitTaskDone | MapDone | OutputDone] = [
+        CommitTaskDone(set_up.attempt, set_up.token, "done"),
+        MapDone(map.attempt, map.token, 7, 1, 1, {}),
+    ]
+    for start in reduces:
+        files = [OutputFile("main", f"part-{start.attempt.partition}", 1, 1, "crc32:0")]
+        items.append(OutputDone(start.attempt, start.token, files, 7, {}))
+    cluster.held[session].clear()
+    report = EndAttempts(session, list(items))
+    then = cluster.leader.follow_ups(cluster.state, report, cluster.now)
+    assert isinstance(then[0].command, CommitJob)
+    cluster.propose(report)
+    for proposal in then:
+        cluster.propose(proposal.command)
+        cluster.leader.settled(proposal.key)
+    cluster.tick()
+    assert cluster.job == "committing" and len(cluster.running("publish")) == 1
+
+
+def test_followers_of_a_failed_attempt_are_taken_back_and_not_charged(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker drops them, and nobody would run their tasks."""
+    session, (set_up, *_) = begin(cluster)
+    cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
+    job = cluster.state.jobs[JOB]
+    assert not cluster.state.attempts[session]
+    assert {stage.state_of(0) for stage in job.stages.values()} == {TaskState.OPEN}
+    assert not any(stage.faults for stage in job.stages.values())
+    cluster.held[session].clear()
+    cluster.run()
+    assert cluster.job == "committed"
+
+
+def test_a_chain_ends_with_its_worker(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each of its attempts is lost once, not a second time with the one before it."""
+    session, _ = begin(cluster)
+    cluster.propose(EndSession(session, "gone"))
+    check_state(cluster.state)
+    ends = [stage.ends for stage in cluster.state.jobs[JOB].stages.values()]
+    assert ends == [{EndCause.LOST_WORKER: 1}, {EndCause.LOST_WORKER: 2}]
+    cluster.register(2)
+    cluster.run()
+    assert cluster.job == "committed"
+
+
+def test_followers_take_no_slot_until_they_may_begin(cluster: FakeCluster) -> None:  # noqa: F811
+    """A worker with three slots would look full while it runs one map."""
+    session, (set_up, map, *_) = begin(cluster, slots=3)
+    assigned = cluster.state.assigned
+    assert assigned.tasks[session] == 0
+    cluster.finish(session, set_up)
+    assert assigned.tasks[session] == 1
+    assert [stage.running for stage in job_status(cluster.state, cluster.state.jobs[JOB]).stages] == [1, 0]
+    assert worker_infos(cluster.state, set())[0].running == [str(map.attempt)]
+    cluster.finish(session, map)
+    assert assigned.tasks[session] == 2
+    assert decode_state(encode_state(cluster.state)).assigned.tasks == assigned.tasks
+
+
+def test_no_attempt_follows_one_that_takes_long(cluster: FakeCluster) -> None:  # noqa: F811
+    """After an hour of one map, the reduces should use the free slots of all workers."""
+    session, (set_up, map, *reduces) = begin(cluster)
+    cluster.finish(session, set_up)
+    held = [HeldAttempt(map.token, True, run_ms=5_000), *(HeldAttempt(start.token, False) for start in reduces)]
+    cluster.leader.beat(WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), cluster.now)
+    proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
+    dropped = [one.command.tokens for one in proposals if isinstance(one.command, DropAttempts)]
+    assert dropped == [[start.token for start in reduces]]
+
+
+def test_a_second_set_up_that_is_faster_takes_the_chain_with_it(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker of the first one is told to stop, so its followers would never begin."""
+    session, _ = begin(cluster)
+    other = cluster.register(2)
+    job = cluster.state.jobs[JOB]
+    set_up = job.commit_stages[StageName("setup")]
+    cluster.propose(Speculate([Placement(JOB, set_up.spec.name, 0, other)]))
+    (second,) = set_up.extra.values()
+    cluster.report(other, CommitTaskDone(second.attempt, second.token, "done"))
+    check_state(cluster.state)
+    assert cluster.job == JobState.RUNNING and not cluster.state.attempts[session]
+
+
+def test_two_jobs_whose_set_ups_end_in_one_report_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """Both were given the same number: the leader could not compare them, and refused the report for ever."""
+    session = cluster.register(1, slots=1)
+    cluster.tick()
+    for number in range(3):
+        cluster.submit(maps=2, reduces=1, job=JobId(f"j-{number:026}"), output=f"/out{number}")
+    cluster.tick()
+    cluster.tick()
+    ends = [CommitTaskDone(start.attempt, start.token, "done") for _, start in cluster.running("setup")]
+    assert len(ends) == 3
+    assert cluster.leader.follow_ups(cluster.state, EndAttempts(session, list(ends)), cluster.now)
+
+
+def test_a_chain_is_given_only_to_a_free_slot(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its map would wait there behind another job, although it may be another job's turn."""
+    begin(cluster)
+    cluster.finish(*cluster.running("setup")[0])
+    cluster.submit(maps=1, reduces=1, job=JobId("j-" + "1" * 26), output="/other")
+    cluster.tick()
+    stages = cluster.state.jobs[JobId("j-" + "1" * 26)].stages
+    assert not stages[MAP].running and not stages[REDUCE].running
+
+
+def test_four_reduces_do_not_wait_for_one_slot_while_other_workers_are_idle(cluster: FakeCluster) -> None:  # noqa: F811
+    """They may be slow."""
+    cluster.propose(RaiseLevel(LEVEL))
+    cluster.register(2, slots=1)
+    begin(cluster, slots=1, reduces=4)
+    assert cluster.running("setup") and not cluster.running("reduce")
+
+
+def test_a_follower_that_its_worker_does_not_begin_is_taken_back(cluster: FakeCluster) -> None:  # noqa: F811
+    """A worker of an older version begins only three followers. The job would wait for ever."""
+    cluster.propose(RaiseLevel(LEVEL))
+    session, (*others, last) = begin(cluster, slots=8, reduces=4)
+    for start in others:
+        cluster.finish(session, start)
+    beat = WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], [HeldAttempt(last.token, False)])
+    for _ in range(2):
+        cluster.leader.beat(beat, cluster.now)
+    cluster.tick(beats=False)
+    assert last.token not in cluster.state.assigned.by_token
+    cluster.run()
+    assert cluster.job == "committed"

@@ -1,0 +1,41 @@
+"""Tasks go to the worker that has their input, if it has a free slot."""
+
+from jobrunner.ids import StageName
+from jobrunner.master.state.commands import Assign, Placement
+from jobrunner.protocol.worker import MapDone
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
+from tests.support.step_cluster import Chain
+
+
+def finish_maps(cluster: FakeCluster, sizes: tuple[int, int]) -> None:  # noqa: F811
+    """Run one map on each of two workers, with outputs of these sizes."""
+    for number in range(2):
+        cluster.register(number, slots=2)
+    cluster.submit(maps=2, reduces=1)
+    cluster.run_stage("setup")
+    for (session, start), size in zip(sorted(cluster.running("map")), sizes, strict=True):
+        cluster.held[session].pop(start.token)
+        cluster.report(session, MapDone(start.attempt, start.token, start.attempt.partition, 1, size, {}))
+    cluster.tick()
+    cluster.tick()
+
+
+def test_a_reduce_goes_to_the_worker_with_most_of_the_map_output(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would fetch over the network what lies on a disk beside another free slot."""
+    finish_maps(cluster, (1, 100))
+    ((session, _),) = cluster.running("reduce")
+    assert session == cluster.state.jobs[JOB].stages[MAP].owner[1] == max(cluster.held)
+
+
+def test_a_map_of_a_later_step_goes_where_its_input_lies() -> None:
+    """All of its input is the output of one task."""
+    chain = Chain()
+    chain.end("1-map")
+    first, second = chain.sessions
+    name = StageName("1-reduce")
+    chain.propose(Assign([Placement(JOB, name, 0, second), Placement(JOB, name, 1, first)]))
+    chain.end("1-reduce")
+    chain.tick()
+    chain.tick()
+    running = {start.attempt.partition: session for session, start in chain.running("2-map")}
+    assert running == {0: second, 1: first}

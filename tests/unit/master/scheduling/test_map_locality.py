@@ -1,0 +1,142 @@
+"""Maps go first to the hosts of their input. No slot stays idle for that, and no job loses its share."""
+
+from collections.abc import Sequence
+from random import Random
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jobrunner.errors import Refused
+from jobrunner.ids import JobId, SessionId, job_id_from_number
+from jobrunner.master.apply.pinning import LOCAL_MAPS, REMOTE_MAPS
+from jobrunner.master.scheduling import locality
+from jobrunner.master.state.commands import LEVEL, PutPiece, RegisterSession, Submit, job_at_level
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.planner.plan import blob_hash
+from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
+from jobrunner.protocol.locations import encode_locations
+from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Needs, TaskKind
+from jobrunner.protocol.worker import Failed
+from jobrunner.spec.plan_values import DataHost
+from tests.support.fake_cluster import JOB, MAP, FakeCluster
+
+HOSTS = [DataHost(f"D{number}.example.org") for number in range(6)]
+PRIVATE = DataHost("d0", is_private=True)
+SIZES = pytest.mark.parametrize("needs", [Needs(), Needs(milli_cpus=2_000)], ids=["one slot", "two slots"])
+
+
+class Hosts(FakeCluster):
+    """Worker N runs on host dN."""
+
+    def __init__(self, *slots: int) -> None:
+        super().__init__()
+        self.workers = [self.join(number, count) for number, count in enumerate(slots)]
+
+    def join(self, number: int, slots: int) -> SessionId:
+        host, capacity = HostInfo(f"d{number}", "b", "n"), Capacity(1_000 * slots)
+        self.propose(RegisterSession(f"dir{number}", "p", number, f"10.0.0.{number}:1", 1, host, slots, capacity))
+        return self.register(number)
+
+    def begin(
+        self, splits: Sequence[Sequence[DataHost]], job: JobId = JOB, *, needs: Needs = Needs(), level: int = LEVEL,
+        blob: bytes = b"",
+    ) -> None:  # fmt: skip
+        blob, code = blob or encode_locations(splits), blob_hash(b"code")
+        for data in filter(None, (b"code", blob)):
+            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+        stages = [StageSpec(MAP, TaskKind.MAP, len(splits), final=True)]
+        submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, needs=needs)
+        self.propose(Submit(job_at_level(submit.located(blob_hash(blob)) if blob else submit, level)))
+
+    def settle(self) -> dict[int, SessionId]:
+        """Return the worker of each running map, once all that can run do."""
+        for _ in range(4):
+            self.tick()
+            self.finish_all("setup")
+        return {start.attempt.partition: session for session, start in self.running("map")}
+
+    def fail_at(self, worker: SessionId, cause: EndCause) -> None:
+        for start in list(self.held[worker].values()):
+            self.fail(worker, start, cause)
+            self.leader.reported(worker, [Failed(start.attempt, start.token, cause, "")], 10**6, self.now)
+
+
+@settings(max_examples=40, deadline=None)
+@given(
+    st.lists(st.integers(1, 3), min_size=1, max_size=4),
+    st.lists(st.lists(st.lists(st.sampled_from(HOSTS), max_size=3), min_size=2, max_size=8), min_size=1, max_size=3),
+)
+def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs: list[list[list[DataHost]]]) -> None:
+    """Each job has the slots that it would have without locations. No worker passes over a map of its own host."""
+    plain, located = Hosts(*slots), Hosts(*slots)
+    splits_of = {job_id_from_number(number): splits for number, splits in enumerate(jobs)}
+    for cluster, level in ((plain, 1), (located, LEVEL)):
+        for job, splits in splits_of.items():
+            cluster.begin(splits, job, level=level)
+        cluster.settle()
+    assert located.state.assigned.slots.jobs == plain.state.assigned.slots.jobs
+    for session, start in located.running("map"):
+        host, splits = HOSTS[located.workers.index(session)], splits_of[start.attempt.job]
+        waiting = located.state.jobs[start.attempt.job].first_stage.next_open(len(splits))
+        assert host in splits[start.attempt.partition] or not any(host in splits[other] for other in waiting)
+
+
+@SIZES
+def test_nearly_all_maps_are_local_through_many_windows_and_leaders(
+    needs: Needs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slots become free one by one. In the order of the splits, a third of the maps would be local."""
+    monkeypatch.setattr(locality, "WINDOW", 32)
+    cluster, rng = Hosts(*[2] * 6), Random(1)
+    cluster.begin([rng.sample(HOSTS, 2) for _ in range(150)], needs=needs)
+    for number in range(150):
+        cluster.settle()
+        assert len(cluster.state.jobs[JOB].first_stage.state) <= number + 12 + 32
+        cluster.finish(*rng.choice(cluster.running("map")))
+        if number == 70:
+            cluster.state = decode_state(encode_state(cluster.state))
+            cluster.new_leader()
+    cluster.run()
+    counters = cluster.state.jobs[JOB].counters
+    assert counters[LOCAL_MAPS] == 150 - counters[REMOTE_MAPS] >= 135
+    assert not cluster.state.blobs.names()
+
+
+def test_a_single_map_goes_to_the_host_with_its_address_and_elsewhere_after_a_failure() -> None:
+    """A chain would run it where the job was set up. A broken host would use up all its tries."""
+    cluster = Hosts(4, 1)
+    cluster.begin([[DataHost("files", "10.0.0.1")]])
+    assert cluster.settle() == {0: cluster.workers[1]}
+    cluster.fail_at(cluster.workers[1], EndCause.STORAGE)
+    assert cluster.settle() == {0: cluster.workers[0]}
+
+
+@pytest.mark.parametrize(
+    ("host", "worker", "cpus"),
+    [(PRIVATE, 0, 1), (HOSTS[0], 1, 1), (DataHost("laptop", is_private=True), 1, 1), (PRIVATE, 1, 2)],
+    ids=["on its own host", "in a shared store", "no worker there", "its worker is too small"],
+)
+def test_missing_input_fails_the_job_below_level_3_if_no_other_host_can_help(
+    host: DataHost, worker: int, cpus: int
+) -> None:
+    """Old log entries must lead to the state that they led to."""
+    cluster = Hosts(1, 2)
+    cluster.begin([[host]] * 3, needs=Needs(1_000 * cpus))
+    cluster.settle()
+    cluster.fail_at(cluster.workers[worker], EndCause.INPUT_CHANGED)
+    assert cluster.state.jobs[JOB].state is JobState.FAILED
+
+
+def test_a_log_of_level_1_never_names_locations() -> None:
+    """An older master refuses a field that it does not know."""
+    cluster = Hosts(1)
+    cluster.begin([[PRIVATE]], level=1)
+    assert b"locations" not in msgspec.msgpack.encode(cluster.state.jobs[JOB].submit) + encode_state(cluster.state)
+
+
+def test_a_job_with_damaged_locations_is_refused() -> None:
+    """Every tick of every leader would raise."""
+    with pytest.raises(Refused, match="locations"):
+        Hosts(1).begin([[]], blob=b"nonsense")

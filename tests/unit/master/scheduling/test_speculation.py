@@ -1,0 +1,210 @@
+"""Second attempts of slow tasks: who gets one, whose result counts, and what the loss of one of the two means."""
+
+import pytest
+
+from jobrunner.ids import SessionId
+from jobrunner.master.scheduling.speculation import DONE_MIN
+from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views.jobs import job_status, worker_infos
+from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
+from jobrunner.protocol.worker import Failed, MapDone, OutputDone, Start, Verdict
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, beat, cluster, run_slowly, start_job  # noqa: F401 - a fixture
+
+
+def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) -> Verdict:  # noqa: F811
+    """Finish a map as a worker and a master do."""
+    item = MapDone(start.attempt, start.token, start.attempt.partition + 10, 1, 1, {"m": 1})
+    cluster.held[session].pop(start.token, None)
+    verdict = cluster.report(session, item)
+    cluster.leader.reported(session, [item], run_ms * 1000, cluster.now)
+    return verdict
+
+
+def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000) -> None:  # noqa: F811
+    """Finish every map that does not run at the slow worker."""
+    for _ in range(50):
+        for session, start in cluster.running("map"):
+            if session != slow:
+                report(cluster, session, start, run_ms)
+        for session in cluster.held:
+            beat(cluster, session, 0)
+        cluster.tick(beats=False)
+
+
+@pytest.fixture
+def race(cluster: FakeCluster) -> tuple[FakeCluster, SessionId]:  # noqa: F811
+    """A job whose last map runs at a slow worker, and has a second attempt elsewhere."""
+    for number in range(4):
+        cluster.register(number, slots=1)
+    slow = next(iter(cluster.held))
+    cluster.submit(maps=12, reduces=2)
+    cluster.run_stage("setup")
+    finish_all_but(cluster, slow)
+    run_slowly(cluster, slow, 8_000)
+    return cluster, slow
+
+
+def attempts(cluster: FakeCluster) -> dict[SessionId, Start]:  # noqa: F811
+    return dict(cluster.running("map"))
+
+
+def test_a_slow_task_gets_one_second_attempt_at_an_idle_worker(race: tuple[FakeCluster, SessionId]) -> None:
+    """One slow machine would hold the job for as long as it likes."""
+    masters, slow = race
+    running = attempts(masters)
+    assert len(running) == 2 and slow in running
+    assert len({start.attempt.task for start in running.values()}) == 1
+    run_slowly(masters, slow, 60_000)
+    assert attempts(masters) == running, "never a third one"
+    status = job_status(masters.state, masters.state.jobs[JOB])
+    assert "1 running (1 of them slow, so at a second worker too)" in str(status.waiting_for)
+
+
+@pytest.mark.parametrize("winner", ["first", "second"])
+def test_the_first_result_counts_and_the_other_attempt_is_stopped(
+    race: tuple[FakeCluster, SessionId], winner: str
+) -> None:
+    """Both would go on to use slots, and the task would be charged for the slower one."""
+    masters, slow = race
+    running = attempts(masters)
+    (other,) = running.keys() - {slow}
+    fast, beaten = (slow, other) if winner == "first" else (other, slow)
+    assert report(masters, fast, running[fast], 2_000) == Verdict.ACCEPTED
+    stage = masters.state.jobs[JOB].stages[MAP]
+    assert stage.complete and not stage.faults and stage.ends[EndCause.SUPERSEDED] == 1
+    masters.tick()
+    assert running[beaten].token not in masters.held[beaten], "the leader has stopped it"
+    assert report(masters, beaten, running[beaten], 9_000) == Verdict.LOST, "it ended before it was stopped"
+    masters.run()
+    assert masters.job == "committed"
+    assert masters.state.jobs[JOB].counters == {"m": 12, "r": 2}, "each task counts once"
+
+
+@pytest.mark.parametrize("lost", ["first", "second"])
+def test_the_loss_of_one_of_two_attempts_leaves_the_task_to_the_other(
+    race: tuple[FakeCluster, SessionId], lost: str
+) -> None:
+    """The task would be open beside an attempt that runs, and a third one would begin."""
+    masters, slow = race
+    running = attempts(masters)
+    (other,) = running.keys() - {slow}
+    gone, left = (slow, other) if lost == "first" else (other, slow)
+    masters.propose(EndSession(gone, "gone"))
+    stage = masters.state.jobs[JOB].stages[MAP]
+    assert [one.token for one in stage.running.values()].count(running[left].token) == 1 and not stage.extra
+    assert report(masters, left, running[left], 9_000) == Verdict.ACCEPTED
+
+
+def test_a_failure_of_one_of_two_attempts_is_charged_and_the_other_goes_on(
+    race: tuple[FakeCluster, SessionId],
+) -> None:
+    """A bug fails both, and must use up the tries; a full disk fails one, and the other has the result."""
+    masters, slow = race
+    running = attempts(masters)
+    start = running[slow]
+    assert masters.report(slow, Failed(start.attempt, start.token, EndCause.STORAGE, "full")) == Verdict.ACCEPTED
+    stage = masters.state.jobs[JOB].stages[MAP]
+    assert list(stage.faults.values()) == [1] and len(stage.running) == 1 and stage.open_count == 0
+
+
+def test_two_attempts_survive_a_snapshot(race: tuple[FakeCluster, SessionId]) -> None:
+    """A master that was restored would open the task again when one of them is lost."""
+    masters, _ = race
+    state = decode_state(encode_state(masters.state))
+    assert state.jobs[JOB].stages[MAP].extra == masters.state.jobs[JOB].stages[MAP].extra
+    assert list(state.assigned.by_token) == list(masters.state.assigned.by_token)
+    assert encode_state(state) == encode_state(masters.state)
+
+
+def test_a_worker_that_was_overtaken_gets_nothing_new_for_a_while(race: tuple[FakeCluster, SessionId]) -> None:
+    """It would hold up the reduces as it held up the maps."""
+    masters, slow = race
+    (other,) = attempts(masters).keys() - {slow}
+    report(masters, other, attempts(masters)[other], 2_000)
+    for _ in range(3):
+        masters.tick()
+    assert len(masters.running("reduce")) == 2 and slow not in dict(masters.running("reduce"))
+    infos = worker_infos(masters.state, set(), masters.leader.health.reasons(masters.now))
+    (avoided,) = [info for info in infos if info.state == "avoided"]
+    assert avoided.id == 0 and "another worker overtook it at" in avoided.reason and "60 s" in avoided.reason
+    masters.now += 61
+    masters.tick()
+    assert not masters.leader.health.is_avoided(slow)
+
+
+def test_an_avoided_worker_gets_tasks_while_there_is_no_other(race: tuple[FakeCluster, SessionId]) -> None:
+    """The job would stand still while all others are being drained."""
+    masters, slow = race
+    (other,) = attempts(masters).keys() - {slow}
+    report(masters, other, attempts(masters)[other], 2_000)
+    masters.propose(DrainWorkers([id for id in masters.held if id != slow], True, "new kernel"))
+    for _ in range(3):
+        masters.tick()
+    assert masters.leader.health.is_avoided(slow) and slow in dict(masters.running("reduce"))
+
+
+@pytest.mark.parametrize(("done", "run_ms", "extras"), [(4, 8_000, 0), (5, 8_000, 5), (5, 3_000, 0), (5, 900, 0)])
+def test_an_attempt_is_slow_only_beside_enough_others(
+    cluster: FakeCluster,  # noqa: F811
+    done: int,
+    run_ms: int,
+    extras: int,
+) -> None:
+    """Before half of a small stage is done, or while the difference is small, a second attempt is work for nothing."""
+    slow, fast = (cluster.register(number, slots=5) for number in range(2))
+    cluster.submit(maps=10, reduces=1)
+    cluster.run_stage("setup")
+    for session, start in cluster.running("map")[:]:
+        if session == fast and cluster.state.jobs[JOB].stages[MAP].done < done:
+            report(cluster, fast, start, 2_000 if run_ms > 1_000 else 100)
+    run_slowly(cluster, slow, run_ms)
+    assert done < DONE_MIN
+    assert cluster.state.jobs[JOB].stages[MAP].extras_started == extras
+
+
+def test_a_job_starts_no_more_second_attempts_than_it_may(cluster: FakeCluster) -> None:  # noqa: F811
+    """A whole slow rack would double the work of a cluster."""
+    slow, fast = (cluster.register(number, slots=40) for number in range(2))
+    cluster.submit(maps=80, reduces=1)
+    cluster.run_stage("setup")
+    for session, start in cluster.running("map"):
+        if session == fast:
+            report(cluster, fast, start, 2_000)
+    run_slowly(cluster, slow, 30_000)
+    assert cluster.state.jobs[JOB].stages[MAP].extras_started == cluster.state.jobs[JOB].submit.extras_max == 10
+
+
+def test_a_large_partition_is_not_slow(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would take as long anywhere."""
+    sessions = [cluster.register(number, slots=4) for number in range(2)]
+    cluster.submit(maps=1, reduces=4)
+    cluster.run_stage("setup")
+    ((session, start),) = cluster.running("map")
+    sizes = Weights(tuple(PartitionWeight(number, size, size) for number, size in enumerate((900, 100, 100, 100))))
+    cluster.held[session].pop(start.token)
+    cluster.report(session, MapDone(start.attempt, start.token, 10, 1, 1_200, {}, weights=sizes))
+    cluster.tick()
+    cluster.tick()
+    for session, start in cluster.running("reduce"):
+        if start.attempt.partition:
+            assert cluster.finish(session, start) == Verdict.WON
+            cluster.leader.reported(session, [OutputDone(start.attempt, start.token, [], 0, {})], 2_000_000, 0)
+    ((large, start),) = cluster.running("reduce")
+    run_slowly(cluster, large, 11_000)
+    assert cluster.running("reduce") == [(large, start)]
+    run_slowly(cluster, large, 13_000)
+    assert {session for session, _ in cluster.running("reduce")} == set(sessions)
+
+
+def test_a_late_or_wrong_placement_starts_nothing(cluster: FakeCluster) -> None:  # noqa: F811
+    """Two attempts at one worker would share its fate, and one of a task that is done would have nothing to do."""
+    sessions = start_job(cluster, maps=4, reduces=1)
+    here, start = cluster.running("map")[0]
+    (there,) = set(sessions) - {here}
+    partition = start.attempt.partition
+    assert cluster.propose(Speculate([Placement(JOB, MAP, partition, here)])) == 0
+    assert cluster.propose(Speculate([Placement(JOB, REDUCE, 0, there)])) == 0, "it does not run"
+    assert cluster.propose(Speculate([Placement(JOB, MAP, partition, there)] * 2)) == 1
+    report(cluster, here, start, 10)
+    assert cluster.propose(Speculate([Placement(JOB, MAP, partition, there)])) == 0

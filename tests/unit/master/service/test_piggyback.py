@@ -1,0 +1,56 @@
+"""What a master sends along with an instruction: the answers it would give if it were asked, where they are small."""
+
+from jobrunner.ids import Epoch, SessionId, Token
+from jobrunner.master.service.handlers import attach_small_data
+from jobrunner.master.views.jobs import map_outputs, winners
+from jobrunner.protocol.worker import Instruct
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps  # noqa: F401 - a fixture
+
+ROOM = 65_536
+
+
+def submit(cluster: FakeCluster, *, maps: int) -> None:  # noqa: F811
+    cluster.register(1)
+    cluster.submit(maps=maps, reduces=2)
+    cluster.tick()
+    cluster.tick()
+
+
+def told(cluster: FakeCluster, stage: str, *, room: int = ROOM) -> tuple[Instruct, Token]:  # noqa: F811
+    """All that runs of a stage in one instruction, with what is enclosed; and the first token."""
+    starts = [start for _, start in cluster.running(stage)]
+    instruct = Instruct(Epoch(1), SessionId(1), 1, list(starts))
+    return attach_small_data(cluster.state, instruct, bytes_max=room), starts[0].token
+
+
+def test_every_answer_that_a_small_job_needs_comes_with_its_attempts(cluster: FakeCluster) -> None:  # noqa: F811
+    """A worker would ask four times, one after the other."""
+    submit(cluster, maps=2)
+    assert told(cluster, "setup")[0].blobs == (b"plan" + JOB.encode(), b"code")
+    cluster.finish_all("setup")
+    cluster.tick()
+    cluster.tick()
+    maps, _ = told(cluster, "map")
+    assert (maps.blobs, maps.answers) == ((), {})
+    finish_maps(cluster)
+    reduces, first = told(cluster, "reduce")
+    assert len(reduces.items) == 2
+    assert reduces.answers == {first: map_outputs(cluster.state, JOB, MAP, 1)}, "once for both"
+    cluster.finish_all("reduce")
+    for _ in range(3):  # The commit is decided, its step assigned, and told.
+        cluster.tick()
+    publish, first = told(cluster, "publish")
+    assert publish.answers == {first: winners(cluster.state, JOB)}
+
+
+def test_what_is_large_is_left_to_be_asked_for(cluster: FakeCluster) -> None:  # noqa: F811
+    """An instruction must fit a frame, whatever the job."""
+    submit(cluster, maps=500)
+    assert not told(cluster, "setup", room=10)[0].blobs
+    cluster.finish_all("setup")
+    while not cluster.state.jobs[JOB].stages[MAP].complete:
+        cluster.tick()
+        cluster.finish_all("map")
+    cluster.tick()
+    cluster.tick()
+    assert not told(cluster, "reduce")[0].answers

@@ -1,0 +1,76 @@
+"""The way of a client's operation through a master: no task on it, and answered by the cycle that applied it."""
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from jobrunner.ids import ClientId, MemberId
+from jobrunner.master.config import MasterConfig, raft_settings
+from jobrunner.master.service.server import MasterServer
+from jobrunner.protocol.locks import Answered, Ask, ClientOpened, OpenClient, Put, Transact
+from jobrunner.protocol.messages import message_decoder
+from jobrunner.raft.core.messages import Member
+from jobrunner.raft.storage.store import Store, init_store
+from jobrunner.rpc.connection import Outbox
+from jobrunner.spec.settings import Settings
+from tests.support.rpc_fakes import dial, run, until
+
+ME, ADDRESS, CLUSTER, TOKEN = MemberId("a" * 32), "127.0.0.1:1", "c" * 32, "the-token"
+
+
+def test_operations_of_clients_take_no_task_and_leave_when_they_are_applied(tmp_path: Path) -> None:
+    """A task for each costs a tenth of what a master can carry; an answer that waits for the end of the loop's turn
+    waits for the other members' acknowledgements too, which are read before."""
+    settings = Settings()
+    directory = tmp_path / "master-0"
+    init_store(str(directory), cluster_id=CLUSTER, member=ME, slot=0, members=(Member(ME, 0, ADDRESS),))
+    config = MasterConfig(CLUSTER, TOKEN, directory, 0, ME, {ME: (0, ADDRESS)}, settings)
+
+    async def main() -> None:
+        server = MasterServer(config, Store.open(str(directory), raft_settings(settings)))
+        asked, left = _watched(server)
+        address = await server.start(None, "127.0.0.1", 0)
+        try:
+            await until(lambda: server._controller is not None)
+            connection = await dial(
+                address, cluster_id=CLUSTER, cluster_token=TOKEN, decode=message_decoder().decode, settings=settings
+            )
+            opened = await connection.call(OpenClient("k", "me", 10_000), 5)
+            assert isinstance(opened, ClientOpened)
+            answered = await connection.call(_put(opened.client), 5)
+            assert isinstance(answered, Answered)
+            assert [type(message) for message in asked] == [OpenClient]
+            assert left == [1]
+            await connection.close()
+        finally:
+            await server.stop()
+
+    run(main)
+
+
+def _put(client: ClientId) -> Ask:
+    return Ask(client, 1, 1, Transact([], [Put("key", b"value")], []))
+
+
+def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
+    """What is answered by a task from now on, and how many connections had answers when the driver let them leave."""
+    asked: list[msgspec.Struct] = []
+    left: list[int] = []
+    answer, outbox = server._requests.answer, server._server.outbox
+    cycle_end: Any = server._driver._on_answered
+
+    async def recorded(message: msgspec.Struct) -> msgspec.Struct:
+        asked.append(message)
+        return await answer(message)
+
+    def answered() -> None:
+        assert isinstance(outbox, Outbox)
+        if outbox.waiting:
+            left.append(outbox.waiting)
+        cycle_end()
+        assert not outbox.waiting
+
+    server._requests.answer = recorded  # type: ignore[method-assign]
+    server._driver._on_answered = answered
+    return asked, left

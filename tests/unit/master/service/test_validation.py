@@ -1,0 +1,302 @@
+"""No value makes a master fail: a short run of the fuzzer, and what it has found."""
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from jobrunner.errors import Refused, SpecError, Unavailable
+from jobrunner.ids import JobId, SessionId, StageName, job_id_from_number
+from jobrunner.master.service.server import MasterServer
+from jobrunner.master.state.commands import (
+    LEVEL,
+    Assign,
+    DropAttempts,
+    EndAttempts,
+    ForgetJobs,
+    Kill,
+    Placement,
+    Speculate,
+)
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import SlotCounts
+from jobrunner.master.state.tasks import AssignedAttempt, Stage
+from jobrunner.master.views.jobs import OMITTED
+from jobrunner.planner.plan import blob_hash
+from jobrunner.protocol.client import GetJob, JobState, ListJobs, StageSpec, SubmitJob, SubmitWithBlobs
+from jobrunner.protocol.locations import check_locations, encode_locations
+from jobrunner.protocol.values import EndCause, HostInfo, Needs, OutputFile, TaskKind
+from jobrunner.protocol.worker import (
+    CommitTaskDone,
+    Failed,
+    HeldAttempt,
+    OutputDone,
+    RegisterWorker,
+    Report,
+    Start,
+    WorkerHeartbeat,
+)
+from jobrunner.spec.column_types import merge_schemas
+from jobrunner.spec.plan_values import DataHost
+from tests.faults.fuzz.campaign import COMMANDS, REQUESTS, Campaign
+from tests.faults.fuzz.master import FuzzedMaster, through_wire
+from tests.faults.fuzz.values import SCHEMAS
+from tests.support.master_invariants import check_state
+
+MAP, REDUCE, SETUP, CLEANUP = map(StageName, ("map", "reduce", "setup", "cleanup"))
+BLOB = blob_hash(b"blob")
+
+
+def test_fuzzed_requests_are_refused_or_carried_out() -> None:
+    campaign = Campaign(1, validated=True)
+    campaign.run(200)
+    assert campaign.asked == set(REQUESTS)
+    assert JobState.COMMITTED in campaign.master.state.ended_counts, "the fuzzer does not get deep enough"
+
+
+def test_fuzzed_commands_can_be_applied() -> None:
+    campaign = Campaign(2, validated=False)
+    campaign.run(200)
+    assert campaign.master.applied == set(COMMANDS)
+
+
+class Scene(FuzzedMaster):
+    """A master with two workers."""
+
+    def __init__(self, level: int = LEVEL, slots: int = 4) -> None:
+        super().__init__(level)
+        self.workers: list[SessionId] = [
+            self.ask(RegisterWorker(f"d{n}", "p", n, f"w{n}:1", 1, HostInfo("h", "b", "n"), slots)).session
+            for n in range(2)
+        ]
+        self.held: dict[SessionId, list[HeldAttempt]] = {session: [] for session in self.workers}
+        self.tick()
+
+    def ask(self, message: Any) -> Any:
+        return through_wire(asyncio.run(self.requests.answer(message)), to_master=False)
+
+    def submit(self, number: int = 1, *, tasks: int = 2, **fields: Any) -> JobId:
+        """Submit a job, by default of maps only. Nothing is assigned, because no worker has sent a heartbeat."""
+        id, stages = job_id_from_number(number), [StageSpec(MAP, TaskKind.MAP, tasks, final=True)]
+        job = replace(SubmitJob(id, "job", f"/out/{number}", BLOB, BLOB, stages, 1, 1), **fields)
+        self.ask(SubmitWithBlobs(job, {BLOB: b"blob"}))
+        return id
+
+    def assign(self, job: JobId, stage: StageName, partition: int = 0) -> AssignedAttempt:
+        assert self.apply(Assign([Placement(job, stage, partition, self.workers[0])])) == 1
+        return list(self.state.assigned.by_token.values())[-1]
+
+    def start(self, number: int = 1, **fields: Any) -> JobId:
+        job = self.submit(number, **fields)
+        setup = self.assign(job, SETUP)
+        self.report(CommitTaskDone(setup.attempt, setup.token, "done"))
+        return job
+
+    def output(self, job: JobId, partition: int = 0, *, schema: str = "", **counters: int) -> OutputDone:
+        running = self.assign(job, MAP, partition)
+        files = [OutputFile("main", f"part-{partition}", 1, 1, "crc32:0", schema=schema)]
+        return OutputDone(running.attempt, running.token, files, 0, counters)
+
+    def report(self, *items: Any) -> None:
+        self.ask(Report(self.workers[0], list(items)))
+
+    def beat_and_tick(self) -> None:
+        for session in self.workers:
+            sequence = self.controller.workers[session].sequence
+            self.controller.beat(WorkerHeartbeat(session, self.controller.epoch, sequence, self.held[session]), 0.0)
+        for instruct in self.tick():
+            self.held[instruct.session] += [
+                HeldAttempt(one.token, True) for one in instruct.items if isinstance(one, Start)
+            ]
+
+    def check(self) -> None:
+        check_state(self.state)
+        self.check_replica()
+
+
+# --- validation and sizes ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"name": "x" * 2_000}, "name: found 2000 characters"),
+        ({"job": "nonsense"}, "job: found 'nonsense'"),
+        ({"needs": Needs(gpus=-1)}, "needs.gpus: found -1"),
+        ({"stages": []}, "number of stages: found 0"),
+        ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),
+        ({"stages": [StageSpec(MAP, TaskKind.MERGE, 1, True)]}, "found kind merge"),
+    ],
+)
+def test_invalid_job_is_refused_by_field(fields: dict[str, Any], message: str) -> None:
+    scene = Scene()
+    with pytest.raises(SpecError, match=message):
+        scene.submit(**fields)
+    assert not scene.state.jobs
+
+
+def test_invalid_output_fails_its_job_by_field() -> None:
+    scene = Scene()
+    job = scene.start()
+    scene.report(scene.output(job, schema="no JSON"))
+    assert "schema: found 'no JSON'" in scene.ask(GetJob(job)).error.message
+
+
+def test_schemas_of_an_old_log_merge_without_an_exception() -> None:
+    short = [schema for schema in SCHEMAS if len(schema) < 100_000]
+    merged = {merge_schemas(one, other) for one in short for other in short if one != other}
+    assert '["float","str"]' in merged and all(schema.encode() for schema in merged if schema)
+
+
+def test_locations_that_would_take_gigabytes_are_refused() -> None:
+    hosts = [[DataHost(f"host{number}")] for number in range(1_000)]
+    check_locations(encode_locations(hosts), splits=1_000)
+    with pytest.raises(Refused, match="too large"):
+        check_locations(encode_locations(hosts), splits=10)
+
+
+def test_too_many_counters_fail_the_job_and_leave_the_list_of_jobs_readable() -> None:
+    scene = Scene()
+    job = scene.start(tasks=3, params={"large": "x" * 300_000})
+    for partition, count in enumerate((2_000, 3_500)):
+        assert scene.ask(GetJob(job)).state == JobState.RUNNING
+        scene.report(scene.output(job, partition, **{f"{partition}{number:0199}": 1 for number in range(count)}))
+    (status,) = scene.ask(ListJobs()).jobs
+    assert status.error.kind == "counters" and "found 5500" in status.error.message
+    assert (status.params, status.counters) == ({OMITTED: "1"}, {OMITTED: 5_500})
+
+
+def wide_schema(letter: str, chars: int) -> str:
+    return f'["str",{{"{letter * chars}":"int"}}]'
+
+
+def test_tasks_of_a_wide_table_start_in_messages_that_fit() -> None:
+    """Each Start has the schema, so 50 of these would not fit one frame."""
+    scene = Scene(slots=50)
+    job = scene.start(tasks=101)
+    scene.report(scene.output(job, schema=wide_schema("a", 30_000)))
+    for _ in range(6):
+        scene.beat_and_tick()
+    assert [len(held) for held in scene.held.values()] == [50, 50]
+
+
+def test_schema_beyond_a_frame_fails_its_job() -> None:
+    scene = Scene()
+    job = scene.start(tasks=4)
+    for partition, letter in enumerate("abc"):
+        scene.report(scene.output(job, partition, schema=wide_schema(letter, 400_000)))
+    for _ in range(2):
+        scene.beat_and_tick()
+    assert "the schema of the output is too large" in scene.ask(GetJob(job)).error.message
+
+
+# --- orders of events that the fuzzer has found -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("level", [2, LEVEL])
+def test_clean_up_given_up_beside_a_second_attempt_leaves_a_readable_snapshot(level: int) -> None:
+    scene = Scene(level)
+    job = scene.start()
+    scene.apply(Kill(job, ""))
+    first = scene.assign(job, CLEANUP)
+    assert scene.apply(Speculate([Placement(job, CLEANUP, 0, scene.workers[1])])) == 1
+    scene.report(Failed(first.attempt, first.token, EndCause.STORAGE, "no permission"))
+    scene.check()
+    scene.apply(ForgetJobs([job]))
+    assert not scene.state.jobs and not scene.state.assigned.by_token
+    scene.beat_and_tick()
+
+
+@pytest.mark.parametrize("level", [2, LEVEL])
+def test_chain_whose_set_up_is_done_meanwhile_keeps_the_index_of_slots_right(level: int) -> None:
+    scene = Scene(level)
+    stages = [StageSpec(MAP, TaskKind.MAP, 1, False), StageSpec(REDUCE, TaskKind.REDUCE, 1, True, MAP)]
+    job, worker = scene.start(stages=stages), scene.workers[0]
+    scene.apply(Assign([Placement(job, stage, 0, worker, stage != SETUP) for stage in (SETUP, MAP, REDUCE)]))
+    scene.check()
+    scene.apply(DropAttempts(list(scene.state.assigned.by_token), EndCause.PREEMPTED, ""))
+    scene.check()
+
+
+# --- bugs -------------------------------------------------------------------------------------------------------------
+
+
+def plant_bug(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    """Raise after a partition is sealed and before it is counted, which leaves the job inconsistent."""
+    add_written = JobRecord.add_written
+
+    def broken(job: JobRecord, files: list[OutputFile]) -> None:
+        if job.submit.name == "unlucky":
+            raise error
+        add_written(job, files)
+
+    monkeypatch.setattr(JobRecord, "add_written", broken)
+
+
+def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene = Scene()
+    unlucky, other = scene.start(1, name="unlucky"), scene.start(2)
+    items = [scene.output(other, 0), scene.output(unlucky, 0), scene.output(other, 1)]
+    scene.assign(unlucky, MAP, 1)
+    scene.check()  # From now on the replica is one that has restored a snapshot.
+    plant_bug(monkeypatch, ZeroDivisionError())
+    with pytest.raises(Unavailable):
+        scene.report(*items)
+    scene.check()
+    assert scene.apply(EndAttempts(scene.workers[0], list(items))) == ["won", "gone", "won"]
+    for _ in range(3):
+        scene.beat_and_tick()
+    assert scene.ask(GetJob(unlucky)).error.kind == "internal"
+    assert {(one.attempt.job, one.kind) for one in scene.state.assigned.by_token.values()} <= {
+        (unlucky, TaskKind.CLEANUP), (other, TaskKind.PUBLISH),
+    }  # fmt: skip
+    assert scene.state.jobs[unlucky].commit_stages[CLEANUP].started
+    assert scene.ask(GetJob(other)).state == JobState.COMMITTING
+    scene.check()
+
+
+@pytest.mark.parametrize("error", [MemoryError(), RecursionError()], ids=repr)
+def test_error_of_one_machine_is_not_contained(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    scene = Scene()
+    item = scene.output(scene.start(name="unlucky"))
+    plant_bug(monkeypatch, error)
+    with pytest.raises(type(error)):
+        scene.report(item)
+
+
+def test_damaged_index_is_not_contained() -> None:
+    """Other masters, whose index is right, would not fail the job."""
+    scene = Scene()
+    item = scene.output(scene.start())
+    scene.state.assigned.slots = SlotCounts()
+    with pytest.raises(KeyError):
+        scene.report(item)
+
+
+def test_bug_after_the_commit_point_never_fails_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene = Scene()
+    job = scene.start(tasks=1)
+    scene.report(scene.output(job))
+    scene.tick()
+    publish = scene.assign(job, StageName("publish"))
+    monkeypatch.setattr(Stage, "record_output", lambda *args, **options: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        scene.report(CommitTaskDone(publish.attempt, publish.token, "done"))
+    assert scene.state.jobs[job].state == JobState.COMMITTING
+
+
+def test_leader_whose_ticks_fail_records_it_and_hands_over() -> None:
+    events: list[str] = []
+    server: Any = MasterServer.__new__(MasterServer)
+    vars(server).update(
+        state=None, _controller=object(), _failure_logged_at=float("-inf"),
+        _requests=SimpleNamespace(changed=lambda: None), _corruption=SimpleNamespace(tick=lambda *_: 1 / 0),
+        _config=SimpleNamespace(slot=0), _roster=SimpleNamespace(own_address="m:1"), hand_over=lambda: "hands over",
+        _propose_for=lambda _, proposal: events.append(proposal.command.what), _start_task=events.append,
+    )  # fmt: skip
+    for seconds in range(15):
+        server.now = lambda seconds=seconds: seconds
+        server._tick()
+    assert events == ["cannot schedule", "cannot schedule", "hands over"]

@@ -1,0 +1,284 @@
+"""Partitions that are split: what is split, who reads what, and that a loss in the middle changes no result."""
+
+import msgspec
+import pytest
+
+from jobrunner.ids import AttemptId, SessionId, StageName
+from jobrunner.master.state.commands import EndSession, LoseOutput, Offer, PutPiece, Submit
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.state.tasks import DIGEST_MASK, PartitionSizes, TaskState
+from jobrunner.master.views.jobs import job_list, job_status
+from jobrunner.planner.plan import blob_hash
+from jobrunner.protocol.client import ListJobs, StageSpec, SubmitJob
+from jobrunner.protocol.values import (
+    EndCause,
+    KeyWeight,
+    OutputFile,
+    PartitionWeight,
+    Share,
+    SplitRule,
+    TaskKind,
+    Weights,
+)
+from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone, OutputDone, Start, Verdict
+from jobrunner.spec.column_types import merge_schemas
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
+
+PARTS = StageName("reduce-parts")
+RULE = SplitRule(factor=3, bytes_min=100, parts_max=2)
+HEAVY = 1  # The partition that is split.
+MAPS, REDUCES = 4, 3
+
+
+class Splitting(FakeCluster):
+    """Two workers; each map gives partition HEAVY a hundred times what it gives the others."""
+
+    def __init__(self, rule: SplitRule | None = RULE) -> None:
+        super().__init__()
+        self.schemas: dict[int, str] = {}  # Of the tables that reduces write.
+        self.sessions = [self.register(number, slots=4) for number in range(2)]
+        for data in (b"plan", b"code"):
+            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+        stages = [StageSpec(MAP, TaskKind.MAP, MAPS, False), StageSpec(REDUCE, TaskKind.REDUCE, REDUCES, True, MAP)]
+        submit = SubmitJob(JOB, "wc", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1, split=rule)
+        self.propose(Submit(submit))
+        self.run_stage("setup")
+
+    @property
+    def job(self):  # type: ignore[no-untyped-def]
+        return self.state.jobs[JOB]
+
+    def digest(self, start: Start) -> int:
+        return (start.attempt.partition + 1) << (8 if start.kind is TaskKind.MERGE else 0)
+
+    def input_digest(self, start: Start) -> int:
+        """What an attempt reads that follows its instruction now."""
+        table = self.job.stages[start.reads]
+        share = start.share or Share(0, 0, table.spec.tasks)
+        return sum(table.digest[share.first : share.last]) & DIGEST_MASK
+
+    def result(self, start: Start, digest: int | None = None, input_digest: int | None = None) -> MapDone | OutputDone:
+        attempt, token = start.attempt, start.token
+        digest = self.digest(start) if digest is None else digest
+        if start.kind is TaskKind.MAP:
+            sizes = tuple(PartitionWeight(p, 10_000 if p == HEAVY else 100, 5) for p in range(REDUCES))
+            weights = Weights(sizes, (KeyWeight("'the'", 7),))
+            return MapDone(attempt, token, digest, 15, 10_200, {"m": 1}, weights=weights)
+        input_digest = self.input_digest(start) if input_digest is None else input_digest
+        if start.kind is TaskKind.MERGE:
+            return MapDone(attempt, token, digest, 5, 50, {}, input_digest)
+        own = self.schemas.get(attempt.partition, "")
+        file = OutputFile("main", "part", 1, 1, "crc32:0", schema=merge_schemas(start.schema, own) or own)
+        return OutputDone(attempt, token, [file], input_digest, {"r": 1})
+
+    def end(self, stage: str, count: int = 100) -> list[Verdict]:
+        """Attempts of a stage that run now end well."""
+        self.tick()
+        self.tick()
+        verdicts = []
+        for session, start in self.running(stage)[:count]:
+            self.held[session].pop(start.token)
+            verdicts.append(self.report(session, self.result(start)))
+        return verdicts
+
+    def start_of(self, stage: str, partition: int) -> tuple[SessionId, Start]:
+        self.tick()
+        self.tick()
+        return next((s, start) for s, start in self.running(stage) if start.attempt.partition == partition)
+
+
+@pytest.fixture
+def cluster() -> Splitting:
+    return Splitting()
+
+
+def test_a_partition_far_above_the_median_is_reduced_in_parts(cluster: Splitting) -> None:
+    """It would be the last to end; the other reduces do not wait for its parts."""
+    cluster.end("map")
+    assert list(cluster.job.stages) == ["map", "reduce-parts", "reduce"]
+    assert cluster.start_of("reduce-parts", 0)[1].share == Share(HEAVY, 0, 2)
+    assert cluster.start_of("reduce-parts", 1)[1].share == Share(HEAVY, 2, 4)
+    assert sorted(start.attempt.partition for _, start in cluster.running("reduce")) == [0, 2]
+    assert cluster.end("reduce") == [Verdict.WON] * 2
+    assert cluster.end("reduce-parts") == [Verdict.ACCEPTED] * 2
+    _, start = cluster.start_of("reduce", HEAVY)
+    assert (start.reads, start.share) == (PARTS, Share(0, 0, 2))
+    assert cluster.end("reduce") == [Verdict.WON]
+    assert cluster.job.all_sealed()
+
+
+def test_without_a_rule_status_names_the_partition_and_nothing_is_split() -> None:
+    """A reducer of the user's may not be associative; its user must still see why one task takes so long."""
+    cluster = Splitting(rule=None)
+    cluster.end("map")
+    assert list(cluster.job.stages) == ["map", "reduce"]
+    skew = job_status(cluster.state, cluster.job).skew
+    assert skew is not None
+    assert (skew.usual_bytes, skew.partitions[0].partition, skew.partitions[0].bytes) == (400, HEAVY, 40_000)
+    assert skew.partitions[0].parts == 0
+    assert skew.keys == [KeyWeight("'the'", 28)]
+    assert job_list(cluster.state, ListJobs()).jobs[0].skew is None
+
+
+def test_the_heaviest_partition_is_reduced_first() -> None:
+    """Begun last, it would run alone while all other slots wait."""
+    cluster = Splitting(rule=None)
+    cluster.end("map")
+    cluster.tick()
+    cluster.tick()
+    started = sorted(cluster.running("reduce"), key=lambda one: one[1].token)
+    assert [start.attempt.partition for _, start in started] == [HEAVY, 0, 2]
+
+
+def test_a_worker_lost_with_parts_costs_these_parts(cluster: Splitting) -> None:
+    """The reduce must wait for them, and its late result of the old ones counts as long as they are the same."""
+    cluster.end("map")
+    cluster.end("reduce-parts")
+    owner = SessionId(cluster.job.stages[PARTS].owner[0])
+    cluster.propose(EndSession(owner, "gone"))
+    assert cluster.job.stages[PARTS].state_of(0) == TaskState.OPEN
+    assert HEAVY in cluster.job.held_back(cluster.job.stages[REDUCE])
+    for _ in range(6):
+        cluster.end("map")
+        cluster.end("reduce-parts")
+        cluster.end("reduce")
+    assert cluster.job.all_sealed()
+
+
+def test_a_split_partition_that_is_written_again_gets_its_lost_parts_again(cluster: Splitting) -> None:
+    """They went with a worker when nobody needed them any more; then a later part of the table had wider types."""
+    cluster.schemas = {0: '["str","float"]', HEAVY: '["str","int"]', 2: '["str","float"]'}
+    cluster.end("map")
+    cluster.end("reduce-parts")
+    session, start = cluster.start_of("reduce", HEAVY)
+    cluster.held[session].pop(start.token)
+    assert cluster.report(session, cluster.result(start)) is Verdict.WON
+    cluster.propose(EndSession(SessionId(cluster.job.stages[PARTS].owner[0]), "gone"))
+    assert cluster.job.stages[PARTS].state_of(0) == TaskState.DONE, "nobody needs it"
+    for stage in ("map", "reduce"):
+        cluster.end(stage)
+    cluster.tick()
+    assert cluster.job.stages[PARTS].state_of(0) == TaskState.OPEN
+    for stage in ("map", "reduce-parts", "reduce"):
+        cluster.end(stage)
+    cluster.tick()
+    assert cluster.job.phase == JobPhase.COMMITTING
+
+
+def test_a_part_made_of_maps_that_changed_is_refused_and_made_again(cluster: Splitting) -> None:
+    """Its rows would be those of a map output that no other partition is made of."""
+    cluster.end("map")
+    session, late = cluster.start_of("reduce-parts", 0)
+    made = cluster.result(late)
+    cluster.end("reduce-parts")
+    parts, maps = cluster.job.stages[PARTS], cluster.job.stages[MAP]
+    assert parts.complete
+    reader = AttemptId(JOB, PARTS, 0, 0)
+    lost = AttemptId(JOB, MAP, 0, maps.done_attempt[0])
+    cluster.propose(LoseOutput(reader, [lost], LossKind.MISSING))
+    where, again = cluster.start_of("map", 0)
+    assert cluster.report(where, cluster.result(again, digest=99)) == Verdict.ACCEPTED
+    assert parts.recorded == 0 and parts.open_count == 2
+    assert cluster.report(session, made) == Verdict.LOST
+    block = BlockOffer(made.attempt, made.token, 1 << 8, 5, 50, input_digest=3)
+    assert cluster.propose(Offer(session, [block])) == [False]
+    for _ in range(4):
+        cluster.end("reduce-parts")
+        cluster.end("reduce")
+    assert cluster.job.all_sealed()
+    assert cluster.state.locks.winners[(JOB, REDUCE)][0].input_digest == 99 + 2 + 3 + 4
+
+
+def test_a_reduce_that_read_other_parts_loses(cluster: Splitting) -> None:
+    """A part that ran again and came out otherwise is in no output beside the one that it replaced."""
+    cluster.end("map")
+    cluster.end("reduce-parts")
+    session, reduce = cluster.start_of("reduce", HEAVY)
+    old = cluster.result(reduce)
+    parts = cluster.job.stages[PARTS]
+    lost = AttemptId(JOB, PARTS, 1, parts.done_attempt[1])
+    cluster.propose(LoseOutput(reduce.attempt, [lost], LossKind.MISSING))
+    where, again = cluster.start_of("reduce-parts", 1)
+    assert cluster.report(where, cluster.result(again, digest=5)) == Verdict.ACCEPTED
+    assert cluster.report(session, old) == Verdict.LOST
+    for _ in range(4):
+        cluster.end("reduce")
+    assert cluster.job.all_sealed()
+
+
+def test_a_part_offered_after_a_restart_counts_if_its_maps_are_those_recorded(cluster: Splitting) -> None:
+    """A process crash would cost what its merges did."""
+    cluster.end("map")
+    session, start = cluster.start_of("reduce-parts", 0)
+    made = cluster.result(start)
+    number = cluster.sessions.index(session)
+    maps = cluster.job.stages[MAP]
+    mine = [
+        BlockOffer(AttemptId(JOB, MAP, p, maps.done_attempt[p]), maps.done_token[p], maps.digest[p], 1, 1)  # type: ignore[arg-type]
+        for p in maps.outputs_at(session)
+    ]
+    again = cluster.register(number, slots=4, process="p2")
+    cluster.propose(Offer(again, mine))
+    good = BlockOffer(made.attempt, made.token, 1 << 8, 5, 50, input_digest=made.input_digest)
+    bad = msgspec.structs.replace(good, input_digest=made.input_digest + 1)
+    assert cluster.propose(Offer(again, [bad])) == [False]
+    assert cluster.propose(Offer(again, [good])) == [True]
+
+
+def test_losing_maps_after_the_parts_are_read_ends_no_reduce_of_theirs(cluster: Splitting) -> None:
+    """It reads parts only: to end it would waste what it has done."""
+    cluster.end("map")
+    cluster.end("reduce-parts")
+    _, start = cluster.start_of("reduce", HEAVY)
+    maps = cluster.job.stages[MAP]
+    lost = AttemptId(JOB, MAP, 0, maps.done_attempt[0])
+    cluster.propose(LoseOutput(AttemptId(JOB, REDUCE, 0, 0), [lost], LossKind.MISSING))
+    cluster.tick()
+    cluster.tick()
+    assert start.attempt.partition in cluster.job.stages[REDUCE].running
+    assert cluster.job.stages[REDUCE].ends.get(EndCause.LOST_INPUT) == 2  # Partitions 0 and 2.
+
+
+def test_a_split_job_restored_in_the_middle_is_the_same(cluster: Splitting) -> None:
+    """A restored master would schedule, or accept, what the others do not."""
+    cluster.end("map")
+    cluster.end("reduce-parts", count=1)
+    restored = decode_state(encode_state(cluster.state))
+    assert encode_state(restored) == encode_state(cluster.state)
+    assert restored.jobs[JOB].stages[REDUCE].splits == {HEAVY: (0, 2)}
+
+
+@pytest.mark.parametrize(
+    ("sizes", "maps", "found"),
+    [
+        ([300, 10, 10, 10], 8, {0: (0, 3)}),  # As many parts as have bytes_min / factor.
+        ([600, 150, 150, 150], 8, {0: (0, 4)}),  # Parts are as large as the median.
+        ([4000, 10, 10, 10], 8, {0: (0, 4)}),  # parts_max.
+        ([4000, 10, 10, 10], 3, {0: (0, 3)}),  # No more parts than maps.
+        ([4000, 10, 10, 10], 1, {}),
+        ([4000, 2000, 2000, 1000], 8, {}),  # Not far above the median.
+        ([290, 10, 10, 10], 8, {}),  # Too small to matter.
+        ([4000, 3000, 10, 10, 10], 8, {0: (0, 4), 1: (4, 4)}),
+        ([4000], 8, {}),  # The only one is its own median.
+    ],
+)
+def test_what_is_split_follows_from_sizes_alone(sizes: list[int], maps: int, found: dict[int, tuple[int, int]]) -> None:
+    """A part costs a task and a read: small ones do not pay."""
+    sums = PartitionSizes()
+    sums.add(Weights(tuple(PartitionWeight(p, size, 1) for p, size in enumerate(sizes))), sum(sizes))
+    assert sums.splits(SplitRule(3, 300, 4), partitions=len(sizes), maps=maps) == found
+
+
+def test_sums_stay_bounded_and_keep_the_heaviest() -> None:
+    """A job of a million reducers and keys must not fill the masters' memory, nor hide its heaviest partition."""
+    sums = PartitionSizes()
+    for number in range(200):
+        sizes = tuple(PartitionWeight(number * 31 + p, 10 + p, 1) for p in range(31))
+        weights = Weights(
+            (PartitionWeight(1_000_000, 1_000, 9), *sizes), (KeyWeight("'hot'", 50), KeyWeight(f"{number}", 1))
+        )
+        sums.add(weights, 2_000)
+    assert len(sums.bytes) <= 512 and len(sums.keys) <= 128
+    assert sums.bytes[1_000_000] == 200_000 and sums.keys["'hot'"] == 10_000
+    assert max(sums.bytes, key=lambda partition: sums.bytes[partition]) == 1_000_000

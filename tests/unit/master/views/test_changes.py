@@ -1,0 +1,37 @@
+"""What followers of events are told."""
+
+import pytest
+
+from jobrunner.master.state.commands import RaiseLevel
+from jobrunner.master.views.jobs import ChangeLog
+from tests.support.fake_cluster import JOB, FakeCluster, finish_maps, start_job
+
+
+@pytest.fixture
+def cluster() -> FakeCluster:
+    cluster = FakeCluster()
+    cluster.propose(RaiseLevel(2))
+    return cluster
+
+
+def test_a_follower_hears_of_each_change_once(cluster: FakeCluster) -> None:
+    """Else a page would load again and again, or stand still."""
+    log = ChangeLog()
+    assert log.since(cluster.state, 10, after=-1).reset
+    start_job(cluster, maps=2, reduces=1)
+    found = log.since(cluster.state, 20, after=10)
+    assert [job.id for job in found.jobs] == [JOB] and found.cluster and not found.reset
+    assert log.since(cluster.state, 20, after=20).jobs == ()
+    finish_maps(cluster)
+    (job,) = log.since(cluster.state, 30, after=20).jobs
+    assert (job.stages[0].name, job.stages[0].done) == ("map", 2)
+
+
+def test_whoever_comes_from_another_master_goes_on_or_is_told_to_load_again(cluster: FakeCluster) -> None:
+    """Entries have the same index on all masters, but this one may not have watched since then."""
+    log = ChangeLog()
+    start_job(cluster)
+    log.since(cluster.state, 20, after=-1)
+    assert log.since(cluster.state, 30, after=15).reset
+    finish_maps(cluster)
+    assert [job.id for job in log.since(cluster.state, 40, after=25).jobs] == [JOB]

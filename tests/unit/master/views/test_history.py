@@ -1,0 +1,114 @@
+"""What a job remembers of its own past, and how it is told."""
+
+import pytest
+
+from jobrunner.cli.present import lock_story_text, of_attempt, story_text
+from jobrunner.errors import Refused
+from jobrunner.ids import AttemptId, ClientId, TaskId, Token
+from jobrunner.master.state.commands import EndSession, RaiseLevel
+from jobrunner.master.state.jobs import StoryLog
+from jobrunner.master.views.jobs import story
+from jobrunner.protocol.client import GetStory, Story
+from jobrunner.protocol.locks import Forced, LockInfo, LockList, LockOwner
+from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.views import story_view
+from jobrunner.protocol.worker import Failed
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
+
+
+@pytest.fixture
+def cluster() -> FakeCluster:
+    cluster = FakeCluster()
+    cluster.propose(RaiseLevel(2))
+    return cluster
+
+
+def whats(told: Story) -> list[str]:
+    return [event.what for event in told.events]
+
+
+def test_a_story_tells_every_transition_with_its_cause(cluster: FakeCluster) -> None:
+    """Otherwise people read three masters' and all workers' logs to learn why a job took an hour."""
+    sessions = start_job(cluster, maps=2, reduces=1)
+    finish_maps(cluster)
+    cluster.propose(EndSession(sessions[0], "silent for 5.0 s"))
+    cluster.run()
+    told = story(cluster.state, GetStory(JOB))
+    lost = next(event for event in told.events if event.what == "worker lost")
+    assert "silent for 5.0 s" in lost.cause and lost.worker == "worker 0 (w0)"
+    assert whats(told)[0] == "submitted" and whats(told)[-1] == "cleaned up"
+    assert {"running", "committing", "committed", "output lost"} <= set(whats(told))
+    assert told.now == "committed" and told.dropped == 0
+    assert [event.number for event in told.events] == list(range(1, len(told.events) + 1))
+
+
+def test_a_story_of_a_task_leaves_other_tasks_out(cluster: FakeCluster) -> None:
+    """Of 10,000 tasks, one is asked about."""
+    start_job(cluster, maps=2, reduces=1)
+    task = TaskId(JOB, MAP, 1)
+    events = story(cluster.state, GetStory(JOB, task)).events
+    assert {event.partition for event in events if event.stage == MAP} == {1}
+    assert any(event.what == "submitted" for event in events)
+
+
+def test_the_present_of_a_task_says_what_it_waits_for(cluster: FakeCluster) -> None:
+    """A task that does not run looks like a fault until it is known what it waits for."""
+    start_job(cluster, maps=2, reduces=1)
+    now = story(cluster.state, GetStory(JOB, TaskId(JOB, REDUCE, 0))).now
+    assert now == "waits for all of map: 0 of 2 are done"
+    assert "assigned at worker" in story(cluster.state, GetStory(JOB, TaskId(JOB, MAP, 0))).now
+    with pytest.raises(Refused, match="no task"):
+        story(cluster.state, GetStory(JOB, TaskId(JOB, MAP, 9)))
+    cluster.run()
+    assert story(cluster.state, GetStory(JOB, TaskId(JOB, REDUCE, 0))).now == "done"
+
+
+def test_failures_stay_in_the_story_of_a_large_job() -> None:
+    """They are what is asked for, and ordinary events outnumber them by thousands."""
+    chronicle = StoryLog()
+    for number in range(100):
+        attempt = AttemptId(JOB, MAP, number, 0)
+        chronicle.add_of_attempt(attempt, number, "assigned", kept_max=10)
+        if number % 25 == 0:
+            chronicle.add_of_attempt(attempt, number, "exception", cause="boo", kept_max=10)
+    assert [event.partition for event in chronicle.notable] == [0, 25, 50, 75]
+    assert [event.partition for event in chronicle.ordinary] == [0, 1, 2, 3, 4, 95, 96, 97, 98, 99]
+    assert chronicle.dropped == 90 and len(chronicle.events()) == 14
+
+
+def test_a_story_comes_in_pages(cluster: FakeCluster) -> None:
+    """A thousand events are more than a frame."""
+    start_job(cluster, maps=4, reduces=1)
+    whole = story(cluster.state, GetStory(JOB))
+    first = story(cluster.state, GetStory(JOB), bytes_max=1)
+    assert len(first.events) == 1 and first.more
+    rest = story(cluster.state, GetStory(JOB, after=first.events[-1].number))
+    assert [*first.events, *rest.events] == whole.events
+
+
+def test_an_attempt_is_told_with_its_own_end(cluster: FakeCluster) -> None:
+    """The task may be done by now, while this attempt failed."""
+    sessions = start_job(cluster, maps=2, reduces=1)
+    running = cluster.state.jobs[JOB].stages[MAP].running[0]
+    failed = Failed(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
+    cluster.state.jobs[JOB].add_attempt_event(failed.attempt, 5, failed.cause, cause=failed.message)
+    told = of_attempt(story(cluster.state, GetStory(JOB, running.attempt.task)), running.attempt)
+    assert told.now == "ended: exception" and sessions
+    text = story_text(str(running.attempt), told)
+    assert "map/0/0 exception" in text and "ValueError: boo" in text
+    assert story_view("x", told).now == "ended: exception"
+    unknown = AttemptId(JOB, MAP, 0, 7)
+    assert "nothing is known" in of_attempt(story(cluster.state, GetStory(JOB, unknown.task)), unknown).now
+
+
+def test_a_lock_s_story_has_the_reason_of_a_forced_release() -> None:
+    """Whoever lost it must learn that it was an operator, and why."""
+    holder = LockOwner("me@here", ClientId(4), Token(9), False, 1000)
+    found = LockList(
+        [LockInfo("a/b", [holder], [], 0, [], "")], False, [Forced("a/b", "old@there", Token(7), "host is gone", 500)],
+        4000,
+    )  # fmt: skip
+    text = lock_story_text("a/b", found)
+    assert "took it from old@there (token 7): host is gone" in text
+    assert "held (exclusive, token 9) by me@here, for 3.0 s" in text and "now: exclusive" in text
+    assert lock_story_text("a", found) == "lock a\nnow: free"

@@ -1,0 +1,212 @@
+"""Questions about a job with very many tasks: the leader answers them between its heartbeats."""
+
+import asyncio
+from array import array
+from collections.abc import Iterator
+from contextlib import suppress
+from statistics import median_low
+from typing import Any, SupportsIndex, cast
+
+import msgspec
+import pytest
+
+from jobrunner.errors import Refused, Unavailable
+from jobrunner.ids import Epoch, StageName, TaskId
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.service.handlers import Master, Requests
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import PartitionSizes
+from jobrunner.master.views import jobs
+from jobrunner.master.views.tasks import LOOKED_MAX, attempt_list, task_columns
+from jobrunner.protocol.client import (
+    COLUMN_ROWS_MAX,
+    AttemptInfo,
+    FindJobs,
+    GetAttempts,
+    GetChronicle,
+    GetColumns,
+    GetJob,
+    GetStory,
+    ListJobs,
+)
+from jobrunner.protocol.cluster import DrainWorker, GetSlots
+from jobrunner.protocol.worker import GetMapOutputs, GetWinners
+from jobrunner.spec.settings import Settings
+from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, columns_of, large_state
+from tests.support.master_invariants import check_state
+
+TASKS = 40_000
+TOUCHED_MAX = 4 * LOOKED_MAX  # Rows of a stage's columns that one request may look at, one by one.
+
+
+class Touches:
+    count = 0
+
+
+class CountedColumn(array):  # type: ignore[type-arg]
+    """A column that counts the rows that Python code looks at. Copies of a part in one piece do not count."""
+
+    def __getitem__(self, index: Any) -> Any:
+        Touches.count += isinstance(index, int)
+        return super().__getitem__(index)
+
+    def __iter__(self) -> Iterator[Any]:
+        Touches.count += len(self)
+        return super().__iter__()
+
+    def __contains__(self, value: object) -> bool:
+        Touches.count += len(self)
+        return super().__contains__(value)
+
+    def index(self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = 1 << 62) -> int:  # type: ignore[override]
+        Touches.count += len(self)
+        return super().index(value, start, stop)
+
+
+class CountedStates(bytearray):
+    def __getitem__(self, index: Any) -> Any:
+        Touches.count += isinstance(index, int)
+        return super().__getitem__(index)
+
+    def __iter__(self) -> Iterator[int]:
+        Touches.count += len(self)
+        return super().__iter__()
+
+
+class LeadingMaster:
+    """A leader with a state and nothing else."""
+
+    settings = Settings()
+
+    def __init__(self, state: MasterState) -> None:
+        self.state = state
+        self._controller = Controller(Epoch(1), 0.0, LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3))
+
+    def leading(self) -> Controller:
+        return self._controller
+
+    def now(self) -> float:
+        return 0.0
+
+    async def barrier(self) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def state() -> MasterState:
+    state = large_state(TASKS, jobs=3)
+    for stage in state.jobs[LARGE_JOB].all_stages():
+        names = [name for name in stage.__struct_fields__ if isinstance(getattr(stage, name), array)]
+        assert len(names) == len(columns_of(stage))
+        for name in names:
+            column = getattr(stage, name)
+            setattr(stage, name, CountedColumn(column.typecode, column.tobytes()))
+        stage.state = CountedStates(stage.state)
+    winners = state.locks.winners[LARGE_JOB, REDUCES]
+    winners._at = CountedColumn("Q", winners._at.tobytes())
+    return state
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        GetJob(LARGE_JOB),
+        ListJobs(),
+        FindJobs("j-"),
+        GetStory(LARGE_JOB),
+        GetStory(LARGE_JOB, TaskId(LARGE_JOB, REDUCES, TASKS - 1)),
+        GetAttempts(LARGE_JOB),
+        GetAttempts(LARGE_JOB, after=f"reduce/{TASKS // 3}"),
+        GetAttempts(LARGE_JOB, TaskId(LARGE_JOB, MAPS, TASKS - 1)),
+        GetAttempts(LARGE_JOB, failed_only=True),
+        GetColumns(LARGE_JOB, MAPS),
+        GetColumns(LARGE_JOB, REDUCES, TASKS // 2),
+        GetChronicle(),
+        GetSlots(),
+        GetMapOutputs(LARGE_JOB, MAPS, 0),
+        GetWinners(LARGE_JOB),
+        DrainWorker(3, on=False),
+    ],
+    ids=lambda request: f"{type(request).__name__}-{getattr(request, 'after', '')}",
+)
+def test_no_request_looks_at_all_tasks(state: MasterState, request_: msgspec.Struct) -> None:
+    """One `jobrunner logs` on a job with a million tasks stopped the leader for seconds: the others elect a new one."""
+    requests = Requests(cast("Master", LeadingMaster(state)))
+    Touches.count = 0
+    with suppress(Unavailable):  # The job has no winners to publish yet.
+        asyncio.run(requests.answer(request_))
+    assert Touches.count <= TOUCHED_MAX
+
+
+def test_the_state_of_a_cluster_is_told_without_a_look_at_all_tasks(state: MasterState) -> None:
+    """`cluster status` counted the outputs of each draining worker, task by task."""
+    for session in state.sessions.live.values():
+        state.sessions.drain(session, on=True, reason="")
+    Touches.count = 0
+    infos = jobs.worker_infos(state, set())
+    assert Touches.count <= TOUCHED_MAX
+    assert sum(info.needed for info in infos) == TASKS
+    for session in state.sessions.live.values():
+        state.sessions.drain(session, on=False, reason="")
+
+
+# --- answers are complete, though they come in pages ------------------------------------------------------------------
+
+
+def all_attempts(state: MasterState, request: GetAttempts) -> list[AttemptInfo]:
+    found, pages = [], 0
+    while pages == 0 or request.after:
+        page = attempt_list(state, request, bytes_max=20_000)
+        request = msgspec.structs.replace(request, after=page.next)
+        found += page.attempts
+        pages += 1
+    assert pages > 1
+    return found
+
+
+def test_pages_of_attempts_leave_none_out_and_repeat_none() -> None:
+    """A page that begins one task too late hides the attempt that somebody looks for."""
+    state = large_state(3_000)
+    check_state(state)
+    found = [info.attempt for info in all_attempts(state, GetAttempts(LARGE_JOB))]
+    assert len(found) == len(set(found)) == 3_000 + 1_500
+    few = all_attempts(state, GetAttempts(LARGE_JOB, limit=100))
+    assert [info.attempt for info in few] == found
+    with pytest.raises(Refused, match="allowed: `next`"):
+        attempt_list(state, GetAttempts(LARGE_JOB, after="nowhere/x"), bytes_max=1_000)
+
+
+def test_open_tasks_without_attempts_do_not_end_the_list() -> None:
+    """A page may be empty: thousands of reopened tasks in a row have nothing to show."""
+    state = large_state(2 * LOOKED_MAX + 10)
+    stage = state.jobs[LARGE_JOB].stages[MAPS]
+    for partition in range(2 * LOOKED_MAX):
+        stage.forget_output(partition)
+    page = attempt_list(state, GetAttempts(LARGE_JOB), bytes_max=100_000)
+    assert (page.attempts, page.next) == ([], f"map/{LOOKED_MAX}")
+
+
+def test_columns_have_what_each_task_took_and_where(state: MasterState) -> None:
+    """The timeline is drawn from them alone."""
+    first = task_columns(state, GetColumns(LARGE_JOB, MAPS))
+    rest = task_columns(state, GetColumns(LARGE_JOB, MAPS, COLUMN_ROWS_MAX))
+    assert [len(page.state) for page in (first, rest)] == [COLUMN_ROWS_MAX, TASKS - COLUMN_ROWS_MAX]
+    assert first.tasks == TASKS
+    assert array("I", rest.began_ms)[0] == COLUMN_ROWS_MAX
+    assert {len(getattr(first, name)) for name in ("began_ms", "ran_ms", "read_kib", "written_kib")} == {
+        4 * COLUMN_ROWS_MAX
+    }
+    assert len(first.worker) == 2 * COLUMN_ROWS_MAX
+    assert len(msgspec.msgpack.encode(first)) < Settings().limits.frame_bytes_max
+    assert task_columns(state, GetColumns(LARGE_JOB, MAPS, 10 * TASKS)).state == b""
+    with pytest.raises(Refused, match="allowed: map, reduce"):
+        task_columns(state, GetColumns(LARGE_JOB, StageName("x")))
+
+
+@pytest.mark.parametrize("known", [0, 1, 4, 7])
+def test_the_median_partition_is_known_without_a_list_of_all(known: int) -> None:
+    """A list of a million partitions was sorted for each status."""
+    sizes = PartitionSizes(bytes={number: 10 + number for number in range(known)})
+    for partitions in range(max(1, known), 16):
+        every = [*sizes.bytes.values(), *[0] * (partitions - known)]
+        assert sizes.usual_bytes(partitions) == median_low(every)

@@ -1,0 +1,207 @@
+"""What the masters remember for people: when, where and how long tasks ran, what jobs wrote, who came and went."""
+
+from itertools import pairwise
+
+import msgspec
+
+from jobrunner.clock import DurationCounts
+from jobrunner.ids import SessionId, job_id_from_number
+from jobrunner.master.group.membership import group_changes
+from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, RegisterSession
+from jobrunner.master.state.model import KEPT_MAX, EventLog
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views.jobs import chronicle, job_status, time_left, worker_infos
+from jobrunner.master.views.tasks import attempt_list, task_columns
+from jobrunner.protocol.client import GetAttempts, GetChronicle, GetColumns, OutputTotals
+from jobrunner.protocol.cluster import MasterList, MasterMember
+from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
+from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
+from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
+
+
+def numbers(column: bytes, size: int = 4) -> list[int]:
+    return [int.from_bytes(column[at : at + size], "little") for at in range(0, len(column), size)]
+
+
+def test_columns_tell_when_and_where_a_task_ran_and_how_much_it_read(cluster: FakeCluster) -> None:  # noqa: F811
+    """They are all that is left of it when its worker is gone."""
+    start_job(cluster, workers=1, maps=2, reduces=1)
+    (session, first), (_, second) = cluster.running("map")
+    cluster.wall_ms = 6_000
+    done = MapDone(first.attempt, first.token, 10, 1, 5_000, {}, ran_ms=3_000, read_bytes=1 << 20)
+    cluster.report(session, done)
+    columns = task_columns(cluster.state, GetColumns(JOB, MAP))
+    assert (columns.tasks, columns.submitted_ms, list(columns.state)) == (2, 1_000, [2, 1])
+    assert (numbers(columns.began_ms), numbers(columns.ran_ms)) == ([2_000, 0], [3_000, 0])
+    assert (numbers(columns.worker, 2), numbers(columns.read_kib)) == ([0, 0], [1_024, 0])
+    assert numbers(columns.written_kib) == [5, 0]
+    (info,) = attempt_list(cluster.state, GetAttempts(JOB, first.attempt.task), bytes_max=1_000).attempts
+    assert (info.began_ms, info.ended_ms, info.worker_id) == (3_000, 6_000, 0)
+    assert job_status(cluster.state, cluster.state.jobs[JOB]).stages[0].run_times[12] == 1
+    assert encode_state(decode_state(encode_state(cluster.state))) == encode_state(cluster.state)
+    cluster.finish(session, second)
+
+
+def test_an_attempt_cannot_begin_before_it_was_assigned(cluster: FakeCluster) -> None:  # noqa: F811
+    """A report that waited for a leader comes late, and clocks jump."""
+    start_job(cluster, workers=1, maps=1, reduces=1)
+    ((session, start),) = cluster.running("map")
+    cluster.report(session, MapDone(start.attempt, start.token, 10, 1, 1, {}, ran_ms=1 << 40))
+    columns = task_columns(cluster.state, GetColumns(JOB, MAP))
+    assert (numbers(columns.began_ms), numbers(columns.ran_ms)) == ([0], [(1 << 32) - 1])
+
+
+def test_a_failed_attempt_keeps_its_record_and_its_times(cluster: FakeCluster) -> None:  # noqa: F811
+    """The record is the first thing that its user looks for."""
+    start_job(cluster, workers=1, maps=1, reduces=1)
+    ((session, start),) = cluster.running("map")
+    cluster.wall_ms = 4_000
+    failed = Failed(start.attempt, start.token, EndCause.EXCEPTION, "boom", record="BAD row 501", ran_ms=1_500)
+    cluster.propose(EndAttempts(session, [failed]))
+    asked = GetAttempts(JOB, start.attempt.task, failed_only=True)
+    (info,) = attempt_list(cluster.state, asked, bytes_max=1_000).attempts
+    assert (info.record, info.began_ms, info.ended_ms, info.worker_id) == ("BAD row 501", 2_500, 4_000, 0)
+
+
+def test_a_job_counts_what_its_sealed_partitions_hold(cluster: FakeCluster) -> None:  # noqa: F811
+    """The list of jobs says how much each has written, without reading its output."""
+    start_job(cluster, maps=2, reduces=3)
+    finish_maps(cluster)
+    session, start = cluster.running("reduce")[0]
+    cluster.finish(session, start)
+    assert job_status(cluster.state, cluster.state.jobs[JOB]).written == OutputTotals(1, 1, 1)
+    cluster.run()
+    assert cluster.state.jobs[JOB].written == OutputTotals(3, 3, 3)
+
+
+def test_the_jobs_ahead_are_those_with_the_most_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """Who waits asks behind whom."""
+    start_job(cluster, workers=1, maps=4, reduces=1)
+    other = job_id_from_number(8)
+    cluster.submit(job=other, output="/other")
+    for _ in range(3):
+        cluster.tick()
+        cluster.finish_all("setup")
+    (ahead,) = job_status(cluster.state, cluster.state.jobs[other]).ahead
+    assert (ahead.id, ahead.name, ahead.slots) == (JOB, "wc", 2)
+    assert job_status(cluster.state, cluster.state.jobs[JOB]).ahead == ()
+
+
+# --- time left -------------------------------------------------------------------------------------------------------
+
+
+def test_the_time_left_is_a_range_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
+    """A number that is wrong by half is worse than none."""
+    start_job(cluster, workers=1, maps=40, reduces=0)
+    job = cluster.state.jobs[JOB]
+    stage = job.stages[MAP]
+    stage.run_times, stage.run_ms = [0] * 24, 9 * 1_000
+    stage.run_times[10] = 9
+    assert time_left(job, 2) is None
+    stage.run_times[10], stage.run_ms = 10, 10 * 1_000
+    assert time_left(job, 0) is None
+    low, high = time_left(job, 2) or (0, 0)
+    assert 18_000 < low < 21_000 < high < 30_000
+
+
+def test_a_stage_that_has_not_begun_makes_the_end_unknown(cluster: FakeCluster) -> None:  # noqa: F811
+    """Nobody knows how long its tasks take."""
+    start_job(cluster, workers=1, maps=2, reduces=2)
+    cluster.finish(*cluster.running("map")[0])
+    assert time_left(cluster.state.jobs[JOB], 2) is None
+
+
+# --- workers and masters ---------------------------------------------------------------------------------------------
+
+
+def register(cluster: FakeCluster, directory: str, number: int, host: str) -> int:  # noqa: F811
+    """Return the number that the worker gets."""
+    command = RegisterSession(directory, "p", number, f"{host}:1", 1, HostInfo(host, "b", "n"), 1)
+    id = cluster.propose(command)
+    assert isinstance(id, int)
+    return cluster.state.sessions.live[SessionId(id)].name
+
+
+def test_workers_of_different_machines_have_different_numbers(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each machine counts from 0. To drain worker 0 would drain one on each of them."""
+    assert [register(cluster, "a", 0, "ha"), register(cluster, "b", 0, "hb"), register(cluster, "c", 0, "hc")] == [
+        0,
+        1,
+        2,
+    ]
+    (second,) = (one.id for one in cluster.state.sessions.live.values() if one.directory == "b")
+    cluster.propose(EndSession(second, "silent"))
+    assert register(cluster, "b", 0, "hb") == 1  # As before.
+    assert register(cluster, "new", 2, "hc") == 2  # The same machine with a new disk.
+
+
+def test_the_chronicle_tells_who_came_and_went_and_why(cluster: FakeCluster) -> None:  # noqa: F811
+    """`a worker was lost` without a reason sends people to the logs of all machines."""
+    session = cluster.register(0)
+    cluster.propose(DrainWorkers([session], True, "new kernel"))
+    cluster.propose(DrainWorkers([session], True, "again"))
+    cluster.propose(DrainWorkers([session], False, ""))
+    cluster.propose(EndSession(session, "no heartbeat for 5 s"))
+    found = chronicle(cluster.state, GetChronicle())
+    assert [(event.who, event.what, event.cause) for event in found.events] == [
+        ("worker 0 (w0)", "joined", ""),
+        ("worker 0 (w0)", "draining", "new kernel"),
+        ("worker 0 (w0)", "working again", ""),
+        ("worker 0 (w0)", "lost", "no heartbeat for 5 s"),
+    ]
+    assert [event.number for event in chronicle(cluster.state, GetChronicle(after=3)).events] == [4]
+    assert [info.reason for info in worker_infos(cluster.state, set())] == ["no heartbeat for 5 s"]
+
+
+def test_a_leader_records_once_that_it_leads(cluster: FakeCluster) -> None:  # noqa: F811
+    """An election is the first suspicion when a cluster was slow for a second."""
+    limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, master="master 1 (h:1)")
+    cluster.leader = Controller(cluster.leader.epoch, 0.0, limits)
+    cluster.tick()
+    cluster.tick()
+    assert [(event.who, event.what) for event in cluster.state.chronicle.events] == [("master 1 (h:1)", "leads")]
+
+
+def test_the_chronicle_names_changes_of_the_group_of_masters() -> None:
+    """A group that lost a member long ago has less room for the next loss."""
+    old, new = (MasterMember(1, member, f"{member}:1", votes=True) for member in ("a", "b"))
+    learner = msgspec.structs.replace(new, votes=False)
+    steps = [MasterList(0, [old]), MasterList(1, [old, learner]), MasterList(2, [old, new]), MasterList(3, [new])]
+    changes = [event for pair in pairwise(steps) for event in group_changes(*pair)]
+    assert [(event.who, event.what) for event in changes] == [
+        ("master 1 (b:1)", "joined, and learns the log"),
+        ("master 1 (b:1)", "votes"),
+        ("master 1 (a:1)", "removed"),
+    ]
+
+
+def test_a_quantile_of_durations_is_rounded_up() -> None:
+    """One slow sync in a hundred is what people feel."""
+    durations = DurationCounts()
+    assert durations.quantile_ms(0.99) is None
+    for seconds in [0.0007] * 99 + [9.0]:
+        durations.add(seconds)
+    assert (durations.quantile_ms(0.99), durations.quantile_ms(1.0)) == (1.0, None)
+
+
+def test_the_chronicle_forgets_the_oldest_events() -> None:
+    """A worker that comes and goes for a month must not fill the masters."""
+    log = EventLog()
+    for number in range(KEPT_MAX + 5):
+        log.add(number, "worker 0", "joined")
+    assert (len(log.events), log.events[0].number, log.count) == (KEPT_MAX, 6, KEPT_MAX + 5)
+
+
+def test_the_leader_knows_the_load_of_each_worker_until_it_is_lost(cluster: FakeCluster) -> None:  # noqa: F811
+    """A full disk is seen before it fails tasks."""
+    session = cluster.register(0)
+    load = WorkerLoad(1, 2, 3, 4, 0.5)
+    beat = WorkerHeartbeat(session, cluster.leader.epoch, 0, [])
+    cluster.leader.beat(msgspec.structs.replace(beat, load=load), 0.0)
+    cluster.leader.beat(beat, 0.0)
+    cluster.tick()
+    assert worker_infos(cluster.state, set(), {}, cluster.leader.loads)[0].load == load
+    cluster.propose(EndSession(session, "gone"))
+    cluster.tick()
+    assert cluster.leader.loads == {}

@@ -1,0 +1,132 @@
+"""What a job waits for: a reason for every state in which it can stand."""
+
+import pytest
+
+from jobrunner.ids import JobId, SessionId, job_id_from_number
+from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules
+from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, Kill
+from jobrunner.master.state.job_lifecycle import JobPhase
+from jobrunner.master.state.tasks import COMMIT_KINDS
+from jobrunner.master.views.jobs import job_status
+from jobrunner.master.views.wait_reasons import NO_MAJORITY, WaitReason, wait_reason, without_majority
+from jobrunner.protocol.client import JobAhead
+from jobrunner.protocol.values import Capacity, EndCause, Needs
+from jobrunner.protocol.worker import CommitTaskDone, Failed
+from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
+from tests.support.shared_cluster import SharedCluster
+
+OTHER = job_id_from_number(8)
+
+
+def reason(cluster: FakeCluster, job: JobId = JOB) -> WaitReason:  # noqa: F811
+    found = wait_reason(cluster.state, cluster.state.jobs[job])
+    assert found is not None
+    return found
+
+
+def tick_twice(cluster: FakeCluster) -> None:  # noqa: F811
+    """Assign what is due, and tell the workers."""
+    cluster.tick()
+    cluster.tick()
+
+
+def fail_commit_task(cluster: FakeCluster, message: str) -> None:  # noqa: F811
+    tick_twice(cluster)
+    (session, start), *_ = [one for kind in COMMIT_KINDS for one in cluster.running(kind)]
+    cluster.propose(EndAttempts(session, [Failed(start.attempt, start.token, EndCause.STORAGE, message)]))
+    cluster.held[session].pop(start.token, None)
+
+
+def test_a_job_without_workers_says_so(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would look as if the job were slow."""
+    cluster.submit()
+    assert reason(cluster) == WaitReason("a worker: none is alive", 1000)
+    session = cluster.register(0)
+    cluster.propose(DrainWorkers([session], True, ""))
+    assert reason(cluster) == WaitReason("a worker: all are draining", 1000)
+
+
+def test_a_set_up_that_fails_says_why(cluster: FakeCluster) -> None:  # noqa: F811
+    """Between two tries nothing runs, for up to some seconds."""
+    cluster.submit()
+    cluster.register(0)
+    assert reason(cluster).text == "set-up of the output's staging directory"
+    fail_commit_task(cluster, "no space\nleft")
+    assert reason(cluster).text.endswith("directory, which has failed 1 time and is tried again: no space left")
+
+
+def test_a_job_behind_another_one_says_who_has_the_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """People ask each other, or raise a priority."""
+    start_job(cluster, workers=1, maps=4, reduces=1)
+    cluster.submit(job=OTHER, output="/other")
+    tick_twice(cluster)
+    cluster.finish_all("setup")
+    tick_twice(cluster)
+    assert cluster.state.jobs[OTHER].phase == JobPhase.RUNNING
+    assert reason(cluster, OTHER) == WaitReason("a slot", 1000, "wc uses 2 of 2", (JobAhead(JOB, "wc", 2),))
+    assert reason(cluster).text == "map: 0 of 4 done, 2 running, 2 waiting for a slot; reduce: waits for map"
+    status = job_status(cluster.state, cluster.state.jobs[OTHER])
+    assert (status.waiting_for, status.waiting_since_ms, status.waiting_behind) == ("a slot", 1000, "wc uses 2 of 2")
+
+
+@pytest.mark.parametrize("event", ["publish", "retract"])
+def test_a_publication_that_fails_says_why(cluster: FakeCluster, event: str) -> None:  # noqa: F811
+    """The output is complete, and does not appear."""
+    start_job(cluster, workers=1, maps=1, reduces=1)
+    for stage in ("map", "reduce"):
+        tick_twice(cluster)
+        cluster.finish_all(stage)
+    tick_twice(cluster)
+    assert reason(cluster).text == "publication of the sealed output"
+    if event == "retract":
+        tick_twice(cluster)
+        (session, start), *_ = cluster.running("publish")
+        done = CommitTaskDone(start.attempt, start.token, "refused", "foreign files")
+        cluster.propose(EndAttempts(session, [done]))
+        cluster.held[session].pop(start.token, None)
+        assert "finds out whether the output was published" in reason(cluster).text
+    fail_commit_task(cluster, "denied")
+    assert reason(cluster).text.endswith("which has failed 1 time and is tried again: denied")
+
+
+def test_a_job_waits_for_map_output_that_was_lost(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its maps were done, and run again."""
+    sessions = start_job(cluster, workers=2, maps=2, reduces=1)
+    cluster.finish_all("map")
+    cluster.tick()
+    cluster.propose(EndSession(SessionId(sessions[0]), "gone"))
+    assert reason(cluster).text == "a slot"
+    tick_twice(cluster)
+    assert "reduce: waits for map" in reason(cluster).text
+
+
+def test_without_a_majority_a_job_waits_for_one(cluster: FakeCluster) -> None:  # noqa: F811
+    """With --stale any master answers, and what it knows may be old."""
+    cluster.submit()
+    status = job_status(cluster.state, cluster.state.jobs[JOB])
+    assert without_majority(status).waiting_for == NO_MAJORITY
+    cluster.propose(Kill(JOB, ""))
+    assert wait_reason(cluster.state, cluster.state.jobs[JOB]) is None
+    ended = job_status(cluster.state, cluster.state.jobs[JOB])
+    assert without_majority(ended) == ended
+
+
+def test_a_job_of_a_full_queue_waits_behind_the_jobs_of_this_queue() -> None:
+    """The largest job of another queue was blamed, although slots were free."""
+    shared = SharedCluster(SharingRules({"web": QueueRule(0.1, share_max=0.25)}))
+    shared.register(0, slots=4)
+    shared.add(1, 2)
+    first, second = (shared.add(number, 2, queue="web") for number in (2, 3))
+    shared.settle()
+    assert reason(shared, second) == WaitReason(
+        "a slot of queue web", 1000, "x uses 1 of 4", (JobAhead(first, "x", 1),)
+    )
+
+
+def test_tasks_that_wait_for_a_gpu_say_so() -> None:
+    """They were said to wait for a slot, although slots were free."""
+    shared = SharedCluster()
+    shared.register(0, slots=4, capacity=Capacity(gpus=1))
+    job = shared.add(1, 3, needs=Needs(gpus=1))
+    shared.settle()
+    assert reason(shared, job).text == "map: 0 of 3 done, 1 running, 2 waiting for room for 1 gpu at one worker"

@@ -1,0 +1,229 @@
+"""Notices on their way: to a real HTTP server, with a clock that jumps and a master that is a dict."""
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from jobrunner.errors import NotLeader, Unavailable
+from jobrunner.ids import JobId, StageName
+from jobrunner.notifications import sender
+from jobrunner.notifications.outbox import TRIES_MAX, Notice, NoticeOutbox
+from jobrunner.notifications.sender import PAUSES_S, NoticeSender
+from jobrunner.notifications.webhook import BYTES_MAX, webhook_body
+from jobrunner.protocol.client import JobError, StageStatus
+from jobrunner.protocol.values import TaskKind
+from jobrunner.spec.named_sections import events_of
+from jobrunner.spec.settings import SinkSection
+from tests.support.fake_cluster import JOB
+from tests.support.job_status import STATUS
+
+SECRET = "whsec_" + base64.b64encode(b"k" * 32).decode()
+
+
+class World:
+    """A receiver, and the part of a master that the sender uses."""
+
+    def __init__(self) -> None:
+        self.got: list[tuple[dict[str, str], bytes]] = []
+        self.hanging = 0
+        self.answers: list[int] = []  # Status of the next answers; then 204.
+        self.outbox = NoticeOutbox()
+        self.time = 0.0
+        self.leads = True
+        self.problems: list[str] = []
+        self.log_errors: list[Exception] = []
+
+    async def receive(self, request: web.Request) -> web.Response:
+        if request.path == "/hangs":
+            self.hanging += 1
+            await asyncio.sleep(600)
+        self.got.append(({name.lower(): text for name, text in request.headers.items()}, await request.read()))
+        status = self.answers.pop(0) if self.answers else 204
+        return web.Response(status=status, headers={"Location": "/elsewhere"} if status == 302 else None)
+
+    async def record(self, notice: Notice, problem: str) -> None:
+        if self.log_errors:
+            self.leads = not isinstance(self.log_errors[0], NotLeader)
+            raise self.log_errors.pop(0)
+        self.problems.append(problem)
+        self.outbox.record(notice.job, notice.sink, notice.event, problem)
+
+    async def ask(self, message: msgspec.Struct) -> msgspec.Struct:
+        return STATUS
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(20):
+            while not condition():
+                await asyncio.sleep(0.001)
+
+
+@asynccontextmanager
+async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
+    """Run a sender. The address of each sink is the receiver's."""
+    app = web.Application()
+    app.router.add_post("/{path}", world.receive)
+    server = TestServer(app)
+    await server.start_server()
+    url = str(server.make_url("/jobs"))
+    sinks = {
+        name: msgspec.structs.replace(
+            sink, url=sink.url or str(server.make_url("/hangs" if name == "hangs" else "/jobs"))
+        )
+        for name, sink in sinks.items()
+    }
+    world.outbox.set_wanted({name: events_of(sink) for name, sink in sinks.items()})
+    running = asyncio.create_task(
+        NoticeSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, ask=world.ask, record=world.record,
+                     now=lambda: world.time).run()
+    )  # fmt: skip
+    try:
+        yield url
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        await server.close()
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "_POLL_S", 0.001)
+    monkeypatch.setattr(sender, "_RECORD_S", 0.001)
+
+
+def test_a_webhook_is_signed_and_says_why_the_job_failed(tmp_path: Path) -> None:
+    async def scene() -> None:
+        secret, world = tmp_path / "secret", World()
+        secret.write_text(SECRET + "\n")
+        async with sending(world, oncall=SinkSection(secret_file=str(secret), page="https://jobs.example.com/")):
+            world.outbox.add(JOB, "failed", 2_800)
+            await world.until(lambda: bool(world.problems))
+        headers, body = world.got[0]
+        signed = f"{JOB}-failed.{headers['webhook-timestamp']}.".encode() + body
+        expected = base64.b64encode(hmac.digest(b"k" * 32, signed, hashlib.sha256)).decode()
+        assert (headers["webhook-id"], headers["webhook-signature"]) == (f"{JOB}-failed", f"v1,{expected}")
+        assert "authorization" not in headers
+        sent = json.loads(body)
+        assert (sent["type"], sent["timestamp"]) == ("job.failed", "1970-01-01T00:00:02.800Z")
+        assert sent["text"] == "words failed after 1.8 s: ValueError: <b>bad</b> row 501"
+        assert sent["url"] == f"https://jobs.example.com/?job={JOB}"
+        assert sent["data"]["error"]["attempt"] == f"{JOB}/map/3/0"
+        assert sent["data"]["counters"] == {}
+
+    asyncio.run(scene())
+
+
+def test_a_notice_is_tried_again_ever_more_slowly_and_then_given_up() -> None:
+    """A receiver that is down for minutes must get it, and one that is gone must not be asked for ever."""
+
+    async def scene() -> None:
+        world = World()
+        world.answers = [503, 302, 400, *[500] * TRIES_MAX]
+        async with sending(world, oncall=SinkSection()):
+            world.outbox.add(JOB, "failed", 2_800)
+            for tries, pause_s in enumerate(PAUSES_S):
+                world.time += pause_s - 0.5
+                for _ in range(5 if pause_s else 0):
+                    await asyncio.sleep(0.002)
+                assert len(world.got) == tries, "not before its time"
+                world.time += 0.5
+                await world.until(lambda tries=tries: len(world.problems) > tries)  # type: ignore[misc]
+        assert world.problems == ["answered 503", "answered 302", "answered 400", *["answered 500"] * (TRIES_MAX - 3)]
+        assert len({headers["webhook-id"] for headers, _ in world.got}) == 1, "the receiver knows repeats"
+        assert (world.outbox.pending, world.outbox.given_up) == ({}, {"oncall": 1})
+
+    asyncio.run(scene())
+
+
+def test_a_dead_sink_holds_up_no_other_one_and_its_address_is_not_told() -> None:
+    async def scene() -> None:
+        world = World()
+        dead = SinkSection(url="http://127.0.0.1:9/hidden")
+        async with sending(world, dead=dead, lineage=SinkSection("openlineage")):
+            world.outbox.add(JOB, "running", 1_200)
+            world.outbox.add(JOB, "failed", 2_800)
+            await world.until(lambda: len(world.problems) == 3)
+        assert [json.loads(body)["eventType"] for _, body in world.got] == ["START", "FAIL"]
+        assert sorted(world.problems)[:2] == ["", ""]
+        assert "hidden" not in "".join(world.problems)
+
+    asyncio.run(scene())
+
+
+def test_a_sink_that_hangs_holds_up_no_other_one() -> None:
+    """Its requests wait for ten seconds each. A few of them would take every place."""
+
+    async def scene() -> None:
+        world = World()
+        async with sending(world, hangs=SinkSection(), oncall=SinkSection()):
+            for number in range(50):
+                world.outbox.add(JobId(f"{JOB}-{number}"), "failed", 2_800)
+            await world.until(lambda: len(world.got) == 50)
+        assert world.hanging == sender._AT_ONCE_MAX
+
+    asyncio.run(scene())
+
+
+def test_an_answer_is_recorded_without_sending_again_when_the_log_is_busy() -> None:
+    async def scene() -> None:
+        world = World()
+        world.log_errors = [Unavailable("too many proposals"), Unavailable("too many proposals")]
+        async with sending(world, oncall=SinkSection()):
+            world.outbox.add(JOB, "failed", 2_800)
+            await world.until(lambda: not world.outbox.pending)
+        assert len(world.got) == 1
+
+    asyncio.run(scene())
+
+
+def test_who_no_longer_leads_leaves_the_notice_to_the_next_leader() -> None:
+    async def scene() -> None:
+        world = World()
+        world.log_errors = [NotLeader("replaced", leader="")]
+        async with sending(world, oncall=SinkSection()):
+            world.outbox.add(JOB, "failed", 2_800)
+            await world.until(lambda: not world.leads)
+        assert list(world.outbox.pending) == [JOB]
+        world.leads = True
+        async with sending(world, oncall=SinkSection()):
+            await world.until(lambda: not world.outbox.pending)
+        assert [headers["webhook-id"] for headers, _ in world.got] == [f"{JOB}-failed"] * 2
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize("text", ["whsec_not base64", "", "a\nb"])
+def test_a_wrong_secret_is_a_problem_that_does_not_show_it(tmp_path: Path, text: str) -> None:
+    async def scene() -> None:
+        world, secret = World(), tmp_path / "secret"
+        secret.write_text(text)
+        file = str(secret) if text else str(tmp_path / "none")
+        kind = "otlp" if "\n" in text else "webhook"
+        async with sending(world, oncall=SinkSection(kind, secret_file=file)):  # type: ignore[arg-type]
+            world.outbox.add(JOB, "failed", 2_800)
+            await world.until(lambda: bool(world.problems))
+        assert world.problems[0].startswith("secret_file: ")
+        assert "whsec_not" not in world.problems[0]
+        assert world.got == []
+
+    asyncio.run(scene())
+
+
+def test_a_webhook_stays_small_whatever_the_job_is_like() -> None:
+    """The standard asks for less than 20 kB, and some receivers refuse more."""
+    error = JobError("exception", "é" * 50_000, traceback="line\n" * 50_000)
+    stages = [StageStatus(StageName(f"{n}-map"), TaskKind.MAP, 3, 0, 0, {"started": 3}) for n in range(500)]
+    params = {f"name{n}": "x" * 100 for n in range(1_000)}
+    status = msgspec.structs.replace(STATUS, error=error, stages=stages, params=params, command="y" * 100_000)
+    body = webhook_body(Notice("oncall", JOB, "failed", 1), status, "")
+    assert len(body) <= BYTES_MAX
+    assert json.loads(body)["data"]["error"]["traceback"].endswith("line\n")

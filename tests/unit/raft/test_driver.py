@@ -1,0 +1,265 @@
+"""Three drivers in one loop, on real directories, with a transport in memory."""
+
+import asyncio
+import random
+from pathlib import Path
+
+import pytest
+
+from jobrunner.clock import SystemClock
+from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
+from jobrunner.ids import MemberId
+from jobrunner.raft.core.interfaces import RaftSettings, RoleName
+from jobrunner.raft.core.messages import Append, Entry, EntryKind, Heartbeat, decode_message, encode_message
+from jobrunner.raft.driver import Driver
+from jobrunner.raft.storage.store import Store
+from tests.support.raft_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
+
+PATIENT = RaftSettings(heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS))  # No time-out ends within a test.
+
+
+def test_a_fresh_group_elects_its_first_master_at_once(tmp_path: Path) -> None:
+    """An embedded job would otherwise wait an election time-out before it starts."""
+
+    async def body(group: Group) -> None:
+        assert (await group.leader()).member == "m1"  # Within the deadline, which is half the time-out.
+
+    play(tmp_path, 3, body, PATIENT)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_proposals_are_applied_once_in_order_everywhere(tmp_path: Path, count: int) -> None:
+    """The whole point; a group of one takes the same path."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        results = await asyncio.gather(*(leader.propose(add(1)) for _ in range(200)))
+        assert results == list(range(1, 201))
+        await until(lambda: all(machine.total == 200 for machine in group.machines.values()))
+
+    play(tmp_path, count, body)
+
+
+def test_an_exception_of_the_machine_reaches_its_proposer_alone(tmp_path: Path) -> None:
+    """A refused command is no failure of the group."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        good, bad = await asyncio.gather(leader.propose(add(1)), leader.propose(add(-1)), return_exceptions=True)
+        assert good == 1 and isinstance(bad, ValueError)
+        assert await leader.propose(add(1)) == 2
+
+    play(tmp_path, 3, body)
+
+
+def test_a_follower_refuses_and_names_the_leader(tmp_path: Path) -> None:
+    """A definite refusal: the client may ask elsewhere without asking twice."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        follower = next(driver for driver in group.drivers.values() if driver is not leader)
+        await until(lambda: follower.status().leader == leader.member or None)
+        with pytest.raises(NotLeader) as refusal:
+            await follower.propose(add(1))
+        assert refusal.value.fields["leader"] == "h1:1"
+        with pytest.raises(Refused):
+            await leader.propose(bytes(SETTINGS.bulk_bytes_max))
+
+    play(tmp_path, 3, body)
+
+
+def test_a_killed_leader_is_replaced_and_catches_up_from_its_disk(tmp_path: Path) -> None:
+    """Acknowledged entries outlive the leader that acknowledged them, and a restart forgets nothing."""
+
+    async def body(group: Group) -> None:
+        first = await group.leader()
+        for number in (1, 2, 3):
+            await first.propose(add(number))
+        await group.kill(first.member)
+        second = await group.leader()
+        assert second.member != first.member
+        assert await second.propose(add(4)) == 10
+        await group.start(first.member)
+        await until(lambda: group.machines[first.member].applied == [1, 2, 3, 4] or None)
+
+    play(tmp_path, 3, body)
+
+
+def test_a_closed_connection_starts_an_election_long_before_the_time_out(tmp_path: Path) -> None:
+    """A kill would otherwise cost a whole election time-out."""
+
+    async def body(group: Group) -> None:
+        group.settings = PATIENT
+        await (await group.leader()).propose(add(1))
+        for member in [member.id for member in group.members]:
+            await group.drivers.pop(member).stop()
+        for member in group.members:
+            await group.start(member.id, campaign=member.slot == 1)
+        leader = await group.leader()
+        await leader.propose(add(1))  # Only who has heard the leader notices its end.
+        await group.kill(leader.member)
+        await group.leader()  # Within the deadline, which is half the time-out.
+
+    play(tmp_path, 3, body)
+
+
+def test_a_leader_without_a_quorum_answers_unknown_and_steps_down(tmp_path: Path) -> None:
+    """Its entry may yet be committed by another: *failed* would be a lie."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        group.cut.add(leader.member)
+        with pytest.raises(Unknown):
+            await leader.propose(add(5))
+        assert leader.status().role is not RoleName.LEADER
+        assert group.machines[leader.member].heard[-1][0] == "following"
+        group.cut.clear()
+        await (await group.leader()).propose(add(1))
+
+    play(tmp_path, 3, body)
+
+
+def test_what_is_no_message_is_refused_and_changes_nothing(tmp_path: Path) -> None:
+    """A peer of another version, or a scanner, must not end a master."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        for data in (b"", b"\xff" * 10, b"\x92\x63\x01", encode_message(Heartbeat(1, 0))[:-1]):
+            with pytest.raises(Refused):
+                leader.receive(MemberId("m2"), data)
+        assert await leader.propose(add(1)) == 1
+        assert not group.fatal
+
+    play(tmp_path, 3, body)
+
+
+class BrokenStore(Store):
+    broken = False
+
+    def sync(self) -> None:
+        if self.broken:
+            raise StorageFailed("the disk is gone")
+        super().sync()
+
+
+def test_a_failed_sync_is_fatal_once_and_is_never_acknowledged(tmp_path: Path) -> None:
+    """After a failed sync nothing can be promised, and trying again would call lost data safe."""
+
+    async def run() -> None:
+        group = Group(tmp_path, 1)
+        store = BrokenStore.open(str(tmp_path / "m1"), SETTINGS)
+        assert isinstance(store, BrokenStore)
+        driver = await group.start(MemberId("m1"), store=store)
+        await group.leader()
+        store.broken = True
+        with pytest.raises(Unknown):
+            await driver.propose(add(1))
+        with pytest.raises(Unavailable):
+            await driver.propose(add(1))
+        assert [type(error) for error in group.fatal] == [StorageFailed]
+        assert group.machines[driver.member].total == 0
+        await driver.stop()
+
+    asyncio.run(run())
+
+
+class Explosive(Counter):
+    def apply(self, index: int, epoch: int, data: bytes) -> object:
+        raise ZeroDivisionError
+
+
+def test_an_exception_raised_by_the_machine_is_fatal(tmp_path: Path) -> None:
+    """A member that skips what it cannot apply would differ from the others from then on."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        leader._machine = Explosive()
+        with pytest.raises(Unknown):
+            await leader.propose(add(1))
+        assert [type(error) for error in group.fatal] == [ZeroDivisionError]
+
+    play(tmp_path, 1, body)
+
+
+class Instant(Store):
+    """A disk that takes no time, and says when it was asked to sync."""
+
+    said: list[str]
+
+    def sync(self) -> None:
+        self.said.append("sync")
+
+
+class Frozen(SystemClock):
+    """Nothing is ever slow by it."""
+
+    now = staticmethod(lambda: 0.0)
+
+
+def test_a_follower_acknowledges_before_it_applies_what_was_committed_earlier(tmp_path: Path) -> None:
+    """The leader, and so a client, waits for the acknowledgement; for what a follower applies, nobody does."""
+
+    async def run() -> None:
+        group = Group(tmp_path, 3)
+        store = Instant.open(str(tmp_path / "m1"), SETTINGS)
+        assert isinstance(store, Instant)
+        said = store.said = []
+        machine = Counter()
+        machine.applied = said  # type: ignore[assignment]
+        link = Link(group, MemberId("m1"))
+        link.send = lambda to, message, bulk: said.append(str(decode_message(message)))  # type: ignore[method-assign]
+        driver = Driver(
+            store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),
+            on_fatal=group.fatal.append,
+        )  # fmt: skip
+        await driver.start()
+        for index in (2, 3):
+            entry = Entry(index, 2, EntryKind.DATA, add(index))
+            driver.receive(MemberId("m2"), encode_message(Append(2, index - 1, min(index - 1, 2), index - 1, (entry,))))
+            await until(lambda last=index: f"AppendReply term=2 match={last}" in said)
+        await until(lambda: 2 in said)
+        assert said == ["sync", "AppendReply term=2 match=2", "sync", "AppendReply term=2 match=3", 2]
+        await driver.stop()
+
+    asyncio.run(run())
+
+
+class JumpingClock(SystemClock):
+    skipped = 0.0
+
+    def now(self) -> float:
+        return super().now() + self.skipped
+
+
+def test_a_process_that_was_stopped_does_not_depose_a_living_leader(tmp_path: Path) -> None:
+    """SIGSTOP, a closed laptop, a long collection: the silence was the sleeper's own."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        clock = JumpingClock()
+        member = next(driver.member for driver in group.drivers.values() if driver is not leader)
+        sleeper = group.drivers[member]
+        sleeper._clock = clock
+        await until(lambda: sleeper.status().leader == leader.member or None)
+        epoch = leader.status().epoch
+        for _ in range(5):
+            clock.skipped += 100.0
+            await leader.propose(add(1))
+            await until(lambda: group.machines[member].total == leader.status().applied_index - 2 or None)
+        assert sleeper.status().epoch == epoch and leader.status().role is RoleName.LEADER
+
+    play(tmp_path, 3, body)
+
+
+def test_a_driver_stops_with_proposals_under_way(tmp_path: Path) -> None:
+    """A future that is never answered would hang the caller for ever."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        waiting = [asyncio.ensure_future(leader.propose(add(1))) for _ in range(3)]
+        await asyncio.sleep(0)
+        await leader.stop()
+        outcomes = await asyncio.gather(*waiting, return_exceptions=True)
+        assert all(isinstance(outcome, Unavailable) or outcome == place for place, outcome in enumerate(outcomes, 1))
+
+    play(tmp_path, 1, body)

@@ -1,0 +1,199 @@
+"""Connections that never show the cluster's token: they are closed, and keep nobody out. Real sockets on loopback."""
+
+import asyncio
+import contextlib
+import resource
+import socket
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import aiohttp
+import msgspec
+import pytest
+
+from jobrunner.cluster.certificates import make_certificates
+from jobrunner.errors import Unavailable
+from jobrunner.files import RealFiles
+from jobrunner.spec.settings import Settings
+from tests.support.rpc_fakes import SETTINGS, TOKEN, Ask, Recorder, dial, run, serving, until
+
+HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # Half of one.
+LOOPS = pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+
+
+def hurried(call_timeout_ms: int, settings: Settings = SETTINGS) -> Settings:
+    limits = msgspec.structs.replace(settings.limits, call_timeout_ms=call_timeout_ms)
+    return msgspec.structs.replace(settings, limits=limits)
+
+
+@contextlib.contextmanager
+def descriptors(limit: int) -> Iterator[None]:
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+def silent(address: str, said: bytes = b"") -> socket.socket:
+    host, _, port = address.rpartition(":")
+    stranger = socket.create_connection((host, int(port)))
+    stranger.sendall(said)
+    stranger.setblocking(False)
+    return stranger
+
+
+def is_closed(stranger: socket.socket) -> bool:
+    try:
+        return stranger.recv(1000) == b""
+    except BlockingIOError:
+        return False
+    except ConnectionResetError:
+        return True
+
+
+def keep_open(strangers: list[socket.socket]) -> int:
+    """Forget those that the server closed; how many are left."""
+    for stranger in [each for each in strangers if is_closed(each)]:
+        strangers.remove(stranger)
+        stranger.close()
+    return len(strangers)
+
+
+@LOOPS
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+def test_who_shows_no_token_in_time_is_closed_and_who_did_stays(tmp_path: Path, loop: str, tls: bool) -> None:
+    """Silent connections were never closed. With TLS they say nothing even before HTTP begins."""
+    settings = hurried(500)
+    if tls:
+        made = make_certificates(tmp_path / "tls")
+        section = msgspec.structs.replace(
+            settings.cluster, tls_ca=str(made.ca), tls_cert=str(made.cert), tls_key=str(made.key)
+        )
+        settings = msgspec.structs.replace(settings, cluster=section)
+
+    async def main() -> None:
+        async with serving(Recorder(), settings=settings) as server:
+            friend = await dial(server.address, settings=settings)
+            strangers = [silent(server.address, said) for said in (b"", HEAD, b"\x16\x03\x01\x02\x00")]
+            await until(lambda: all(is_closed(each) for each in strangers), timeout_s=10)
+            assert (await friend.call(Ask("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
+            await friend.close()
+
+    run(main, loop=loop)
+
+
+@LOOPS
+def test_a_refused_request_ends_its_connection(loop: str) -> None:
+    """Kept open, one wrong request would be as good as the token."""
+
+    async def main() -> None:
+        async with serving(Recorder()) as server:
+            stranger = silent(server.address, b"GET /rpc HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            await until(lambda: is_closed(stranger), timeout_s=1)
+
+    run(main, loop=loop)
+
+
+@LOOPS
+def test_a_flood_of_silent_connections_keeps_nobody_out(loop: str) -> None:
+    """The oldest of them go when new ones come. Who belongs here is let in at once, and files can be opened."""
+
+    async def main() -> None:
+        async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
+            old = await dial(server.address)
+            strangers: list[socket.socket] = []
+            for _ in range(40):
+                strangers.extend(silent(server.address, HEAD) for _ in range(4))
+                await until(lambda: keep_open(strangers) <= 16)
+                new = await dial(server.address)
+                assert (await new.call(Ask("in"), 5)).text == "IN"  # type: ignore[attr-defined]
+                await new.close()
+            url = f"http://{server.address}/rpc"
+            async with session.get(url, headers={"Authorization": f"Bearer {TOKEN}"}) as response:
+                assert response.status == 400
+            assert (await old.call(Ask("old"), 5)).text == "OLD"  # type: ignore[attr-defined]
+            await old.close()
+
+    with descriptors(256):
+        run(main, loop=loop)
+
+
+@LOOPS
+def test_clients_leave_descriptors_to_members_and_workers(loop: str) -> None:
+    """Ten thousand clients have a token, but the group must go on."""
+
+    async def main() -> None:
+        async with serving(Recorder()) as server:
+            clients = [await dial(server.address) for _ in range(most)]
+            with pytest.raises(Unavailable):
+                await dial(server.address)
+            worker = await dial(server.address, role="worker", identity="b" * 32)
+            await clients.pop().close()
+            await until(lambda: len(server.connections) == most)
+            clients.append(await dial(server.address))
+            for connection in (worker, *clients):
+                await connection.close()
+
+    most = 32
+    import jobrunner.rpc.server as module
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, "clients_max", lambda: most)
+        run(main, loop=loop)
+
+
+@LOOPS
+def test_a_server_without_a_free_descriptor_goes_on_when_there_is_one(loop: str) -> None:
+    """The loop must neither spin nor forget that it listens."""
+
+    async def main() -> None:
+        async with serving(Recorder(), settings=hurried(10_000)) as server:
+            early = await dial(server.address)
+            late = socket.socket()
+            late.setblocking(False)
+            taken = take_all()
+            late.connect_ex(address_of(server.address))
+            await asyncio.sleep(0.05)
+            for each in taken:
+                each.close()
+            new = await dial(server.address)
+            assert (await new.call(Ask("in"), 5)).text == "IN"  # type: ignore[attr-defined]
+            for connection in (early, new):
+                await connection.close()
+            late.close()
+
+    with descriptors(200):
+        run(main, loop=loop)
+
+
+def address_of(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host, int(port)
+
+
+def take_all() -> list[socket.socket]:
+    taken = []
+    with contextlib.suppress(OSError):
+        while True:
+            taken.append(socket.socket())
+    return taken
+
+
+def test_a_file_waits_for_a_descriptor(tmp_path: Path) -> None:
+    """A master took "too many open files" for a failed disk, and ended."""
+    import threading
+
+    opened: list[Callable[[], None]] = []
+    with descriptors(200):
+        taken = take_all()
+        thread = threading.Thread(target=lambda: opened.append(RealFiles().create(str(tmp_path / "file")).close))
+        thread.start()
+        thread.join(0.2)
+        assert not opened
+        for each in taken:
+            each.close()
+        thread.join(10)
+    assert len(opened) == 1
+    opened[0]()

@@ -1,0 +1,68 @@
+"""Python packages that a job requires: what the client reads, and one environment for all who use it."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from jobrunner import Job
+from jobrunner.api.shipping.side_files import read_requirements
+from jobrunner.errors import SpecError
+from jobrunner.planner.code_bundle import Requirements
+from jobrunner.runtime.loading import environment
+
+
+def test_files_are_read_into_one_text_with_the_packages_that_they_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A worker has none of these files."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "more").mkdir()
+    (tmp_path / "more" / "own-1.0-py3-none-any.whl").write_bytes(b"wheel")
+    (tmp_path / "more" / "base.txt").write_text("b==2 \\\n --hash=x\nown-1.0-py3-none-any.whl[all]\n")
+    (tmp_path / "all.txt").write_text("# ours\na>=1  # why\n\n-r more/base.txt\nc @ https://host/c.whl#sha256=1\n")
+    found = read_requirements(Job(map=str.split, requirements="all.txt"))
+    lines = ["a>=1", "b==2   --hash=x", "./own-1.0-py3-none-any.whl[all]", "c @ https://host/c.whl#sha256=1"]
+    assert found.text.splitlines() == lines
+    assert [(package.name, package.data) for package in found.packages] == [("own-1.0-py3-none-any.whl", b"wheel")]
+
+
+@pytest.mark.parametrize(
+    ("lines", "line"),
+    [
+        ("none.txt", r"none\.txt cannot be read: No such file"),
+        (["-e ."], r"found '-e \.', allowed: .* built packages"),
+        (["./x.whl"], r"found '\./x\.whl', but there is no such file"),
+        (["-r loop.txt"], "name each other by -r"),
+    ],
+)
+def test_what_no_worker_could_install_is_refused(
+    lines: str | list[str], line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Before anything starts."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "loop.txt").write_text("-r loop.txt")
+    with pytest.raises(SpecError, match=line):
+        read_requirements(Job(map=str.split, requirements=lines))
+
+
+def test_an_environment_is_made_once_and_used_by_many(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A user of it who kept others out would stop them for as long as it runs."""
+    made = []
+
+    def make(directory: Path, requirements: Requirements) -> None:
+        made.append(requirements.text)
+        packages = directory / "lib" / f"python{sys.version_info.major}.{sys.version_info.minor}" / "site-packages"
+        packages.mkdir(parents=True)
+        (directory / "ready").touch()
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", os.environ["PATH"])
+    monkeypatch.setenv("VIRTUAL_ENV", "")
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(environment, "_make", make)
+    for text in ("a", "a", "b"):
+        environment.enter_environment(Requirements(text), "")
+    assert made == ["a", "b"]
+    assert str(tmp_path) in sys.path[0]

@@ -1,0 +1,206 @@
+"""Whole jobs through the code of map, merge and reduce tasks, whatever their shape, against plain Python.
+
+Buffers are so small that everything spills, is merged in several passes and is cut in the middle of a key. A case
+follows from its number alone: `play(17)` is the one that failed as 17.
+"""
+
+import io
+import random
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+import pyarrow as pa
+import pytest
+
+from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
+from jobrunner.formats.text import TextWriter
+from jobrunner.functions.keys import decode_key, encode_key
+from jobrunner.functions.reducers import BuiltinReducer
+from jobrunner.functions.total_order import cut_points
+from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
+from jobrunner.planner.code_bundle import StepCode
+from jobrunner.protocol.values import Share, TaskKind
+from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, Start
+from jobrunner.runtime import ipc
+from jobrunner.runtime.map_task import run_map
+from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.spec.formats import Text
+from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
+
+TEXTS = ["", "a", "b", "ab", "abcdefgh", "abcdefghi", "é", "longer than eight", "a\x00", "\x06"]
+KEYS: list[list[Any]] = [
+    TEXTS,
+    [b"", b"\x00", b"a", b"\x00\xff"],
+    [0, 1, -1, 1 << 62],
+    [0.5, -0.0, 0.0],
+    ["1", 1, True, 1.0, None, (1,), 1 << 80],
+]
+NUMBERS: list[list[Any]] = [[1], [0, 300, -7], [0.5, -2.25, -0.0], [(1 << 63) - 1, 1 << 62]]
+REDUCERS = [Sum(), Sum(), Mean(), Min(), Max(), First(), Count(), Distinct(), TopK(2), Each(), Collect()]
+
+Pairs = list[tuple[Any, Any]]
+
+
+class Case:
+    """One job: its pairs by map and line, and how they are given, cut and reduced."""
+
+    def __init__(self, seed: int, home: Path) -> None:
+        self.chance = chance = random.Random(seed)
+        self.home = home
+        self.reduce = chance.choice(REDUCERS)
+        self.reducers = chance.randint(1, 4)
+        self.form = chance.choice([self.yields, self.lists, self.splits, self.tables])
+        keys, values = chance.choice(KEYS[:4] if self.form == self.tables else KEYS), chance.choice(NUMBERS)
+        if self.reduce == Count() and self.form != self.tables:
+            values = [1]  # A pair of anything else might be a key of two fields, and is refused.
+        self.lines: list[list[Pairs]] = [
+            [[(chance.choice(keys), chance.choice(values)) for _ in range(chance.choice([0, 1, 9]))]
+             for _ in range(chance.randint(0, 9))]
+            for _ in range(chance.randint(1, 5))
+        ]  # fmt: skip
+        self.pairs = [pair for lines in self.lines for pairs in lines for pair in pairs]
+        sample = [encode_key(key) for key, _ in self.pairs[::2]]
+        self.cuts = cut_points(sample, self.reducers) if chance.random() < 0.3 else None
+        self.parts: dict[int, Output] = {}
+        self._token = 0
+
+    def _given(self, line: str) -> Pairs:
+        number, at = line.split()
+        return self.lines[int(number)][int(at)]
+
+    def yields(self) -> Callable[..., Any]:
+        return lambda line: iter(self._given(line))
+
+    def lists(self) -> Callable[..., Any]:
+        return lambda line: self._given(line) or None
+
+    def splits(self) -> Callable[..., Any]:
+        return whole_split(lambda lines: (pair for line in lines for pair in self._given(line)))
+
+    def tables(self) -> Callable[..., Any]:
+        def function(lines: pa.RecordBatch) -> pa.Table | None:
+            pairs = [pair for line in lines.column("line").to_pylist() for pair in self._given(line)]
+            columns = [pa.array([None, *column]).slice(1) for column in zip(*pairs, strict=True)]
+            return pa.table(columns, names=["key", "value"]) if pairs else None
+
+        return batch(function)
+
+    def plan(self) -> Any:
+        """Of the files it writes, one a map, each in two pieces."""
+        inputs, splits = [], []
+        for number, lines in enumerate(self.lines):
+            path = self.home / f"in-{number}"
+            path.write_text("".join(f"{number} {at}\n" for at in range(len(lines))))
+            found = path.stat()
+            inputs.append(InputFile(path.as_uri(), found.st_size, found.st_mtime_ns))
+            cut = self.chance.randint(0, found.st_size)
+            splits.append([Piece(number, 0, cut), Piece(number, cut, found.st_size - cut)])
+        shuffle = ShufflePlan(
+            reducers=self.reducers, hash_version=1, buffer_bytes_max=self.chance.choice([200, 2_000, 1 << 20]),
+            merge_runs_max=2, batch_rows_max=self.chance.choice([1, 5, 100]), fetch_bytes_max=100, fetch_retries_max=1,
+            fetch_timeout_ms=1_000, compression="lz4", cuts=self.cuts,
+        )  # fmt: skip
+        output, words = OutputPlan("", "error", Text(), ".txt"), InputPlan(Text(), "strict", 1 << 20)
+        return SimpleNamespace(
+            params={}, inputs=inputs, splits=splits, output=output, shuffle=shuffle, source_of=lambda _: 0,
+            input=words, input_of=lambda _: words,
+        )  # fmt: skip
+
+    def run(self) -> None:
+        """All tasks; some partitions of a built-in reducer in parts."""
+        plan, code = self.plan(), StepCode(self.form(), self.reduce)
+
+        def attempt(function: Any, kind: TaskKind, number: int, reads: str = "", **how: Any) -> Any:
+            self._token += 1
+            id = AttemptId(JobId("j-x"), StageName(kind.name.lower()), number, 0)
+            start = Start(id, Token(self._token), kind, Hash(""), StageName(reads), share=how.get("share"))
+            directory, scratch = str(self.home), str(self.home / "scratch")
+            run = ipc.ExecuteAttempt(
+                start, "", directory, scratch, "here", "", outputs=ipc.Outputs(how.get("outputs", ""))
+            )
+            return function(run, plan, code, lambda: None, lambda: None)
+
+        def answer(done: list[MapDone]) -> str:
+            columns = zip(*[(0, 0, one.token, one.digest, one.bytes) for one in done], strict=True)
+            path = self.home / f"answer-{self._token}"
+            outputs = MapOutputs(0, [BlockOwner(SessionId(0), "here", "")], *map(list, columns))
+            path.write_bytes(msgspec.msgpack.encode(outputs))
+            return str(path)
+
+        count = len(self.lines)
+        maps = answer([attempt(run_map, TaskKind.MAP, number) for number in range(count)])
+        for reducer in range(self.reducers):
+            reads, share, outputs = "map", None, maps
+            if isinstance(self.reduce, BuiltinReducer) and self.chance.random() < 0.4:
+                halves = [Share(reducer, 0, count // 2), Share(reducer, count // 2, count)]
+                merged = [
+                    attempt(run_merge, TaskKind.MERGE, at, "map", share=half, outputs=maps)
+                    for at, half in enumerate(halves)
+                ]
+                reads, share, outputs = "merge", Share(0, 0, 2), answer(merged)
+            attempt(run_reduce, TaskKind.REDUCE, reducer, reads, share=share, outputs=outputs)
+
+    def expected(self) -> list[bytes]:
+        """Lines of output in the order of their keys."""
+        groups: dict[bytes, list[Any]] = {}
+        for key, value in self.pairs:
+            groups.setdefault(encode_key(key), []).append(value)
+        return [
+            as_text([pair]) for encoded in sorted(groups) for pair in self.reduce(decode_key(encoded), groups[encoded])
+        ]
+
+    def open_attempt(self, partition: int, attempt: int, token: int) -> "Output":
+        self.parts[partition] = Output()
+        return self.parts[partition]
+
+
+class Output(io.BytesIO):
+    """A staged partition and its one file, in memory."""
+
+    records = 0
+
+    def create(self, name: str) -> "Output":
+        return self
+
+    def seal(self) -> list[Any]:
+        self.written = self.getvalue()
+        return []
+
+
+def as_text(pairs: Pairs) -> bytes:
+    file = io.BytesIO()
+    TextWriter(file).write_pairs(pairs)
+    return file.getvalue()
+
+
+def play(seed: int, home: Path) -> None:
+    case = Case(seed, home)
+    with ExitStack() as stack:
+        small = {"map_side.buffer.ROWS_MAX": 7, "map_side.combiner.ROWS_MAX": 7, "map_side.buffer.CHUNK": 3}
+        if seed % 3:  # The others take the ways for few rows.
+            small |= {"kernels.key_counts._FEW_ROWS": 0, "kernels.sorting._FEW_ROWS": 0}
+        for name, value in small.items():
+            stack.enter_context(patch(f"jobrunner.shuffle.{name}", value))
+        stack.enter_context(patch("jobrunner.runtime.inputs.committer_for", lambda plan: case))
+        case.run()
+    expected = case.expected()
+    parts = [part.written.splitlines(keepends=True) for _, part in sorted(case.parts.items())]
+    found = [line for part in parts for line in part]
+    assert found == expected if case.cuts is not None else sorted(found) == sorted(expected)
+    for part in parts:  # In the order of keys, also where they are spread by their hash.
+        left = iter(expected)
+        assert all(line in left for line in part)
+
+
+@pytest.mark.parametrize("seed", range(0, 40, 10))
+def test_a_job_gives_what_plain_python_gives(seed: int, tmp_path: Path) -> None:
+    """A pair lost, doubled or changed on one of the quick ways would be silent."""
+    for number in range(seed, seed + 10):
+        home = tmp_path / str(number)
+        home.mkdir()
+        play(number, home)

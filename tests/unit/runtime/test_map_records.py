@@ -1,0 +1,73 @@
+"""A map function of one record: what it gives, how many, and which record it failed on."""
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from jobrunner.functions.reducers import Sum
+from jobrunner.ids import AttemptId, JobId, StageName, Token
+from jobrunner.planner.build import plan_shuffle
+from jobrunner.runtime.user_code import UserCodeError
+from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.spec.settings import Settings
+from tests.support.map_fakes import mapped
+
+
+def numbers(line: str) -> Iterator[tuple[str, int]]:
+    yield "lines", 1
+    yield "sum", int(line)
+
+
+def listed(line: str) -> list[tuple[str, int]] | None:
+    return list(numbers(line)) if line else None
+
+
+def add(source: Any, directory: Path, progress: Any = lambda: None) -> int:
+    """What map gives into a writer, as an attempt does it."""
+    attempt = AttemptId(JobId("j-x"), StageName("map"), 0, 0)
+    plan = plan_shuffle(Settings(), reducers=1, hash_version=1)
+    writer = MapOutputWriter(directory / "scratch", directory / "block", attempt, Token(1), 1, plan, Sum())
+    with source.locate_errors():
+        return writer.add(source.results(), progress)
+
+
+@pytest.mark.parametrize("function", [numbers, listed])
+@pytest.mark.parametrize("at", [0, 1, 700, 4_999, 9_999])
+def test_the_record_that_a_function_failed_on_is_named(tmp_path: Path, function: Any, at: int) -> None:
+    """Its pairs are taken by thousands: the record they stopped at would be any of them."""
+    lines = ["1\n"] * 10_000
+    lines[at] = "x\n"
+    (tmp_path / "in").write_text("".join(lines))
+    with pytest.raises(UserCodeError) as caught:
+        add(mapped(tmp_path / "in", function), tmp_path)
+    assert caught.value.position.offset == 2 * at
+
+
+@pytest.mark.parametrize("function", [numbers, listed])
+def test_pairs_are_counted_however_they_are_taken(tmp_path: Path, function: Any) -> None:
+    """The counter of a job is what its reducers get."""
+    (tmp_path / "in").write_text("1\n" * 3_000)
+    assert add(mapped(tmp_path / "in", function), tmp_path) == 6_000
+    source = mapped(tmp_path / "in", function)
+    assert len(list(source.pairs())) == 6_000 == source.counters()["map.output_records"]
+
+
+def test_each_pair_of_a_record_that_takes_long_is_a_sign_of_life(tmp_path: Path) -> None:
+    """A chunk of 2,000 pairs, one a second, would be taken for a hang."""
+    told: list[int] = []
+    seen: list[int] = []
+
+    def slow(line: str) -> Iterator[tuple[str, int]]:
+        for number in range(40):
+            time.sleep(0)
+            seen.append(len(told))
+            yield "k", number
+
+    (tmp_path / "in").write_text("1\n")
+    task: Any = SimpleNamespace(clock=lambda: 0.0, progress=lambda: told.append(1), split=None, counted=dict)
+    assert len(list(mapped(tmp_path / "in", slow, task).results())) == 40
+    assert seen[-1] >= 4  # Steps grow while they are quick: 1, 2, 4, 8, 16 pairs.

@@ -1,0 +1,147 @@
+"""numpy scalars and arrays as keys and in every output format: the equal Python value, or an error."""
+
+import io
+import json
+from datetime import date, datetime, timedelta
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+
+from jobrunner import Count, Distinct, Job, Sum
+from jobrunner.formats import table_writers
+from jobrunner.formats.output_formats import writing
+from jobrunner.formats.pair_readers import is_table, read_table, read_text
+from jobrunner.formats.text import BadOutput
+from jobrunner.functions.keys import UnsupportedKey, encode_key, encode_keys
+from jobrunner.spec.formats import output_format
+from jobrunner.spec.plan_values import OutputPlan
+from jobrunner.testing import run_inline
+
+FORMATS = ["text", "csv", "jsonl", "parquet", "arrow", "lines"]
+SCALARS = [
+    (np.int8(-3), -3),
+    (np.uint64(2**64 - 1), 2**64 - 1),
+    (np.float32(0.5), 0.5),
+    (np.longdouble(0.5), 0.5),
+    (np.True_, True),
+    (np.str_("a"), "a"),
+    (np.bytes_(b"a"), b"a"),
+    (np.datetime64("2024-02-29"), date(2024, 2, 29)),
+    (np.datetime64("2024-02-29T01:02:03", "ns"), datetime(2024, 2, 29, 1, 2, 3)),
+    (np.datetime64("NaT", "ns"), None),
+]
+ARRAYS = [
+    (np.array([0.5, 1.5], "float32"), [0.5, 1.5]),
+    (np.array([0.0], "float32"), [0.0]),
+    (np.array([0.5], ">f8"), [0.5]),
+    (np.arange(6, dtype="uint8")[::2], [0, 2, 4]),
+    (np.array([2**63], "uint64"), [2**63]),
+    (np.array([False]), [False]),
+    (np.array(["a", "b"]), ["a", "b"]),
+    (np.array(7), 7),
+    (np.eye(2), [[1.0, 0.0], [0.0, 1.0]]),
+    (np.array(["2024-02-29"], "datetime64[ns]"), [datetime(2024, 2, 29)]),
+    (np.ma.masked_array([1, 2], [False, True]), [1, None]),
+    (np.array([(1, "2024-02-29")], "i4,M8[ns]"), [(1, datetime(2024, 2, 29))]),
+    ({"vector": np.zeros(1), "id": np.int64(1)}, {"vector": [0.0], "id": 1}),
+    (("a", np.zeros(2)), ("a", [0.0, 0.0])),
+    ([np.zeros(1), np.ones(2)], [[0.0], [1.0, 1.0]]),
+]
+INEXACT = [np.datetime64(1, "ns"), np.datetime64("20000-01-01"), np.timedelta64(1, "ns"), np.timedelta64(1, "M")]
+
+
+def written(name: Any, pairs: Any) -> tuple[bytes, list[Any]]:
+    """Return the bytes of a part, and the types that its writer has noted."""
+    file = io.BytesIO()
+    with writing(OutputPlan("out", "error", output_format(name), ""), file) as writer:
+        writer.write_pairs(pairs)
+    return file.getvalue(), json.loads(writer.types or writer.schema)
+
+
+def read_back(name: str, pairs: Any) -> list[tuple[Any, Any]]:
+    (data, types), part = written(name, pairs), f"part.{name}"
+    return list(read_table(part, io.BytesIO(data), types) if is_table(part) else read_text(part, [data], types))
+
+
+@pytest.mark.parametrize(("scalar", "plain"), SCALARS)
+def test_scalar_is_same_key_as_python_value(scalar: Any, plain: Any) -> None:
+    assert encode_keys([scalar, (scalar, 1)]).to_pylist() == [encode_key(plain), encode_key((plain, 1))]
+
+
+@pytest.mark.parametrize("scalar", [*INEXACT, np.complex64(1)])
+def test_scalar_without_equal_key_is_refused(scalar: Any) -> None:
+    with pytest.raises(UnsupportedKey):
+        encode_key(scalar)
+
+
+def test_scalars_work_as_keys_and_sorted_values_of_a_job() -> None:
+    rows = [[3, 1], [1, 3], [5, 2]]
+    assert run_inline(Job(map=lambda row: [(np.argmin(row), 1), (0, 1)], reduce=Sum()), rows) == [(0, 4), (1, 2)]
+    assert run_inline(Job(map=np.array, reduce=Count()), rows) == [(1, 2), (2, 1), (3, 2), (5, 1)]
+    assert run_inline(Job(map=lambda row: [("n", np.max(row))], reduce=Distinct()), rows) == [("n", 2)]
+
+
+def test_sum_of_timedeltas_is_no_integer() -> None:
+    job = Job(map=lambda n: [("t", np.timedelta64(n, "ns"))], reduce=Sum(), output_format="arrow")
+    ((_, total),) = run_inline(job, [1000, 2000])
+    assert read_back("arrow", [("t", total)]) == [("t", timedelta(microseconds=3))]
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_numpy_value_is_written_and_read_as_python_value(name: str) -> None:
+    for value, plain in SCALARS + ARRAYS:
+        assert written(name, [("k", value)] * 2)[0] == written(name, [("k", plain)] * 2)[0], value
+        assert name == "lines" or read_back(name, [("k", value)]) == [("k", plain)]
+    for key, plain in SCALARS:
+        assert written(name, [(key, 1)])[0] == written(name, [(plain, 1)])[0], key
+
+
+@pytest.mark.parametrize("name", ["text", "jsonl", "parquet", "arrow"])
+def test_vectors_mix_with_lists_and_none(name: str) -> None:
+    for other, plain in ((None, None), ([2.5], [2.5]), (np.array([2]), [2]), (np.zeros(0, "float32"), [])):
+        assert read_back(name, [("a", other), ("b", np.ones(2, "float32"))]) == [("a", plain), ("b", [1.0, 1.0])]
+
+
+@pytest.mark.parametrize("name", FORMATS[:-1])
+def test_reused_vector_is_written_as_it_was_yielded(name: str) -> None:
+    def pairs() -> Any:
+        vector = np.zeros(2)
+        for number in range(3):
+            vector[:] = number
+            yield number, vector
+
+    assert read_back(name, pairs()) == [(number, [number, number]) for number in range(3)]
+
+
+class Labelled:
+    """Like a pandas.Series, which the quick tests do not have."""
+
+    def tolist(self) -> list[int]:
+        return [1]
+
+    to_dict = item = tolist
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_value_that_would_change_is_refused(name: str) -> None:
+    for value in [*INEXACT, *(np.array([one]) for one in INEXACT), {"a": INEXACT[0]}, Labelled()]:
+        with pytest.raises(BadOutput):
+            written(name, [("k", value)])
+
+
+def test_large_vectors_make_smaller_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A row group of the usual number of embeddings would take gigabytes."""
+    monkeypatch.setattr(table_writers, "_HELD_BYTES", 1 << 16)
+    data, _ = written("parquet", [("k", np.ones(8, "float32"))] * 5_000)
+    file = pq.ParquetFile(io.BytesIO(data))
+    assert (file.metadata.num_rows, file.num_row_groups) == (5_000, 2)
+
+
+def test_named_tuple_comes_back_from_csv_with_all_fields() -> None:
+    class Point(NamedTuple):
+        x: int
+        y: str
+
+    assert read_back("csv", [(Point(1, "a"), Point(2, "b"))]) == [((1, "a"), (2, "b"))]

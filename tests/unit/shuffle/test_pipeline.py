@@ -1,0 +1,338 @@
+"""Writer, block file, merge and reduce together, against a plain Python model."""
+
+import itertools
+import math
+import pickle
+from collections.abc import Callable, Iterator
+from fractions import Fraction
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jobrunner.errors import TaskError
+from jobrunner.functions.keys import UnsupportedKey, encode_key, encode_keys
+from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, First, Max, Mean, Min, Sum
+from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
+from jobrunner.shuffle.files.blocks import read_index
+from jobrunner.shuffle.kernels.partition import hash_column, partition_of
+from jobrunner.shuffle.map_side.buffer import BadPair
+from jobrunner.shuffle.map_side.writer import BlockSummary
+from tests.support.shuffle_pipeline import Pairs, check_order, collect, keys, model, run, small, write
+
+
+class Unpicklable:
+    def __reduce__(self) -> str:
+        raise TypeError("no way")
+
+
+ints = st.integers(-5, 5) | st.integers() | st.booleans() | st.sampled_from([(1 << 63) - 1, -(1 << 63), 1 << 62])
+ones = st.tuples(st.lists(keys, max_size=40), ints).map(lambda both: [(key, both[1]) for key in both[0]])
+some_ints = st.lists(st.lists(st.tuples(keys, ints), max_size=40) | ones, max_size=4)
+anything = ints | st.text(max_size=3) | st.none() | st.lists(st.integers(), max_size=2) | st.floats(allow_nan=False)
+
+
+@settings(max_examples=30, deadline=None)
+@given(maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=4), reducers=st.integers(1, 5))
+def check_collect(maps: list[Pairs], reducers: int) -> None:
+    outputs, _ = run(maps, reducers, collect)
+    check_order(outputs)
+    got = {encode_key(key): values for pairs in outputs for key, values in pairs}
+    assert repr(sorted(got.items())) == repr(sorted(model(maps).items()))
+    for reducer, pairs in enumerate(outputs):
+        hashes = hash_column(encode_keys([key for key, _ in pairs]))
+        assert set(partition_of(hashes, reducers).tolist()) <= {reducer}
+
+
+@small
+def test_every_value_reaches_its_reducer_in_the_order_of_emission() -> None:
+    """Lost, doubled or reordered rows; also through several spills and several passes of merging."""
+    check_collect()
+
+
+@settings(max_examples=30, deadline=None)
+@given(maps=some_ints, reducers=st.integers(1, 5), reducer=st.sampled_from([Sum(), Min(), Max(), Count()]))
+def check_ready(maps: list[Pairs], reducers: int, reducer: BuiltinReducer) -> None:
+    outputs, _ = run(maps, reducers, reducer, reducer)
+    check_order(outputs)
+    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
+    plain: dict[type, Callable[[list[Any]], Any]] = {Sum: sum, Min: min, Max: max, Count: len}
+    want = {key: plain[type(reducer)](values) for key, values in model(maps).items()}
+    assert got == want
+    if not isinstance(reducer, Min | Max):
+        assert all(type(value) is int for value in got.values())
+
+
+@small
+def test_folding_before_sorting_gives_what_a_merge_gives() -> None:
+    """Whether the rows of a reducer fit into memory would otherwise show in the last bits of a sum."""
+    maps = [[(f"k{number % 7}", number / 3 + 1e16 * (number % 3)) for number in range(start, start + 90)]
+            for start in (0, 50, 400)]  # fmt: skip
+    for reducer in (Sum(), Mean(), First(), Max(), Min()):
+        fitting, _ = run(maps, 2, reducer, reducer)
+        with patch("jobrunner.shuffle.reduce_side.reduce._rows_that_fit", return_value=None):
+            assert run(maps, 2, reducer, reducer)[0] == fitting
+
+
+def test_ready_made_reducers_give_what_python_gives() -> None:
+    """An int64 sum that wraps, or True that becomes 1 in Min, would be silently wrong."""
+    check_ready()
+
+
+@settings(max_examples=20, deadline=None)
+@given(maps=some_ints, reducers=st.integers(1, 3))
+def check_user_combine(maps: list[Pairs], reducers: int) -> None:
+    def total(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+        yield key, sum(values)
+
+    outputs, _ = run(maps, reducers, total, total)
+    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
+    assert got == {key: sum(values) for key, values in model(maps).items()}
+
+
+@small
+def test_a_combiner_changes_nothing_but_the_number_of_rows() -> None:
+    check_user_combine()
+
+
+@settings(max_examples=20, deadline=None)
+@given(maps=st.lists(st.lists(keys.filter(lambda key: type(key) is not tuple), max_size=40), max_size=3))
+def check_bare(maps: list[list[Any]]) -> None:
+    outputs, _ = run(maps, 2, Count(), Count(), bare=True)
+    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
+    assert got == {key: len(ones) for key, ones in model([[(key, 1) for key in some] for some in maps]).items()}
+
+
+@small
+def test_bare_keys_are_counted() -> None:
+    check_bare()
+
+
+@small
+def test_a_map_that_runs_again_writes_the_same_file() -> None:
+    """The digest of a re-run must be the recorded one, or the job fails as not deterministic."""
+    pairs = [(f"k{i % 37}", i * 0.1 if i % 5 else i) for i in range(400)]
+    for combine in (None, Sum()):
+        with TemporaryDirectory() as one, TemporaryDirectory() as two:
+            (first, summary), (second, again) = (
+                write(Path(one), pairs, combine=combine),
+                write(Path(two), iter(pairs), combine=combine),
+            )
+            assert summary == again
+            assert summary.spills > 2
+            assert first.read_bytes() == second.read_bytes()
+
+
+def test_the_summary_is_what_the_file_says(tmp_path: Path) -> None:
+    path, summary = write(tmp_path, [("a", 1), ("b", 2), ("a", 3)], reducers=3)
+    index = read_index(path)
+    weights = Weights(heaviest_partitions(index.lengths, index.rows), (KeyWeight("'a'", 2), KeyWeight("'b'", 1)))
+    assert summary == BlockSummary(index.digest, 3, path.stat().st_size, 0, weights)
+    assert sum(index.rows) == 3
+
+
+def test_an_empty_map_output_has_no_rows(tmp_path: Path) -> None:
+    path, summary = write(tmp_path, [], reducers=3)
+    assert (summary.rows, summary.digest) == (0, 0)
+    assert read_index(path).lengths == [0, 0, 0]
+
+
+def test_sums_stay_exact_beyond_64_bits_and_keep_their_type() -> None:
+    maps: list[Pairs] = [[("a", 1 << 62), ("b", 1), ("c", 0.5), ("d", Fraction(1, 3))]] * 4
+    (pairs,), _ = run(maps, 1, Sum(), Sum())
+    assert pairs == [("a", 1 << 64), ("b", 4), ("c", 2.0), ("d", Fraction(4, 3))]
+    assert list(map(type, dict(pairs).values())) == [int, int, float, Fraction]
+
+
+@pytest.mark.parametrize("beside", [0.5, 1, "x"])
+@pytest.mark.parametrize("tables", [False, True])
+def test_a_sum_of_minus_zero_is_zero(beside: Any, tables: bool) -> None:
+    """It was -0.0 beside values of another type, and 0.0 else."""
+    pairs: Any = [("a", -0.0), *([("b", beside)] if beside != "x" else [])]
+    given = [pa.table({"key": [key], "value": [value]}) for key, value in pairs] if tables else pairs
+    for reducer in (Sum(), Mean()):
+        (found,), _ = run([given], 1, reducer, reducer, tables=tables)
+        assert repr(found[0]) == "('a', 0.0)"
+
+
+@pytest.mark.parametrize("beside", [1, 0.5, 1 << 63])
+def test_sums_of_numpys_ints_do_not_wrap(beside: Any) -> None:
+    """Beside a value that is no int of 64 bits they were added as numpy does: 2^31 - 1 twice was -2."""
+    values = [np.int32((1 << 31) - 1), np.int64((1 << 63) - 1), np.uint8(200), np.uint64((1 << 64) - 1)]
+    maps: list[Pairs] = [[("b", beside), *(("a", value) for value in values * 2)]] * 2
+    want = 4 * sum(map(int, values))
+    for reducer, result in ((Sum(), want), (Mean(), want / 16)):
+        (pairs,), _ = run(maps, 1, reducer, reducer)
+        assert pairs[0] == ("a", result) and type(pairs[0][1]) is type(result)
+
+
+def test_nan_counts_in_min_only_where_there_is_nothing_else() -> None:
+    nan = math.nan
+    (pairs,), _ = run([[("a", nan), ("a", 2.0), ("b", nan)], [("a", 1.0), ("b", nan)]], 1, Min(), Min())
+    assert pairs[0] == ("a", 1.0)
+    assert math.isnan(pairs[1][1])
+
+
+@pytest.mark.parametrize("value", ["x", None, [1]])
+def test_a_value_that_cannot_be_summed_is_named_with_its_key(value: Any) -> None:
+    with pytest.raises(BadValue, match=r"Sum\(\) cannot take value .* of key 'k'"):
+        run([[("a", 1), ("k", value)]], 1, Sum(), Sum())
+
+
+@pytest.mark.parametrize("pairs", [["ab"], [("a", 1), ("a",)], [("a", 1, 2)], [1], [None]])
+def test_what_is_no_pair_is_refused(pairs: list[Any]) -> None:
+    """A bare word of two letters would pass as a key and a value."""
+    for combine in (None, Sum()):
+        with pytest.raises(BadPair, match="pairs, got"):
+            run([pairs], 1, collect, combine)
+
+
+@pytest.mark.parametrize("pairs", [[("a", "x"), ("k", Unpicklable())], [("a", [1]), ("k", [Unpicklable()])]])
+def test_a_value_that_cannot_be_pickled_is_named(pairs: Pairs) -> None:
+    """Python's own words do not say that it was a value of a pair."""
+    with pytest.raises(BadValue, match=r"value .*Unpicklable.* cannot be pickled: no way"):
+        run([pairs], 1, collect)
+
+
+def test_a_reducer_or_combiner_that_gives_no_iterable_is_refused() -> None:
+    for reduce, combine, error in ((collect, lambda key, values: 5, TaskError), (lambda key, values: 5, None, BadPair)):
+        with pytest.raises(error, match=r"expected an iterable of .* got 5 of type int"):
+            run([[("a", 1), ("a", 2)]], 1, reduce, combine)
+
+
+def test_a_bad_key_is_refused_on_every_path() -> None:
+    for combine in (None, Sum(), Count()):
+        with pytest.raises(UnsupportedKey, match="list"):
+            run([[("a", 1), ([1], 1)]], 1, collect, combine)
+
+
+def test_a_value_that_changes_after_it_was_yielded_is_kept_as_it_was() -> None:
+    """A generator that yields one list again and again would give its last state everywhere."""
+
+    def again() -> Iterator[tuple[str, list[int]]]:
+        held: list[int] = []
+        for i in range(5_000):
+            held[:] = [i]
+            yield "k", held
+
+    (pairs,), _ = run([again()], 1, collect)
+    assert pairs == [("k", [[i] for i in range(5_000)])]
+
+
+@pytest.mark.parametrize("steady", [1, 700, 5_000])
+def test_a_value_that_changes_beside_others_that_do_not_is_kept_as_it_was(steady: int) -> None:
+    """A row that is used again, behind or between plain numbers, would be the last one of its chunk in all places."""
+
+    def rows() -> Iterator[tuple[str, Any]]:
+        held: list[int] = []
+        for i in range(steady):
+            yield "n", i
+        for i in range(3_000):
+            held[:] = [i]
+            yield "k", held
+            yield "n", 1
+
+    (pairs,), _ = run([rows()], 1, collect)
+    assert dict(pairs)["k"] == [[i] for i in range(3_000)]
+
+
+def test_sums_are_of_what_was_yielded() -> None:
+    """Vectors are added too, and a map that fills one again and again is as good as any."""
+
+    def vectors() -> Iterator[tuple[str, Any]]:
+        held = np.zeros(2, np.int64)
+        for i in range(100):
+            held[:] = (i, 1)
+            yield "k", held
+
+    (pairs,), _ = run([vectors()], 1, Sum(), Sum())
+    assert pairs[0][1].tolist() == [4_950, 100]
+
+
+def test_few_large_values_are_held_at_a_time(tmp_path: Path) -> None:
+    """A chunk of 2,000 values of a megabyte each would not fit in memory, whatever the buffer's limit."""
+    held: list[int] = []
+
+    def slice_(source: Any, count: int) -> Any:
+        held.append(count)
+        return itertools.islice(source, count)
+
+    with (
+        patch("jobrunner.shuffle.map_side.buffer.islice", slice_),
+        patch("jobrunner.formats.values.object_reuse.islice", slice_),
+    ):
+        write(tmp_path, ((i, b"x" * 10_000) for i in range(200)))
+    assert max(held) == 1
+
+
+def test_a_key_that_spans_many_batches_keeps_the_order_of_maps() -> None:
+    """Float sums and `sort by emission` would change from run to run."""
+    maps = [[("a", (number, i)) for i in range(100)] + [("b", number)] for number in range(5)]
+    (pairs,), _ = run(maps, 1, collect)
+    assert pairs == [("a", [(number, i) for number in range(5) for i in range(100)]), ("b", [0, 1, 2, 3, 4])]
+
+
+def test_values_that_were_not_read_are_skipped() -> None:
+    """The next group would begin with the rest of this one."""
+
+    def first(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+        yield key, next(values)
+
+    maps = [[(i // 50, number * 1000 + i) for i in range(200)] for number in range(3)]
+    (pairs,), _ = run(maps, 1, first)
+    assert pairs == [(0, 0), (1, 50), (2, 100), (3, 150)]
+    (nothing,), _ = run(maps, 1, lambda key, values: None)
+    assert nothing == []
+
+
+def test_a_custom_partitioner_decides() -> None:
+    pairs = [(i, 1) for i in range(50)]
+    outputs, _ = run([pairs], 3, Sum(), Sum(), partition=lambda key, reducers: key % reducers)
+    assert [[key % 3 for key, _ in out] for out in outputs] == [[n] * len(out) for n, out in enumerate(outputs)]
+    with pytest.raises(TaskError, match="partition"):
+        run([pairs], 3, Sum(), Sum(), partition=lambda key, reducers: key)
+
+
+@small
+def test_large_values_are_cut_into_small_batches() -> None:
+    big = [(i % 3, b"x" * 40_000) for i in range(12)]
+    (pairs,), spills = run([big, big], 1, collect)
+    assert [(key, len(values)) for key, values in pairs] == [(0, 8), (1, 8), (2, 8)]
+    assert spills
+
+
+def test_ready_made_reducers_are_ordinary_functions_too() -> None:
+    assert list(Sum()("k", iter([1, True, 2.5]))) == [("k", 4.5)]
+    assert list(Count()("k", iter("abc"))) == [("k", 3)]
+    assert list(Max()("k", iter([1, 3, 2]))) == [("k", 3)]
+    assert list(Min()("k", iter([]))) == []
+    assert pickle.loads(pickle.dumps(Sum())) == Sum()
+
+
+def test_a_combiner_may_use_its_total_again() -> None:
+    """Every key of a buffer would have the total of the last one."""
+    total = [0]
+
+    def add(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+        total[0] = sum(value[0] for value in values)
+        yield key, total
+
+    (pairs,), _ = run([[(i % 3, [i]) for i in range(30)]], 1, collect, add)
+    assert [(key, sum(value[0] for value in values)) for key, values in pairs] == [(0, 135), (1, 145), (2, 155)]
+
+
+@pytest.mark.parametrize("pairs", [[1], [({}, 1)]])
+def test_what_a_combiner_may_not_give_is_called_the_combiners(tmp_path: Path, pairs: list[Any]) -> None:
+    """The map function was blamed, or nobody: its user looks in the wrong place."""
+
+    def half(key: Any, values: Any) -> Any:
+        return pairs
+
+    with pytest.raises(TaskError, match=r"combine function .*half \(test_pipeline.py:\d+\): "):
+        write(tmp_path, [("a", 1)], combine=half)

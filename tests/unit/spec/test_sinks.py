@@ -1,0 +1,55 @@
+"""The tables [notify.NAME]: read from every source, written for daemons, and refused without showing an address."""
+
+from pathlib import Path
+
+import pytest
+
+from jobrunner.errors import SpecError
+from jobrunner.spec.load import load_settings
+from jobrunner.spec.named_sections import events_of
+from jobrunner.spec.settings import Settings, SinkSection
+from jobrunner.spec.settings_file import dump_toml, parse_settings
+
+URL = "https://example.com/jobs?key=hidden"
+
+
+def test_a_sink_is_read_from_file_environment_and_flags_and_reaches_the_daemons(tmp_path: Path) -> None:
+    file = tmp_path / "settings.toml"
+    file.write_text(f'[notify.oncall]\nurl = "{URL}"\non = ["failed"]\n')
+    sets = ["notify.oncall.on=failed, killed", "notify.lineage.kind=openlineage", "notify.lineage.url=http://marquez/"]
+    settings = load_settings(file, sets, {"JOBRUNNER_NOTIFY__ONCALL__SECRET_FILE": "/run/secret"})
+    assert settings.notify == {
+        "oncall": SinkSection(url=URL, on=("failed", "killed"), secret_file="/run/secret"),
+        "lineage": SinkSection("openlineage", "http://marquez/"),
+    }
+    assert parse_settings(dump_toml(settings), "cluster.toml") == settings
+
+
+def test_lineage_also_learns_that_a_job_runs() -> None:
+    assert events_of(SinkSection("openlineage")) == ("running", "committed", "failed", "killed")
+    assert events_of(SinkSection()) == ("committed", "failed", "killed")
+    assert events_of(SinkSection("openlineage", on=("failed",))) == ("failed",)
+
+
+@pytest.mark.parametrize(
+    ("sets", "line"),
+    [
+        (["notify.a.kind=mail"], "notify.a.kind (--set notify.a.kind): found 'mail', allowed: one of webhook,"),
+        (["notify.a.on=ended"], "found ['ended'], allowed: a list of running, committed, failed, killed"),
+        (["notify.a.adress=x"], "no such key, allowed: kind, url"),
+        (["notify.a.kind=otlp"], "notify.a.url: found none, allowed: an address that begins with http://"),
+        (["notify.a.url=ftp://hidden/"], "notify.a.url: found another, allowed: an address"),
+        (["notify.a b.url=http://hidden/"], "notify: found the name 'a b'"),
+        (["notify.a=http://hidden/"], "allowed: a table"),
+    ],
+)  # fmt: skip
+def test_a_wrong_sink_is_refused_by_name(sets: list[str], line: str) -> None:
+    with pytest.raises(SpecError) as caught:
+        load_settings(None, sets, {})
+    assert line in str(caught.value)
+
+
+def test_a_daemon_refuses_a_wrong_sink_too() -> None:
+    with pytest.raises(SpecError, match=r"cluster.toml: notify.a.url: found none"):
+        parse_settings("[notify.a]\n", "cluster.toml")
+    assert parse_settings("", "cluster.toml") == Settings()

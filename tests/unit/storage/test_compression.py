@@ -1,0 +1,108 @@
+"""Compressed files of lines: every kind gives the lines that are in it, and what is damaged is named."""
+
+import bz2
+import gzip
+import io
+import itertools
+import lzma
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from jobrunner.formats.input_formats import open_batches, open_records
+from jobrunner.formats.output_formats import writing
+from jobrunner.planner.build import plan_splits
+from jobrunner.spec.formats import Csv, Text
+from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
+from jobrunner.storage import compression
+from jobrunner.storage.compression import BadCompression, decompressed_blocks
+
+
+def by_arrow(kind: str) -> Callable[[bytes], bytes]:
+    return lambda data: pa.Codec(kind).compress(data, asbytes=True)
+
+
+KINDS: dict[str, Callable[[bytes], bytes]] = {
+    ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress, ".zst": by_arrow("zstd"), ".lz4": by_arrow("lz4"),
+}  # fmt: skip
+
+
+def read(path: Path, shape: Any = Text(), line_bytes_max: int = 1 << 20) -> list[Any]:
+    found = path.stat()
+    inputs = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
+    words = InputPlan(shape, "replace", line_bytes_max)
+    return [record for some in open_records(words, inputs, [Piece(0, 0, found.st_size)], {}) for record in some]
+
+
+@pytest.mark.parametrize("suffix", KINDS)
+def test_the_lines_of_a_compressed_file_are_read(tmp_path: Path, suffix: str) -> None:
+    """Logs are kept so; two members, as rotated files that were joined, are one file."""
+    lines = [f"line {number} é" for number in range(200_000)]
+    data = "\n".join(lines).encode()
+    path = tmp_path / f"x{suffix.upper()}"
+    path.write_bytes(KINDS[suffix](data[:1_500_000]) + KINDS[suffix](data[1_500_000:]))
+    assert read(path) == lines
+    inputs = [InputFile(path.as_uri(), path.stat().st_size, path.stat().st_mtime_ns)]
+    words = InputPlan(Text(), "replace", 1 << 20)
+    batches = open_batches(words, inputs, [Piece(0, 0, inputs[0].bytes)], {}).batches()
+    assert [line for batch in batches for line in batch.column("line").to_pylist()] == lines
+    path.write_bytes(KINDS[suffix](b""))
+    assert read(path) == []
+
+
+@pytest.mark.parametrize(
+    ("suffix", "how"),
+    [*itertools.product(KINDS, ["cut off", "not compressed"]), *itertools.product([".gz", ".bz2", ".xz"], ["damaged"])],
+)
+def test_what_cannot_be_unpacked_is_named(tmp_path: Path, suffix: str, how: str) -> None:
+    """A truncated upload that counts as a whole one would be lost data without a word."""
+    data = bytearray(KINDS[suffix](bytes(range(256)) * 2_000 + b"\n"))
+    path = tmp_path / f"x{suffix}"
+    if how == "damaged":
+        data[len(data) // 2 : len(data) // 2 + 8] = b"\xff" * 8
+    path.write_bytes(data[:-9] if how == "cut off" else data if how == "damaged" else b"plain text\n" * 9)
+    with pytest.raises(BadCompression, match=rf"x\{suffix}: not to be unpacked"):
+        read(path)
+
+
+def test_the_first_line_of_compressed_csv_names_the_columns(tmp_path: Path) -> None:
+    """It is read by itself, before the rows are."""
+    path = tmp_path / "x.csv.gz"
+    path.write_bytes(gzip.compress(b"a,b\n1,2\n"))
+    assert read(path, Csv()) == [{"a": "1", "b": "2"}]
+
+
+def test_a_compressed_file_is_never_cut() -> None:
+    """Nobody can begin to read one in its middle."""
+    splits = plan_splits([250, 250, 10], split_bytes=100, files_max=10, uncut={1})
+    assert [[(piece.file, piece.start, piece.length) for piece in split] for split in splits] == [
+        [(0, 0, 100)], [(0, 100, 100)], [(0, 200, 50)], [(1, 0, 250)], [(2, 0, 10)],
+    ]  # fmt: skip
+
+
+@settings(deadline=None, max_examples=30)
+@given(st.lists(st.text(st.sampled_from("ab\té"), max_size=30), max_size=40), st.sampled_from([".gz", ".zst"]))
+def test_what_is_written_is_read_again_and_the_same_each_time(words: list[str], suffix: str) -> None:
+    """An attempt that runs again must write the same bytes; the time of day is in many a gzip file."""
+    pairs = [(word, number) for number, word in enumerate(words)]
+    files = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(compression, "MEMBER_BYTES", 50)
+        for _ in range(2):
+            file = io.BytesIO()
+            with writing(OutputPlan("/o", "error", Text(), f".txt{suffix}"), file) as writer:
+                writer.write_pairs(pairs)
+            files.append(file.getvalue())
+    assert files[0] == files[1]
+    plain = io.BytesIO()
+    with writing(OutputPlan("/o", "error", Text(), ".txt"), plain) as writer:
+        writer.write_pairs(pairs)
+    blocks = [files[0][start : start + 7] for start in range(0, len(files[0]), 7)]
+    assert b"".join(decompressed_blocks(blocks, f"part{suffix}")) == plain.getvalue()
+    if suffix == ".gz" and files[0]:
+        assert gzip.decompress(files[0]) == plain.getvalue()

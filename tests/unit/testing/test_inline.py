@@ -1,0 +1,92 @@
+"""run_inline gives what a real run gives, and refuses what it refuses."""
+
+import random
+import threading
+from typing import Any
+
+import numpy as np
+import pytest
+
+from jobrunner import Each, Fatal, Input, Job, SpecError, Step, TaskError, TotalOrder, task
+from jobrunner.testing import run_inline
+from tests.support.generated_jobs import Case
+
+
+def test_generated_jobs_agree_with_the_reference() -> None:
+    for seed in range(80):
+        case = Case.draw(seed)
+        assert case.inline() == case.reference(), f"seed {seed}: {case}"
+
+
+def test_pairs_come_by_part_if_reducers_are_given_and_else_by_key() -> None:
+    job = Job(map=lambda n: [(n, None)], reduce=Each(), partition=lambda n, reducers: n % reducers)
+    assert [key for key, _ in run_inline(job, [3, 2, 1, 0], reducers=2)] == [0, 2, 1, 3]
+    assert [key for key, _ in run_inline(job, [3, 2, 1, 0])] == [0, 1, 2, 3]
+
+
+def test_later_step_has_a_task_for_each_part() -> None:
+    first = Step(map=lambda n: [(n, None)], reduce=Each(), partition=lambda n, reducers: n % reducers)
+    job = Job(steps=[first, Step(map=lambda pair: [(task().stage, (task().partition, pair[0]))])])
+    assert run_inline(job, [3, 2, 1, 0], reducers=3) == [("2-map", at) for at in [(0, 0), (0, 3), (1, 1), (2, 2)]]
+
+
+@pytest.mark.parametrize(
+    ("output_format", "values", "message"),
+    [
+        ("text", [{1}, {2}], "has no text"),
+        ("lines", ["a\nb", "c"], "holds a line end"),
+        ("parquet", [1, "a"], "one type a column"),  # Each value is in a part of its own.
+        ("parquet", [2**53 + 1, 0.5], "is no value of type float"),  # The first part is written again.
+    ],
+)
+def test_output_that_the_format_cannot_hold_is_refused(output_format: Any, values: list[Any], message: str) -> None:
+    with pytest.raises(TaskError, match=message):
+        run_inline(Job(map=lambda value: [("k", value)], output_format=output_format), values)
+
+
+def test_job_that_cannot_be_submitted_is_refused() -> None:
+    lock = threading.Lock()
+    with pytest.raises(SpecError, match="cannot be sent to workers"):
+        run_inline(Job(map=lambda line: [(line, lock.locked())]), ["a"])
+    step = Step(map=lambda record: [("k", 1)], reduce=Each())
+    with pytest.raises(SpecError, match="several steps"):
+        run_inline(Job(steps=[step, step], on_error="keep"), ["a"])
+    with pytest.raises(SpecError, match="reducers"):
+        run_inline(Job(steps=[step]), ["a"], reducers=0)
+    with pytest.raises(SpecError, match="found 1 lists, allowed: 2"):
+        run_inline(Job(inputs=[Input("a", map=str.split), Input("b", map=str.splitlines)]), [["a"]])
+
+
+def test_bad_records_of_all_tasks_count_against_the_limit() -> None:
+    job = Job(map=lambda line: [(int(line), 1)], on_error="skip")
+    assert run_inline(job, ["x"] * 1000) == []
+    with pytest.raises(Fatal, match="1001 bad records"):
+        run_inline(job, ["x"] * 1001)
+
+
+def test_function_that_changes_its_record_gets_a_copy() -> None:
+    """TotalOrder() maps the records twice."""
+    records = [{"id": 2}, {"id": 1}]
+    job = Job(map=lambda row: [(row.pop("id"), None)], reduce=Each(), partition=TotalOrder())
+    assert run_inline(job, records, reducers=2) == [(1, None), (2, None)]
+    assert records == [{"id": 2}, {"id": 1}]
+
+
+def test_tasks_are_seeded_and_the_callers_generators_are_untouched() -> None:
+    def next_numbers() -> tuple[float, float]:
+        return random.random(), np.random.random()
+
+    def seed() -> None:
+        random.seed(1)
+        np.random.seed(1)
+
+    job = Job(map=lambda line: [next_numbers()])
+    seed()
+    expected = next_numbers()
+    seed()
+    drawn = run_inline(job, ["a", "b"])
+    assert run_inline(job, ["a", "b"]) == drawn
+    with pytest.raises(ZeroDivisionError):
+        run_inline(Job(map=lambda line: [(next_numbers(), 1 / 0)]), ["a"])
+    assert next_numbers() == expected
+    assert len({number for pair in drawn for number in pair}) == 4

@@ -1,0 +1,115 @@
+"""Who may ask for what: every rule with requests that keep it and requests that break it."""
+
+import asyncio
+from collections.abc import Mapping
+
+import pytest
+
+from jobrunner.errors import Denied, SpecError
+from jobrunner.web.authorization import NOBODY, Caller, GrantKind, Guard, WebRole, check_user
+from tests.support.web_fakes import NOW, SECRET, bearer, make_guard, token
+
+
+def caller_of(headers: Mapping[str, str], cookies: Mapping[str, str] = {}, guard: Guard | None = None) -> Caller:
+    return asyncio.run((guard or make_guard()).caller(headers, cookies))
+
+
+@pytest.mark.parametrize(
+    "host",
+    ["", "127.0.0.1:7180", "localhost", "LOCALHOST:1", "[::1]:7180", "10.0.0.7:7180", "jobs.example.com", "node7"],
+)
+def test_a_known_name_is_let_in(host: str) -> None:
+    make_guard().check_name({"Host": host})
+
+
+@pytest.mark.parametrize("host", ["evil.example", "evil.example:7180", "127.0.0.1.evil.example", "localhost.evil"])
+def test_a_name_that_others_control_is_refused(host: str) -> None:
+    """By DNS rebinding a page reaches us under its own name, and its browser then takes us for its own site."""
+    with pytest.raises(Denied, match="a name in"):
+        make_guard().check_name({"Host": host})
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "FROB"])
+@pytest.mark.parametrize(
+    ("headers", "ours"),
+    [
+        ({}, True),  # No browser: curl, Prometheus.
+        ({"Sec-Fetch-Site": "same-origin", "Origin": "https://behind.a.proxy"}, True),
+        ({"Sec-Fetch-Site": "none"}, True),
+        ({"Sec-Fetch-Site": "same-site"}, False),  # Another port of this host may belong to another user.
+        ({"Sec-Fetch-Site": "cross-site"}, False),
+        ({"Sec-Fetch-Site": ""}, False),
+        ({"Origin": "http://127.0.0.1:7180"}, True),
+        ({"Origin": "https://jobs.example.com"}, True),
+        ({"Origin": "http://127.0.0.1:7181"}, False),
+        ({"Origin": "http://evil.example"}, False),
+        ({"Origin": "null"}, False),
+        ({"Origin": "null", "Host": ""}, False),
+    ],
+)
+def test_no_method_is_open_to_other_pages(method: str, headers: dict[str, str], ours: bool) -> None:
+    """A rule for POST alone would leave DELETE open."""
+    request = {"Host": "127.0.0.1:7180", "Content-Type": "application/json"} | headers
+    if ours:
+        make_guard().check_origin(method, request)
+    else:
+        with pytest.raises(Denied, match="other web pages"):
+            make_guard().check_origin(method, request)
+
+
+@pytest.mark.parametrize("kind", ["", "text/plain", "application/x-www-form-urlencoded", "application/jsonp"])
+def test_every_change_is_json(kind: str) -> None:
+    """A form of another page can send the others, without asking first."""
+    guard = make_guard()
+    for method in ("GET", "HEAD"):
+        guard.check_origin(method, {"Content-Type": kind})
+    for method in ("POST", "PUT", "PATCH", "DELETE", "OPTIONS", "FROB"):
+        guard.check_origin(method, {"Content-Type": "Application/JSON; charset=utf-8"})
+        with pytest.raises(Denied, match="application/json"):
+            guard.check_origin(method, {"Content-Type": kind})
+
+
+def test_a_token_gives_its_role_and_the_cluster_s_token_gives_all() -> None:
+    assert caller_of({}) == NOBODY
+    assert caller_of(bearer(SECRET)) == Caller(WebRole.OPERATE)
+    for role in (WebRole.VIEW, WebRole.SUBMIT, WebRole.OPERATE):
+        text = token(role=role, user="a_b.c@d-e")
+        assert text.startswith(f"jr_{role.name.lower()}_a_b.c@d-e_0_")
+        assert caller_of(bearer(text)) == Caller(role, "a_b.c@d-e")
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "x", "jr_view_grafana", "jr_operate_x_0_ffffffff_", "\udcff", token(secret="d" * 64), token(GrantKind.COOKIE),
+     token().replace("view", "operate"), token().replace("grafana", "root"), token().replace("_0_", "_1_"),
+     token()[:-1], token() + "0", SECRET[:-1]],
+)  # fmt: skip
+def test_a_token_that_nobody_has_signed_is_refused(text: str) -> None:
+    with pytest.raises(Denied, match="no token of this cluster"):
+        caller_of(bearer(text))
+
+
+def test_a_token_ends_and_can_be_revoked() -> None:
+    guard = make_guard({"grafana": 1})
+    with pytest.raises(Denied, match="revoked"):
+        caller_of(bearer(token()), guard=guard)
+    assert caller_of(bearer(token(generation=1)), guard=guard).user == "grafana"
+    with pytest.raises(Denied, match="ended on 2027-01-15 08:00 UTC"):
+        caller_of(bearer(token(expires_s=int(NOW))))
+
+
+def test_a_cookie_counts_only_as_a_cookie_and_an_old_one_as_none() -> None:
+    """An old cookie must lead to the page's sign-in, not to an error that only deleting cookies mends."""
+    good, name = token(GrantKind.COOKIE), "jobrunner-251c504d"
+    assert caller_of({}, {name: good}).role == WebRole.VIEW
+    assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == WebRole.VIEW
+    for cookies in ({name: token()}, {name: SECRET}, {"jobrunner-other": good}, {name: "x"}):
+        assert caller_of({}, cookies) == NOBODY
+    assert caller_of({}, {name: good}, make_guard({"grafana": 2})) == NOBODY
+
+
+def test_names_are_checked() -> None:
+    assert check_user("a_b.c@d-e") == "a_b.c@d-e"
+    for name in ("", "a b", "a/b", "a" * 65, "ä", "a\n"):
+        with pytest.raises(SpecError, match="allowed"):
+            check_user(name)

@@ -1,0 +1,84 @@
+"""Short maps prefetched by real slots: logs, and a slot that dies."""
+
+import asyncio
+import select
+import signal
+import socket
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jobrunner.functions.reducers import Sum
+from jobrunner.ids import AttemptId, Hash, StageName, Token, job_id_from_number
+from jobrunner.planner.code_bundle import StepCode
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import Failed, Start
+from jobrunner.runtime import ipc
+from jobrunner.worker.process.forkserver import ForkServerHandle
+from jobrunner.worker.process.slot import SlotProcess
+from tests.support.worker_fakes import Cluster
+
+
+def speaks(line: str) -> Any:
+    import os
+    import sys
+
+    if int(line) % 3 == 0:
+        print(f"said {line}")
+    if int(line) % 3 == 1:
+        os.write(2, f"wrote {line}\n".encode())
+    if int(line) == 50:
+        sys.stdout.flush()
+        os.kill(os.getpid(), 9)
+    yield line, 1
+
+
+def test_each_of_many_short_maps_has_its_own_log_and_one_that_dies_is_the_only_one_charged(
+    tmp_path: Path, template: ForkServerHandle
+) -> None:
+    """They are sent to their slots in advance: what one of them writes, or dies of, must not be called another's."""
+
+    async def main() -> None:
+        async with Cluster(tmp_path, template) as cluster:
+            count = 100
+            job = cluster.job(StepCode(speaks, Sum()), [f"{number}\n" for number in range(count)], reuse_processes=True)
+            await asyncio.gather(cluster.master.do(job, TaskKind.MAP, 99), cluster.master.do(job, TaskKind.MAP, 98))
+            starts = [job.start(cluster.master.token(), TaskKind.MAP, number) for number in range(98)]
+            cluster.master.tell(*starts)
+            for start in starts:
+                ended = await cluster.master.end_of(start)
+                number = start.attempt.partition
+                assert isinstance(ended, Failed) == (number == 50), ended
+                assert cluster.log(start) == (f"said {number}\n".encode() if number % 3 == 0 else b""), number
+                assert cluster.log(start, "stderr") == (f"wrote {number}\n".encode() if number % 3 == 1 else b"")
+            assert len(cluster.master.ended) == count
+
+    asyncio.run(main())
+
+
+def test_an_end_is_told_only_when_all_that_the_attempt_wrote_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read between the telling and the hearing, it would let the next attempt write what is taken for this one's."""
+    ours, theirs = socket.socketpair()
+    agent, work = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    unheard: list[bool] = []
+
+    def unread(_: int) -> bool:
+        unheard.append(not select.select([ours], [], [], 0)[0])
+        return len(unheard) < 5  # Somebody reads it in the end.
+
+    monkeypatch.setattr(ipc, "has_unread_bytes", unread)
+    start = Start(AttemptId(job_id_from_number(1), StageName("setup"), 0, 0), Token(7), TaskKind.SETUP, Hash("a" * 64))
+    slot = SlotProcess(theirs, work, code=None)
+    with ours, theirs, agent, work:
+        agent.send(ipc.encode(ipc.ExecuteAttempt(start, "/nowhere/plan", "", "", "", "")))
+        server = threading.Thread(target=slot.serve)
+        monkeypatch.setattr(signal, "signal", lambda *_: None)  # Only a main thread may set it.
+        server.start()
+        ended = ipc.MessageSocket[ipc.FromSlot](ours, ipc.FromSlot).receive_one()
+        ours.shutdown(socket.SHUT_WR)
+        server.join()
+    assert isinstance(ended, ipc.Finished)
+    assert isinstance(ended.report, Failed)
+    assert unheard == [True] * 6

@@ -1,0 +1,120 @@
+"""A slot checks a job's paths on the real file system, and the client groups the input files into those paths."""
+
+import errno
+import os
+import shutil
+import threading
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from jobrunner import Job, Sum
+from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.commit.committer import committer_for
+from jobrunner.formats.lines import changed
+from jobrunner.ids import AttemptId, Hash, StageName, Token
+from jobrunner.planner.build import plan_splits
+from jobrunner.planner.plan import JobPlan, group_inputs, path_of_file
+from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
+from jobrunner.protocol.worker import Start
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage import mounts
+from jobrunner.worker.process import commit_task
+
+ALL = 0b111
+
+
+@pytest.fixture
+def plan(tmp_path: Path) -> JobPlan:
+    for name in ("a/1.txt", "a/2.txt", "b/1.txt", "shared/keep"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("word\n")
+    job = Job(map=str.split, reduce=Sum())
+    request = make_request(job, input=[tmp_path / "a", tmp_path / "b"], output=tmp_path / "shared/out")
+    plan = prepare(job, request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 1, one_host=True).plan
+    committer_for(plan).write_sentinel()
+    return plan
+
+
+def start_of(plan: JobPlan, kind: TaskKind = TaskKind.MAP, partition: int = 0, check: int = ALL) -> Start:
+    return Start(AttemptId(plan.job, StageName(kind), partition, 0), Token(1), kind, Hash(""), check=check)
+
+
+def test_check_finds_an_empty_mount_point_and_a_stale_copy(plan: JobPlan, tmp_path: Path) -> None:
+    assert [path.url for path in plan.input_paths] == [f"{tmp_path}/a", f"{tmp_path}/b/1.txt"]
+    assert commit_task.check_paths(start_of(plan), plan) == ()
+    shutil.rmtree(tmp_path / "shared")
+    (tmp_path / "shared").mkdir()
+    os.utime(tmp_path / "b/1.txt", (1, 1))
+    output, stale = commit_task.check_paths(start_of(plan), plan)
+    assert (output.path, output.kind) == (0, DenialKind.DEFINITE) and "the submitter saw" in output.reason
+    assert (stale.path, stale.kind, stale.reason) == (2, DenialKind.CHANGED, f"{tmp_path}/b/1.txt: was written again")
+    assert commit_task.check_paths(start_of(plan, check=0b010), plan) == ()
+    assert os.listdir(tmp_path / "shared") == []
+
+
+def test_overlay_fails_the_check_unless_the_submitter_uses_it_too(
+    plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(f"/dev/sda / ext4 rw 0 0\noverlay {tmp_path}/shared overlay rw 0 0\n")
+    below, above = (replace(plan, output=replace(plan.output, is_on_overlay=one)) for one in (False, True))
+    (denial,) = commit_task.check_paths(start_of(plan), below)
+    assert denial.path == 0 and "overlay" in denial.reason
+    assert commit_task.check_paths(start_of(plan), above) == ()
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_hung_mount_is_a_temporary_denial(
+    plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
+) -> None:
+    point = tmp_path / ("elsewhere" if is_linked else "a")
+    if is_linked:
+        (tmp_path / "a").symlink_to((tmp_path / "a").rename(point))
+    monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
+    mounts.MOUNTS.write_text(f"/dev/sda / ext4 rw 0 0\nfiles:/ {point} nfs rw 0 0\n")
+    answers = threading.Event()
+    monkeypatch.setattr(commit_task, "HANG_S", 0.01)
+    monkeypatch.setattr(commit_task, "check_unchanged", lambda file: answers.wait())
+    (denial,) = commit_task.check_paths(start_of(plan, check=0b010), plan)
+    answers.set()
+    assert (denial.path, denial.kind) == (1, DenialKind.TEMPORARY) and "no answer" in denial.reason
+
+
+def test_failure_is_a_denial_only_if_a_path_of_the_task_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
+    full, reduce = OSError(errno.ENOSPC, "No space left"), start_of(plan, TaskKind.REDUCE)
+    assert (
+        commit_task.explain_failure(start_of(plan), plan, full) == commit_task.explain_failure(reduce, plan, full) == ()
+    )
+    gone = changed(f"{tmp_path}/a/2.txt", "is gone", is_missing=True)
+    (denial,) = commit_task.explain_failure(start_of(plan, partition=1), plan, gone)
+    assert (denial.path, denial.kind) == (1, DenialKind.MISSING)
+    shutil.rmtree(tmp_path / "shared")
+    assert commit_task.explain_failure(start_of(plan), plan, full) == ()
+    assert [denial.path for denial in commit_task.explain_failure(reduce, plan, full)] == [0]
+
+
+FILES = st.lists(st.tuples(st.lists(st.sampled_from("abcdefg"), max_size=3), st.integers(0, 30)), max_size=80)
+
+
+@given(FILES, st.integers(1, 40), st.integers(1, 4))
+def test_input_paths_name_exactly_the_maps_that_read_them(
+    drawn: list[tuple[list[str], int]], split_bytes: int, files_max: int
+) -> None:
+    files = [InputFile("/".join(["", "in", *parts, str(n)]), size, 0) for n, (parts, size) in enumerate(drawn)]
+    splits = plan_splits([file.bytes for file in files], split_bytes=split_bytes, files_max=files_max)
+    paths = group_inputs(files, splits)
+    assert len(paths) <= INPUT_PATHS_MAX and all(files[path.file].bytes for path in paths)
+    for partition, pieces in enumerate(splits):
+        read = {path_of_file(paths, piece.file) for piece in pieces}
+        assert read == {number for number, path in enumerate(paths, 1) if path.first <= partition < path.last}
+        assert all(files[piece.file].url.startswith(paths[path_of_file(paths, piece.file) - 1].url) for piece in pieces)
+
+
+def test_many_directories_are_grouped_by_the_inputs_above_them() -> None:
+    files = [InputFile(f"{root}/day={day}/part", 1, 0) for root in ("/mnt/a", "s3://b/logs") for day in range(500)]
+    paths = group_inputs(files, plan_splits([1] * len(files), split_bytes=1, files_max=1))
+    assert [(path.url, path.first, path.last) for path in paths] == [("/mnt/a", 0, 500), ("s3://b/logs", 500, 1000)]

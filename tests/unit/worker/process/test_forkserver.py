@@ -1,0 +1,98 @@
+"""Forks of a process that has run uvloop or read CSV: handlers of libuv and of Arrow run at every fork."""
+
+import errno
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jobrunner.runtime import ipc
+from jobrunner.worker.process.forkserver import ForkServer
+
+RAN_UVLOOP = """
+import asyncio, uvloop
+with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    runner.run(asyncio.sleep(0))
+"""
+READ_CSV = """
+import io, pyarrow.csv
+pyarrow.csv.read_csv(io.BytesIO(b"a\\n1\\n"), read_options=pyarrow.csv.ReadOptions(use_threads=False))
+"""
+FORKS = """
+import os
+from jobrunner.worker.process import processes
+
+def forked(life):
+    pid = os.fork()
+    if pid == 0:
+        status = 1
+        try:
+            processes.begin_child([])
+            life()
+            status = 0
+        finally:
+            os._exit(status)
+    assert os.waitpid(pid, 0)[1] == 0
+
+def template():
+    pipes = [os.pipe() for _ in range(4)]  # Take the numbers that closing has made free.
+    before = [os.fstat(fd).st_ino for pipe in pipes for fd in pipe]
+    pid = os.fork()
+    if pid == 0:
+        status = 1
+        try:
+            assert [os.fstat(fd).st_ino for pipe in pipes for fd in pipe] == before
+            status = 0
+        finally:
+            os._exit(status)
+    assert os.waitpid(pid, 0)[1] == 0
+
+forked(template)
+print("whole")
+"""
+
+
+@pytest.mark.parametrize("before", [RAN_UVLOOP, READ_CSV], ids=["uvloop", "csv"])
+def test_a_fork_of_a_fork_keeps_its_pipes_whatever_ran_before(before: str) -> None:
+    """libuv would close a slot's stderr by its number; Arrow would abort the template that forks the slot."""
+    command = [sys.executable, "-c", before + FORKS]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
+    assert (result.returncode, result.stdout.strip()) == (0, "whole"), result.stderr
+
+
+def test_a_process_that_cannot_be_started_is_told_and_ends_no_template(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where processes are limited, each worker would end with the first one too many."""
+
+    def refuse() -> int:
+        raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+
+    ours, theirs = socket.socketpair()
+    read, write = os.pipe()
+    with ours:
+        forker = ForkServer(ipc.MessageSocket(theirs, ipc.ToForkServer), lambda forker, request: None)
+        monkeypatch.setattr(os, "fork", refuse)
+        forker.fork(7, lambda: None, [write], leaves_orphans=True)
+        told: ipc.MessageSocket[ipc.FromForkServer] = ipc.MessageSocket(ours, ipc.FromForkServer)
+        assert told.receive_one() == ipc.ChildExited(
+            7, 1, 0, "no process could be started: [Errno 11] Resource temporarily unavailable"
+        )
+    assert os.read(read, 1) == b"", "the agent sees the end of what the child would have written"
+    os.close(read)
+    theirs.close()
+
+
+def test_new_pyarrow_with_numpy_1_is_refused_before_any_process_starts(tmp_path: Path) -> None:
+    """pip installs this pair without a warning. Each worker would crash, and the job would blame its memory."""
+    for name, version in (("numpy", "1.26.4"), ("pyarrow", "26.0.0")):
+        (tmp_path / f"{name}-{version}.dist-info").mkdir()
+        (tmp_path / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+        (tmp_path / f"{name}.py").write_text("raise ImportError")
+    command = [sys.executable, "-m", "jobrunner", "run", "examples/wordcount.py", "LICENSE"]
+    env = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    result = subprocess.run(
+        command, capture_output=True, text=True, env=env, cwd=Path(__file__).parents[4], check=False
+    )
+    assert result.returncode == 2 and "pip install 'pyarrow<26'" in result.stderr, result.stderr

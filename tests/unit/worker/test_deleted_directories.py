@@ -1,0 +1,66 @@
+"""A worker's processes go on for a moment after `rm -rf` of the cluster. None of them may make the directory again."""
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jobrunner.files import make_directories
+from jobrunner.functions.context import Task
+from jobrunner.ids import AttemptId, JobId, StageName
+from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.worker.directory import Directory, delete_leftovers, keep_outputs
+from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory
+from jobrunner.worker.process.slot import warm_up
+
+ATTEMPT = AttemptId(JobId("j-1"), StageName("map"), 0, 0)
+
+
+def worker_of(home: str) -> Directory:
+    return Directory(f"{home}/worker-0", "", -1)
+
+
+def log_in(home: str) -> AttemptLog:
+    return AttemptLog(home, log_directory(home, ATTEMPT), bytes_max=10, tail_bytes_max=10)
+
+
+WRITERS: dict[str, Callable[[str], object]] = {
+    "start": lambda home: delete_leftovers(worker_of(home)),
+    "answer": lambda home: keep_outputs(worker_of(home), ATTEMPT.job, "map", Outputs(data=bytes(OUTPUTS_BYTES_MAX))),
+    "scratch": lambda home: Task(ATTEMPT, {}, f"{home}/worker-0/scratch/j-1/slot-1/user").scratch_directory,
+    "print": lambda home: log_in(home).stdout.write(b"text"),
+    "traceback": lambda home: log_in(home).traceback("text"),
+    "replay": lambda home: keep_for_replay(home, ATTEMPT.job, plan=__file__, code=__file__),
+}
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_no_writer_makes_the_clusters_directory_again(tmp_path: Path, name: str) -> None:
+    with pytest.raises(FileNotFoundError):
+        WRITERS[name](str(tmp_path / "cluster"))
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_slot_that_warms_up_does_not_make_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    trash, finish = tmp_path / "cluster" / "worker-0" / "trash", MapOutputWriter.finish
+    trash.mkdir(parents=True)
+
+    def delete_and_finish(writer: MapOutputWriter) -> Any:
+        shutil.rmtree(tmp_path / "cluster")
+        return finish(writer)
+
+    monkeypatch.setattr(MapOutputWriter, "finish", delete_and_finish)
+    warm_up(str(trash))
+    assert not list(tmp_path.iterdir())
+
+
+def test_only_the_last_levels_are_made_and_all_of_them_are_private(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError):
+        make_directories(tmp_path / "a/b/c", levels=2)
+    assert not list(tmp_path.iterdir())
+    for _ in range(2):
+        make_directories(tmp_path / "a/b/c", levels=3)
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.rglob("*")] == [0o700] * 3

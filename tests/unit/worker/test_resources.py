@@ -1,0 +1,85 @@
+"""What a worker gives to attempts that need several slots or GPUs, and what it finds on its host."""
+
+from pathlib import Path
+
+import pytest
+
+from jobrunner.api.job import Job, read_needs
+from jobrunner.errors import SpecError
+from jobrunner.ids import JobId
+from jobrunner.protocol.values import AttemptSize, EndCause, Needs
+from jobrunner.protocol.worker import Start
+from jobrunner.spec.settings import Settings, WorkerSection
+from jobrunner.worker.core import actions as todo
+from jobrunner.worker.resources import find_gpus, gpus_of_worker, worker_capacity
+from tests.support.worker_core import JOB, OTHER, Worker, kinds, map_done, start
+
+
+def sized(token: int, *, slots: int = 1, gpus: int = 0, job: JobId = JOB) -> Start:
+    item = start(token, job=job)
+    return Start(item.attempt, item.token, item.kind, item.plan, size=AttemptSize(slots, gpus=gpus))
+
+
+def runs(actions: list[todo.Action]) -> list[tuple[int, tuple[str, ...]]]:
+    return [(one.start.token, one.gpus) for one in actions if isinstance(one, todo.RunAttempt)]
+
+
+def test_an_attempt_of_several_slots_waits_until_they_are_free() -> None:
+    """And those behind it wait too: else it would wait for ever."""
+    worker = Worker(slots=3)
+    one, wide, last = sized(1), sized(2, slots=3), sized(3)
+    assert runs(worker.run(one, wide, last)) == [(1, ())]
+    actions = worker.core.ended(map_done(one))
+    assert kinds(actions) == ["KillSlot", "StartSlot", "RunAttempt"] and runs(actions) == [(2, ())]
+    assert runs(worker.core.ended(map_done(wide))) == [(3, ())]
+
+
+def test_attempts_of_one_size_share_a_slot() -> None:
+    """A fork for each would cost more than many a task."""
+    worker, first, second = Worker(slots=4), sized(1, slots=3), sized(2, slots=3)
+    worker.run(first, second)
+    assert worker.core.ended(map_done(first)) == [todo.RunAttempt(1, second)]
+
+
+def test_each_gpu_has_one_process() -> None:
+    """Two that share a GPU run out of its memory, which is free only when the process is gone."""
+    worker = Worker(slots=4, gpus=("0", "GPU-b"))
+    first, second, third = sized(1, gpus=1), sized(2, gpus=1), sized(3, gpus=1, job=OTHER)
+    assert runs(worker.run(first, second, third)) == [(1, ("0",)), (2, ("GPU-b",))]
+    assert runs(worker.core.ended(map_done(first))) == []
+    assert runs(worker.core.slot_exited(1, EndCause.SIGNAL, "")) == [(3, ("0",))]
+    assert runs(worker.run(sized(4))) == [(4, ())], "others need no GPU"
+
+
+def test_gpus_are_found_as_cuda_finds_them(tmp_path: Path) -> None:
+    """What hides devices from other programs hides them from us."""
+    for name in ("nvidia0", "nvidia10", "nvidia2", "nvidiactl", "nvidia-uvm", "sda"):
+        (tmp_path / name).touch()
+    devices = str(tmp_path)
+    assert find_gpus("", {}, devices) == ("0", "2", "10")
+    assert find_gpus("", {"CUDA_VISIBLE_DEVICES": "2,GPU-3f,-1,0"}, devices) == ("2", "GPU-3f")
+    assert find_gpus("", {"CUDA_VISIBLE_DEVICES": ""}, devices) == find_gpus("none", {}, devices) == ()
+    assert find_gpus("7, 8", {"CUDA_VISIBLE_DEVICES": "2"}, devices) == ("7", "8")
+    assert find_gpus("", {}, str(tmp_path / "nothing")) == ()
+    for wrong in ("0,0", "0;1", ","):
+        with pytest.raises(SpecError, match=r"worker\.gpus: found"):
+            find_gpus(wrong, {}, devices)
+
+
+def test_workers_of_one_host_divide_what_it_has() -> None:
+    """Each would offer all of it."""
+    assert [gpus_of_worker(("0", "1", "2"), number, 2) for number in (0, 1)] == [("0", "2"), ("1",)]
+    settings = Settings(worker=WorkerSection(gpus="0,1", memory_bytes=1000))
+    capacity, gpus = worker_capacity(settings, slots=3, number=1, workers=2, has_reservation=True)
+    assert (capacity.milli_cpus, capacity.memory_bytes, capacity.gpus, gpus) == (3_000, 999, 1, ("1",))
+
+
+def test_needs_are_read_as_people_write_them() -> None:
+    """A typo must not cost a night."""
+    assert read_needs() == Needs()
+    assert read_needs(1.5, "4 GiB", 2) == Needs(1_500, 4 << 30, 2)
+    assert read_needs(memory="1.5gib").memory_bytes == 3 << 29
+    assert read_needs(memory="500MB").memory_bytes == read_needs(memory=500_000_000).memory_bytes == 500_000_000
+    for wrong in ({"cpus": 0}, {"cpus": "4"}, {"memory": "4 XB"}, {"memory": "4"}, {"memory": -1}, {"gpus": 0.5}):
+        with pytest.raises(SpecError, match=f"{next(iter(wrong))}: found"):
+            Job(map=str.split, **wrong)  # type: ignore[arg-type]
