@@ -25,11 +25,11 @@ from jobrunner.host import is_loopback
 from jobrunner.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.protocol.client import (
     BlobsHeld,
-    Chronicle,
+    ClusterEventLog,
     ClusterInfo,
     FindJobs,
-    GetChronicle,
     GetCluster,
+    GetClusterEvents,
     GetJob,
     HaveBlobs,
     JobList,
@@ -304,14 +304,14 @@ class Client:
         """Return the masters, the workers, and how many jobs are in which state. `stale`: as for `jobs`."""
         return self._connection.call(GetCluster(stale), ClusterInfo)
 
-    def chronicle(self) -> Chronicle:
+    def chronicle(self) -> ClusterEventLog:
         """Return what happened to workers and masters, as far as it is kept, in order."""
-        found = self._connection.call(GetChronicle(), Chronicle)
+        found = self._connection.call(GetClusterEvents(), ClusterEventLog)
         events = [*found.events]
         while found.more:
-            found = self._connection.call(GetChronicle(events[-1].number), Chronicle)
+            found = self._connection.call(GetClusterEvents(events[-1].number), ClusterEventLog)
             events += found.events
-        return Chronicle(events, found.dropped)
+        return ClusterEventLog(events, found.dropped)
 
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
         """Give a worker no new attempts; `on=False`: give it new attempts again.

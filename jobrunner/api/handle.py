@@ -15,13 +15,13 @@ from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
     GetAttempts,
+    GetHistory,
     GetJob,
-    GetStory,
+    JobHistory,
     JobState,
     JobStatus,
     KillJob,
     PrioritizeJob,
-    Story,
     WaitJob,
     without_phases,
 )
@@ -210,14 +210,14 @@ class JobHandle:
             attempts |= {info.attempt: info for info in page.attempts}
         return sorted(attempts.values(), key=lambda info: info.token)
 
-    def story(self, task: TaskId | None = None) -> Story:
+    def story(self, task: TaskId | None = None) -> JobHistory:
         """Return what happened to the job, or to one of its tasks, with times and reasons. Raises UnknownJob."""
-        page = self._connection.call(GetStory(self.id, task), Story)
+        page = self._connection.call(GetHistory(self.id, task), JobHistory)
         events = [*page.events]
         while page.more:
-            page = self._connection.call(GetStory(self.id, task, events[-1].number), Story)
+            page = self._connection.call(GetHistory(self.id, task, events[-1].number), JobHistory)
             events += page.events
-        return Story(events, page.dropped, page.now)
+        return JobHistory(events, page.dropped, page.now)
 
 
 def result_of(status: JobStatus) -> JobResult:

@@ -22,7 +22,7 @@ from jobrunner.ids import AttemptId, JobId, StageName
 from jobrunner.runtime.inputs import MapInput, split_info
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
-from jobrunner.shuffle.map_side.batch_rows import encode_column, table_pieces
+from jobrunner.shuffle.map_side.batch_rows import encode_column, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.spec.formats import Parquet
 from jobrunner.spec.plan_values import InputPlan, Piece
@@ -159,7 +159,7 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
     with source.locate_errors():
         if source.function.batch:
             for table in source.tables():
-                for keys, _ in table_pieces(table, bytes_max=1 << 24, keys_only="value" not in table.schema.names):
+                for keys, _ in table_chunks(table, bytes_max=1 << 24, keys_only="value" not in table.schema.names):
                     yield from encode_column(keys).to_pylist()
             return
         for pairs in chunks(source.results()):

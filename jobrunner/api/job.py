@@ -12,7 +12,7 @@ from jobrunner.errors import SpecError
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
-from jobrunner.protocol.values import Needs
+from jobrunner.protocol.values import ResourceRequest
 from jobrunner.spec.formats import InputFormat, OutputFormat, Text, input_format, output_format
 from jobrunner.words import WordCounter
 
@@ -32,9 +32,13 @@ _UNITS = {"": 1, "b": 1} | {
 }
 
 
-def read_needs(cpus: float | None = None, memory: int | str | None = None, gpus: int | None = None) -> Needs:
+def read_resource_request(
+    cpus: float | None = None, memory: int | str | None = None, gpus: int | None = None
+) -> ResourceRequest:
     """Check what a task needs. None: no more than a slot has. Raises SpecError."""
-    return Needs(_milli_cpus(cpus) if cpus is not None else 0, _bytes(memory) if memory is not None else 0, _gpus(gpus))
+    return ResourceRequest(
+        _milli_cpus(cpus) if cpus is not None else 0, _bytes(memory) if memory is not None else 0, _gpus(gpus)
+    )
 
 
 def _milli_cpus(cpus: object) -> int:
@@ -209,7 +213,7 @@ class Job:
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
 
     def __post_init__(self) -> None:
-        read_needs(self.cpus, self.memory, self.gpus)
+        read_resource_request(self.cpus, self.memory, self.gpus)
         output_format(self.output_format)
         if self.on_error not in ("fail", "skip", "keep"):
             raise _wrong("on_error", self.on_error, "'fail', 'skip' or 'keep'")

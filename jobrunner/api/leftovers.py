@@ -18,7 +18,9 @@ logger = logging.getLogger(__name__)
 _NAMED_MAX = 5
 
 
-def tidy_output(url: str, job: JobId, settings: Settings, running: Callable[[], Container[str]] = frozenset) -> None:
+def clean_up_leftovers(
+    url: str, job: JobId, settings: Settings, running: Callable[[], Container[str]] = frozenset
+) -> None:
     """Prepare an output for `job`. `running` returns the jobs that are known to clean up after themselves.
 
     Leftovers never keep a job from running, so errors are left to the checks of the output.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from jobrunner.api.job import Job, Urls, read_needs
+from jobrunner.api.job import Job, Urls, read_resource_request
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import SpecError
@@ -29,7 +29,7 @@ from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.ids import JobId, new_job_id, parse_job_id
 from jobrunner.protocol.client import SOURCES_MAX
-from jobrunner.protocol.values import DEFAULT_QUEUE, Needs, Priority, parse_priority
+from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest, parse_priority
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
 from jobrunner.spec.formats import Csv, JsonLines, SequenceFile, Text, input_format, output_format
@@ -234,7 +234,7 @@ def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:
     return tuple(shown_url(canonical_url(url)) for url in islice(urls, SOURCES_MAX))
 
 
-def _with_sharing(built: "BuiltJob", request: JobRequest, needs: Needs) -> "BuiltJob":
+def _with_sharing(built: "BuiltJob", request: JobRequest, needs: ResourceRequest) -> "BuiltJob":
     """Return the job with what decides how many slots it gets."""
     submit = msgspec.structs.replace(
         built.submit, queue=request.queue, priority=request.priority, slots_max=request.slots_max, needs=needs
@@ -242,9 +242,9 @@ def _with_sharing(built: "BuiltJob", request: JobRequest, needs: Needs) -> "Buil
     return msgspec.structs.replace(built, submit=submit)
 
 
-def _with_memory(job: Job, settings: Settings) -> tuple[Settings, Needs]:
+def _with_memory(job: Job, settings: Settings) -> tuple[Settings, ResourceRequest]:
     """Return what each task needs, and the settings with the memory that the job asks for as the limit of attempts."""
-    needs = read_needs(job.cpus, job.memory, job.gpus)
+    needs = read_resource_request(job.cpus, job.memory, job.gpus)
     if needs.memory_bytes:
         attempt = msgspec.structs.replace(settings.attempt, memory_bytes=needs.memory_bytes)
         return msgspec.structs.replace(settings, attempt=attempt), needs
@@ -298,9 +298,9 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
     from jobrunner.storage.urls import is_local, shown_url
 
     if settings.output.guard:
-        from jobrunner.external_locks.address import parse_guard
+        from jobrunner.external_locks.address import parse_external_lock
 
-        parse_guard(settings.output.guard)
+        parse_external_lock(settings.output.guard)
     inputs = tuple(chain.from_iterable(source.urls for source in spec.sources))
     if is_local(spec.output):
         from jobrunner.commit.directory.checks import check_output

@@ -22,7 +22,7 @@ from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_set
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus
-from jobrunner.protocol.values import DEFAULT_QUEUE, Needs, Priority
+from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 _CLEAN_UP_S = 10.0  # The documentation promises that an ended job's temporary files are gone after this time.
 
-_NOTICES_S, _POLL_S = 10.0, 0.05
+_NOTIFICATIONS_S, _POLL_S = 10.0, 0.05
 
 
 class RunOptions(msgspec.Struct, frozen=True):
@@ -102,9 +102,9 @@ def prepare_embedded(
     cluster: "EmbeddedCluster", job: Job, request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
     """Plan a job for an embedded cluster of this size, after deleting what killed runs left. Raises SpecError."""
-    from jobrunner.api.leftovers import tidy_output
+    from jobrunner.api.leftovers import clean_up_leftovers
 
-    tidy_output(request.output, request.job_id, settings)
+    clean_up_leftovers(request.output, request.job_id, settings)
     built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True)
     check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
@@ -124,7 +124,7 @@ def check_counts(settings: Settings, *, masters: int, workers: int, slots: int |
 def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
     """Raise SpecError if each task needs more than any worker of an embedded cluster of this size has."""
     needs = built.submit.needs
-    if needs == Needs():
+    if needs == ResourceRequest():
         return
     from jobrunner.master.state.resources import describe_workers, fits_any
     from jobrunner.worker.resources import worker_capacity
@@ -159,7 +159,7 @@ def run_embedded(
             cluster.on_crash_loop(give_up)
             status = _follow(handle, on_status, has_workers=lambda: not crash_loops)
             if settings.notify:
-                _wait_for_notices(handle)
+                _wait_for_notifications(handle)
         if status.state is JobState.COMMITTED:
             return EmbeddedEnd(status, None)
         if cluster.is_deleted:
@@ -193,17 +193,19 @@ def _follow(
         raise KeyboardInterrupt(f"{reason}, too late: job {end.id} is committed, its output is {end.output}") from None
 
 
-def _wait_for_notices(handle: JobHandle) -> None:
+def _wait_for_notifications(handle: JobHandle) -> None:
     """Give the masters some time to tell other programs about the job, because they end with this run."""
     began, is_said = time.monotonic(), False
     while untold := handle.status().untold:
         waited_s, names = time.monotonic() - began, " and ".join(untold)
-        if waited_s > _NOTICES_S:
+        if waited_s > _NOTIFICATIONS_S:
             logger.warning("job %s: %s could not be told", handle.id, names)
             return
         if waited_s > 1 and not is_said:
             is_said = True
-            logger.warning("job %s: has ended, and waits up to %g s until %s is told", handle.id, _NOTICES_S, names)
+            logger.warning(
+                "job %s: has ended, and waits up to %g s until %s is told", handle.id, _NOTIFICATIONS_S, names
+            )
         time.sleep(_POLL_S)
 
 

@@ -202,31 +202,31 @@ def story(
 
     with open_client(where) as client:
         if what == CLUSTER:
-            value, text = _cluster_story(client)
+            value, text = _cluster_history(client)
         else:
-            value, text = _lock_story(client, what) if what.startswith(LOCK_PREFIX) else _job_story(client, what)
+            value, text = _lock_history(client, what) if what.startswith(LOCK_PREFIX) else _job_history(client, what)
     print(to_json(value) if as_json else text)
 
 
-def _cluster_story(client: "Client") -> tuple[object, str]:
-    from jobrunner.cli.present import cluster_story_text
-    from jobrunner.protocol.cluster import chronicle_view
+def _cluster_history(client: "Client") -> tuple[object, str]:
+    from jobrunner.cli.present import cluster_history_text
+    from jobrunner.protocol.cluster import cluster_events_view
 
     found = client.chronicle()
-    return chronicle_view(found), cluster_story_text(found)
+    return cluster_events_view(found), cluster_history_text(found)
 
 
-def _lock_story(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.present import lock_story_object, lock_story_text
+def _lock_history(client: "Client", what: str) -> tuple[object, str]:
+    from jobrunner.cli.present import lock_history_object, lock_history_text
 
     name = what.removeprefix(LOCK_PREFIX)
     locks = client.locks(name)
-    return lock_story_object(name, locks), lock_story_text(name, locks)
+    return lock_history_object(name, locks), lock_history_text(name, locks)
 
 
-def _job_story(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.present import of_attempt, story_text
-    from jobrunner.protocol.views import story_view
+def _job_history(client: "Client", what: str) -> tuple[object, str]:
+    from jobrunner.cli.present import history_text, of_attempt
+    from jobrunner.protocol.views import history_view
 
     wanted = find_path(client, what)
     if isinstance(wanted, AttemptId):
@@ -235,4 +235,4 @@ def _job_story(client: "Client", what: str) -> tuple[object, str]:
         events = client.job(wanted.job).story(wanted)
     else:
         events = client.job(wanted).story()
-    return story_view(str(wanted), events), story_text(str(wanted), events)
+    return history_view(str(wanted), events), history_text(str(wanted), events)

@@ -104,7 +104,7 @@ class SharingOptions(msgspec.Struct, frozen=True):
     user: str
 
 
-class NeedsOptions(msgspec.Struct, frozen=True):
+class ResourceOptions(msgspec.Struct, frozen=True):
     """What each task of a job needs. None: what the job file says."""
 
     cpus: float | None
@@ -146,7 +146,7 @@ def _sharing_options(
     return SharingOptions(queue, priority, slots_max, user)
 
 
-def _needs_options(
+def _resource_options(
     *,
     cpus: Annotated[
         float | None,
@@ -157,8 +157,8 @@ def _needs_options(
         typer.Option("--memory", metavar="SIZE", help="Memory for each task, as 4GiB.  [default: the share of a slot]"),
     ] = None,
     gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs for each task.  [default: 0]")] = None,
-) -> NeedsOptions:
-    return NeedsOptions(cpus, memory, gpus)
+) -> ResourceOptions:
+    return ResourceOptions(cpus, memory, gpus)
 
 
 def takes_cluster(command: Callable[..., None]) -> Callable[..., None]:
@@ -171,9 +171,9 @@ def takes_sharing(command: Callable[..., None]) -> Callable[..., None]:
     return _add_options(command, "sharing", _sharing_options)
 
 
-def takes_needs(command: Callable[..., None]) -> Callable[..., None]:
+def takes_resource_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that say what each task needs. The command gets them as the argument `needs`."""
-    return _add_options(command, "needs", _needs_options)
+    return _add_options(command, "needs", _resource_options)
 
 
 def _add_options(command: Callable[..., None], name: str, make: Callable[..., object]) -> Callable[..., None]:

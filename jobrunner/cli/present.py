@@ -12,13 +12,13 @@ from jobrunner.clock import rfc3339
 from jobrunner.ids import AttemptId, RecordPosition
 from jobrunner.protocol.client import (
     NO_TASK,
-    Chronicle,
+    ClusterEventLog,
     ClusterInfo,
+    HistoryEvent,
     JobError,
+    JobHistory,
     JobStatus,
     StageStatus,
-    Story,
-    StoryEvent,
     phases_of,
     without_phases,
 )
@@ -370,7 +370,7 @@ def _value_object(value: bytes) -> dict[str, object]:
 # Turns the story of a job, a task or a lock into text for people. Pure functions, no I/O.
 
 
-def of_attempt(story: Story, attempt: AttemptId) -> Story:
+def of_attempt(story: JobHistory, attempt: AttemptId) -> JobHistory:
     """Select the events of one attempt from the story of its task, with those that belong to no attempt."""
     events = [event for event in story.events if event.attempt in (attempt.attempt, NO_TASK)]
     own = [event for event in events if event.stage and event.attempt == attempt.attempt]
@@ -379,10 +379,10 @@ def of_attempt(story: Story, attempt: AttemptId) -> Story:
         now = "nothing is known of this attempt"
     elif own[-1].what != "assigned":
         now = f"ended: {own[-1].what}"
-    return Story(events, story.dropped, now)
+    return JobHistory(events, story.dropped, now)
 
 
-def story_text(what: str, story: Story) -> str:
+def history_text(what: str, story: JobHistory) -> str:
     """Return one line for each event, with the time since the first one."""
     if not story.events:
         return f"{what}: {story.now}\n(no events are kept)"
@@ -399,11 +399,11 @@ def story_text(what: str, story: Story) -> str:
     return "\n".join(lines)
 
 
-def _task(event: StoryEvent) -> str:
+def _task(event: HistoryEvent) -> str:
     return f"{event.stage}/{event.partition}" if event.stage else ""
 
 
-def _what(event: StoryEvent) -> str:
+def _what(event: HistoryEvent) -> str:
     if not event.stage:
         return event.what
     number = "" if event.attempt == NO_TASK else f"/{event.attempt}"
@@ -415,11 +415,11 @@ def _readable(what: str) -> str:
     return what.replace("_", " ") if what in {cause.value for cause in EndCause} else what
 
 
-def _at(event: StoryEvent) -> str:
+def _at(event: HistoryEvent) -> str:
     return f"at {event.worker}" if event.worker and event.stage else event.worker
 
 
-def cluster_story_text(found: Chronicle) -> str:
+def cluster_history_text(found: ClusterEventLog) -> str:
     """Return one line for each event of a worker or a master."""
     lines = [f"({found.dropped} earlier events are no longer kept)"] if found.dropped else []
     width = max((len(event.who) for event in found.events), default=0)
@@ -429,11 +429,11 @@ def cluster_story_text(found: Chronicle) -> str:
     return "\n".join(lines or ["nothing has happened yet"])
 
 
-def lock_story_object(name: str, found: LockList) -> dict[str, object]:
+def lock_history_object(name: str, found: LockList) -> dict[str, object]:
     return {"of": f"lock:{name}", **msgspec.structs.asdict(locks_view(_only(name, found)))}
 
 
-def lock_story_text(name: str, found: LockList) -> str:
+def lock_history_text(name: str, found: LockList) -> str:
     """Say who holds the lock, who waits, why it is closed, and from whom operators took it."""
     own = _only(name, found)
     lines = [

@@ -26,20 +26,20 @@ from jobrunner.cli.options import (
     JobArg,
     JobIdOpt,
     JsonOpt,
-    NeedsOptions,
     OutputOpt,
     OutputOrNoneOpt,
     ParamOpt,
     ReachOpt,
     ReducersOpt,
     RequirementsOpt,
+    ResourceOptions,
     SetOpt,
     SharingOptions,
     SlotsOpt,
     TargetArg,
     TokenFileOpt,
     takes_cluster,
-    takes_needs,
+    takes_resource_options,
     takes_sharing,
 )
 from jobrunner.errors import SpecError, Unavailable
@@ -69,14 +69,14 @@ class JobArguments(msgspec.Struct, frozen=True):
     archives: list[str]
     requirements: str | None
     sharing: SharingOptions
-    needs: NeedsOptions
+    needs: ResourceOptions
 
 
 @takes_sharing
-@takes_needs
+@takes_resource_options
 def run(
     sharing: SharingOptions,
-    needs: NeedsOptions,
+    needs: ResourceOptions,
     target: TargetArg,
     inputs: InputsArg = None,
     output: OutputOrNoneOpt = None,
@@ -146,11 +146,11 @@ def run(
 
 @takes_cluster
 @takes_sharing
-@takes_needs
+@takes_resource_options
 def submit(
     where: ClusterOptions,
     sharing: SharingOptions,
-    needs: NeedsOptions,
+    needs: ResourceOptions,
     target: TargetArg,
     output: OutputOpt,
     inputs: InputsArg = None,
@@ -279,7 +279,7 @@ def _run_on_ray(
     as_json: bool,
 ) -> None:
     """Run the job on its own cluster on Ray. `counts`: masters, workers and slots, None for those not given."""
-    from jobrunner.api.leftovers import tidy_output
+    from jobrunner.api.leftovers import clean_up_leftovers
     from jobrunner.api.prepare import prepare
     from jobrunner.api.run import check_counts
     from jobrunner.cluster.ray.launch import RayLauncher
@@ -290,7 +290,7 @@ def _run_on_ray(
     slots = settings.worker.slots or 1 if counts[2] is None else counts[2]
     check_counts(settings, masters=masters, workers=workers, slots=slots)
     job, request = _load(arguments)
-    tidy_output(request.output, request.job_id, settings)
+    clean_up_leftovers(request.output, request.job_id, settings)
     built = prepare(job, request, settings, slots=lambda: slots * workers)
     launcher = RayLauncher(address, lambda line: print(f"jobrunner: {line}", file=sys.stderr))
     with (
@@ -325,11 +325,11 @@ def _run_built(cluster: "JobCluster", built: "BuiltJob", output: str = "") -> "E
 def _run_on_cluster(
     arguments: JobArguments, where: ClusterOptions, *, config: Path | None, sets: list[str], as_json: bool
 ) -> None:
-    from jobrunner.api.leftovers import tidy_output
+    from jobrunner.api.leftovers import clean_up_leftovers
 
     with open_client(where, config=config, sets=sets) as client:
         job, request = _load(arguments)
-        tidy_output(
+        clean_up_leftovers(
             request.output,
             request.job_id,
             client.settings,
@@ -346,7 +346,7 @@ def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
 
     params = _params(arguments.params)
     target = load_target(arguments.target)
-    job = _with_needs(_with_files(target.job, arguments), arguments.needs)
+    job = _with_resources(_with_files(target.job, arguments), arguments.needs)
     request = make_request(
         job,
         input=arguments.inputs,
@@ -375,7 +375,7 @@ def _with_files(job: "Job", arguments: JobArguments) -> "Job":
     )
 
 
-def _with_needs(job: "Job", needs: NeedsOptions) -> "Job":
+def _with_resources(job: "Job", needs: ResourceOptions) -> "Job":
     given = {name: value for name, value in msgspec.structs.asdict(needs).items() if value is not None}
     if not given:
         return job

@@ -1,6 +1,7 @@
 """Guards: locks outside the cluster, which other tools respect, for the outputs of jobs.
 
-    output.guard ─► GuardTable (replicated) ─► the leader's keeper asks the guard ─► RecordGuard ─► the job may go on
+    output.guard ─► ExternalLockTable (replicated) ─► the leader's keeper asks the guard ─► RecordExternalLock ─► the
+    job may go on
 
 A guard is a service of ZooKeeper, etcd or Consul. The order matters: only after the log says that the job has its lock,
 its output is set up or published. The session at the guard is in the log too, so a new leader goes on with it.

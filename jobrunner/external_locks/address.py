@@ -20,7 +20,7 @@ _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[\w.-]+)(:(?P<port>\d{1,5}))?")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper refuses these in names.
 
 
-class GuardAddress(msgspec.Struct, frozen=True):
+class ExternalLockAddress(msgspec.Struct, frozen=True):
     """`shown` is the URL without path and options. `hosts` are alike: any of them may answer."""
 
     kind: str
@@ -38,7 +38,7 @@ class GuardAddress(msgspec.Struct, frozen=True):
         return name.removeprefix("/") if self.kind == "consul" else name
 
 
-def parse_guard(url: str) -> GuardAddress:
+def parse_external_lock(url: str) -> ExternalLockAddress:
     """Raises SpecError. No error shows what may be a password."""
     match = _URL.fullmatch(url)
     if "@" in url.partition("?")[0]:
@@ -58,7 +58,9 @@ def parse_guard(url: str) -> GuardAddress:
     path = (match["path"] or "").rstrip("/")
     if "//" in path or _CONTROL.search(path) or {".", ".."} & {*path.split("/")}:
         raise SpecError(f"output.guard: found the path {path!r}, allowed: names with one / between them")
-    return GuardAddress(kind, f"{kind}://{match['hosts']}", tuple(hosts), path, _options(kind, match["options"] or ""))
+    return ExternalLockAddress(
+        kind, f"{kind}://{match['hosts']}", tuple(hosts), path, _options(kind, match["options"] or "")
+    )
 
 
 def _options(kind: str, text: str) -> dict[str, str]:
@@ -79,9 +81,9 @@ def _options(kind: str, text: str) -> dict[str, str]:
     return options
 
 
-def check_guard(url: str, output: str) -> None:
+def check_external_lock(url: str, output: str) -> None:
     """Check that this process can ask the guard for the lock of `output`. Raises SpecError."""
-    address = parse_guard(url)
+    address = parse_external_lock(url)
     if _CONTROL.search(output):
         raise SpecError(f"output.guard: found the output {output!r}, allowed: names without control characters")
     if find_spec(_LIBRARIES[address.kind]) is None:

@@ -11,15 +11,15 @@ from typing import Any
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, NotFound
 from consul.std import Consul
 
-from jobrunner.external_locks.address import GuardAddress
-from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSessionEnded, read_secret
+from jobrunner.external_locks.address import ExternalLockAddress
+from jobrunner.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.ids import JobId
 
 _LOCK_FLAGS = 0x2DDCCBC058A50C18
 
 
 class ConsulSession:
-    def __init__(self, address: GuardAddress, id: str) -> None:
+    def __init__(self, address: ExternalLockAddress, id: str) -> None:
         (host, port), options = address.hosts[0], address.options
         self._client = Consul(
             host, port, read_secret(address) or None, scheme="https" if "ca" in options else "http",
@@ -34,7 +34,7 @@ class ConsulSession:
             try:
                 self._client.session.renew(self.id)
             except NotFound:
-                raise GuardSessionEnded from None
+                raise ExternalSessionEnded from None
 
     def take(self, lock: str, job: JobId) -> str:
         key = f"{lock}/.lock"
@@ -79,4 +79,4 @@ def _errors() -> Any:
     try:
         yield
     except (ACLDisabled, ACLPermissionDenied):
-        raise GuardError("Consul does not allow it: see the option auth", is_final=True) from None
+        raise ExternalLockError("Consul does not allow it: see the option auth", is_final=True) from None

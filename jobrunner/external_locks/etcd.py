@@ -12,15 +12,15 @@ from etcd3gw.client import Etcd3Client
 from etcd3gw.exceptions import Etcd3Exception
 from etcd3gw.lease import Lease
 
-from jobrunner.external_locks.address import GuardAddress
-from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSessionEnded, read_secret
+from jobrunner.external_locks.address import ExternalLockAddress
+from jobrunner.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.ids import JobId
 
 _FINAL = ("permission denied", "authentication failed", "user name is empty", "authentication is not enabled")
 
 
 class EtcdSession:
-    def __init__(self, address: GuardAddress, id: str) -> None:
+    def __init__(self, address: ExternalLockAddress, id: str) -> None:
         (host, port), options = address.hosts[0], address.options
         self._http = http = requests.Session()
         http.verify = options.get("ca", True)
@@ -39,7 +39,7 @@ class EtcdSession:
     def renew(self) -> None:
         with _errors():
             if self._lease.refresh() <= 0:
-                raise GuardSessionEnded
+                raise ExternalSessionEnded
 
     def take(self, lock: str, job: JobId) -> str:
         own = self._key(lock)
@@ -64,7 +64,7 @@ class EtcdSession:
             self._client.delete(self._key(lock))
 
     def end(self) -> None:
-        with contextlib.suppress(GuardSessionEnded), _errors():
+        with contextlib.suppress(ExternalSessionEnded), _errors():
             self._lease.revoke()
         self.leave()
 
@@ -83,5 +83,5 @@ def _errors() -> Any:
         except (ValueError, KeyError, TypeError):  # No answer, or none of etcd.
             raise error from None
         if "lease not found" in text:
-            raise GuardSessionEnded from None
-        raise GuardError(text, is_final=any(reason in text for reason in _FINAL)) from None
+            raise ExternalSessionEnded from None
+        raise ExternalLockError(text, is_final=any(reason in text for reason in _FINAL)) from None

@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.external_locks.address import GuardAddress, parse_guard
-from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSession, GuardSessionEnded
-from jobrunner.external_locks.table import GuardAnswer, GuardLock, GuardState
+from jobrunner.external_locks.address import ExternalLockAddress, parse_external_lock
+from jobrunner.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSession, ExternalSessionEnded
+from jobrunner.external_locks.table import ExternalLock, ExternalLockResponse, ExternalLockState
 from jobrunner.ids import JobId
 
 logger = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _LOOK_S = 1.0
 _CHARS_MAX = 200  # Of what a guard says, such as the name of a lock's holder.
 
 
-def open_session(address: GuardAddress, id: str) -> GuardSession:
+def open_session(address: ExternalLockAddress, id: str) -> ExternalSession:
     """Go on with a session. "": begin a new one."""
     if address.kind == "zookeeper":
         from jobrunner.external_locks.zookeeper import ZooKeeperSession
@@ -40,32 +40,32 @@ def open_session(address: GuardAddress, id: str) -> GuardSession:
     return ConsulSession(address, id)
 
 
-class GuardReport(msgspec.Struct, frozen=True):
+class ExternalLockReport(msgspec.Struct, frozen=True):
     """The session that holds the locks, and what the guard says about each of them."""
 
     session: str
-    answers: list[GuardAnswer] = []
+    answers: list[ExternalLockResponse] = []
 
 
-class GuardKeeper:
+class LockHolder:
     """Begins with the first call of `want`. `report` is called in the thread after every look."""
 
     def __init__(
         self,
         guard: str,
-        report: Callable[[GuardReport], None],
-        open_session: Callable[[GuardAddress, str], GuardSession] = open_session,
+        report: Callable[[ExternalLockReport], None],
+        open_session: Callable[[ExternalLockAddress, str], ExternalSession] = open_session,
     ) -> None:
-        self._address = parse_guard(guard)
+        self._address = parse_external_lock(guard)
         self._report, self._open = report, open_session
-        self._session: GuardSession | None = None
-        self._wanted: tuple[str, Mapping[JobId, GuardLock]] = ("", {})
+        self._session: ExternalSession | None = None
+        self._wanted: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})
         self._changed = threading.Event()
         self._stopped = False
         self._problem, self._answered_at = "", time.monotonic()
         self._thread = threading.Thread(target=self._run, name=f"guard {self._address.shown}", daemon=True)
 
-    def want(self, session: str, locks: Mapping[JobId, GuardLock]) -> None:
+    def want(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
         """Hold these locks in this session from now on. `locks` must not change later."""
         self._wanted = session, locks
         self._changed.set()
@@ -86,39 +86,41 @@ class GuardKeeper:
                 self._changed.wait(_LOOK_S)
         self._leave()
 
-    def look(self, id: str, locks: Mapping[JobId, GuardLock]) -> GuardReport:
+    def look(self, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         """Ask the guard once for each lock."""
         try:
             if self._session is None or (id and self._session.id != id):
                 self._leave()
                 self._session = self._open(self._address, id)
             if self._session.id != id:
-                return GuardReport(self._session.id)  # The log must know a session before it holds a lock.
+                return ExternalLockReport(self._session.id)  # The log must know a session before it holds a lock.
             self._session.renew()
             report = self._take_all(self._session, locks)
             self._problem, self._answered_at = "", time.monotonic()
             return report
-        except GuardSessionEnded:
+        except ExternalSessionEnded:
             self._leave()
-            return GuardReport("")
+            return ExternalLockReport("")
         except Exception as error:  # Each library has its own errors. A later look may succeed.
             self._leave()
             return self._failed(error, id, locks)
 
-    def _failed(self, error: Exception, id: str, locks: Mapping[JobId, GuardLock]) -> GuardReport:
-        is_final = isinstance(error, GuardError) and error.is_final
+    def _failed(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
+        is_final = isinstance(error, ExternalLockError) and error.is_final
         has_session = id and time.monotonic() - self._answered_at < TTL_S
         if not has_session and all(lock.is_over for lock in locks.values()):
-            return GuardReport("", [GuardAnswer(job, None) for job in locks])
+            return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
         before = self._problem
-        if isinstance(error, GuardError):
+        if isinstance(error, ExternalLockError):
             self._problem = f"which refuses: {error}"
         elif not before:  # Otherwise the log would grow while hosts fail in different ways.
             self._problem = self._explain(error)
         if self._problem != before:
             logger.warning("%s: %s", self._address.shown, self._problem)
         self._address = replace(self._address, hosts=(*self._address.hosts[1:], self._address.hosts[0]))
-        return GuardReport(id, [GuardAnswer(job, GuardState.IN_DOUBT, self._problem, is_final) for job in locks])
+        return ExternalLockReport(
+            id, [ExternalLockResponse(job, ExternalLockState.IN_DOUBT, self._problem, is_final) for job in locks]
+        )
 
     def _explain(self, error: Exception) -> str:
         """Say why the guard does not answer. What libraries say may be long, or hold a secret."""
@@ -128,25 +130,27 @@ class GuardKeeper:
             return f"which cannot be reached: {reason.strerror or reason}"
         return f"which gives no right answer: {type(error).__name__}"
 
-    def _take_all(self, session: GuardSession, locks: Mapping[JobId, GuardLock]) -> GuardReport:
+    def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         answers, users = [], dict[str, JobId]()
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # First those to release.
             name = self._address.lock_name(lock.output)
             if lock.is_over:
                 session.release(name, job)
-                answers.append(GuardAnswer(job, None))
+                answers.append(ExternalLockResponse(job, None))
             elif name in users:  # Outputs whose names differ only in `/` and `:`. A session has one place in line.
-                answers.append(GuardAnswer(job, GuardState.WAITING, f"held by jobrunner job {users[name]}"))
+                answers.append(
+                    ExternalLockResponse(job, ExternalLockState.WAITING, f"held by jobrunner job {users[name]}")
+                )
             else:
                 users[name] = job
                 holder = " ".join(session.take(name, job).split())[:_CHARS_MAX]
-                state = GuardState.WAITING if holder else GuardState.HELD
-                answers.append(GuardAnswer(job, state, f"held by {holder}" if holder else ""))
+                state = ExternalLockState.WAITING if holder else ExternalLockState.HELD
+                answers.append(ExternalLockResponse(job, state, f"held by {holder}" if holder else ""))
         if users:
-            return GuardReport(session.id, answers)
+            return ExternalLockReport(session.id, answers)
         session.end()
         self._session = None
-        return GuardReport("", answers)
+        return ExternalLockReport("", answers)
 
     def _leave(self) -> None:
         session, self._session = self._session, None

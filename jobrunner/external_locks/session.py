@@ -5,14 +5,14 @@ Locks belong to a session. Whoever knows the session can go on with it, and so c
 
 from typing import Protocol
 
-from jobrunner.external_locks.address import GuardAddress
+from jobrunner.external_locks.address import ExternalLockAddress
 from jobrunner.ids import JobId
 
 TTL_S = 30  # A guard gives the locks away after this time without a sign of life.
 CALL_S = 5.0  # Longest wait for one answer.
 
 
-class GuardError(Exception):
+class ExternalLockError(Exception):
     """The guard did not do what was asked. The message is for people. It may do so later, unless `is_final`."""
 
     def __init__(self, message: str, *, is_final: bool = False) -> None:
@@ -20,14 +20,14 @@ class GuardError(Exception):
         self.is_final = is_final
 
 
-class GuardSessionEnded(Exception):
+class ExternalSessionEnded(Exception):
     """The guard does not know the session any more. All its locks are free."""
 
 
-class GuardSession(Protocol):
+class ExternalSession(Protocol):
     """A session at a guard. Calls block, for CALL_S or so.
 
-    All of them raise GuardSessionEnded, GuardError, and errors of the library for all that time may mend.
+    All of them raise ExternalSessionEnded, ExternalLockError, and errors of the library for all that time may mend.
     """
 
     id: str  # A secret.
@@ -56,7 +56,7 @@ class GuardSession(Protocol):
         ...
 
 
-def read_secret(address: GuardAddress) -> str:
+def read_secret(address: ExternalLockAddress) -> str:
     """Return what the file of the option `auth` holds, or "". Read it each time, so that it can be changed."""
     path = address.options.get("auth")
     if not path:
@@ -66,4 +66,4 @@ def read_secret(address: GuardAddress) -> str:
             return file.read().strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or type(error).__name__
-        raise GuardError(f"the file of its option auth cannot be read: {reason}", is_final=True) from None
+        raise ExternalLockError(f"the file of its option auth cannot be read: {reason}", is_final=True) from None

@@ -14,49 +14,49 @@ import msgspec
 from jobrunner.ids import JobId
 
 
-class GuardState(StrEnum):
+class ExternalLockState(StrEnum):
     WAITING = "waiting"
     HELD = "held"
     IN_DOUBT = "in doubt"  # It was held when the guard last answered this leader, or the one before.
 
 
-class GuardLock(msgspec.Struct, frozen=True, array_like=True):
+class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
     """The lock of a job's output."""
 
     guard: str  # URL.
     output: str
     since_ms: int  # Since when the job has the lock, or lacks it.
-    state: GuardState = GuardState.WAITING
+    state: ExternalLockState = ExternalLockState.WAITING
     detail: str = ""  # "held by host-7", or why nobody knows: "which cannot be reached".
     is_over: bool = False  # The job is cleaned up: the lock can be released.
 
-    def after(self, state: GuardState, detail: str, at_ms: int) -> "GuardLock":
+    def after(self, state: ExternalLockState, detail: str, at_ms: int) -> "ExternalLock":
         """Return the lock after an answer of the guard."""
-        if state == GuardState.IN_DOUBT and self.state == GuardState.WAITING:
+        if state == ExternalLockState.IN_DOUBT and self.state == ExternalLockState.WAITING:
             state = self.state
-        is_same = (state == GuardState.HELD) == (self.state == GuardState.HELD)
+        is_same = (state == ExternalLockState.HELD) == (self.state == ExternalLockState.HELD)
         since_ms = self.since_ms if is_same else at_ms
         return msgspec.structs.replace(self, state=state, detail=detail, since_ms=since_ms)
 
 
-class GuardAnswer(msgspec.Struct, frozen=True, array_like=True):
+class ExternalLockResponse(msgspec.Struct, frozen=True, array_like=True):
     """What a guard says about the lock of a job. `state` None: it is released."""
 
     job: JobId
-    state: GuardState | None
+    state: ExternalLockState | None
     detail: str = ""
     is_final: bool = False  # The guard refuses, and will do so again: a wrong password, for example.
 
 
-class GuardTable(msgspec.Struct, array_like=True):
+class ExternalLockTable(msgspec.Struct, array_like=True):
     sessions: dict[str, str] = {}  # By guard. A session is a secret: whoever has it can release the locks.
-    locks: dict[JobId, GuardLock] = {}  # In the order of submission.
+    locks: dict[JobId, ExternalLock] = {}  # In the order of submission.
     version: int = 0  # Changes with every change.
 
-    def of(self, guard: str) -> dict[JobId, GuardLock]:
+    def of(self, guard: str) -> dict[JobId, ExternalLock]:
         return {job: lock for job, lock in self.locks.items() if lock.guard == guard}
 
-    def put(self, job: JobId, lock: GuardLock) -> None:
+    def put(self, job: JobId, lock: ExternalLock) -> None:
         self.locks[job] = lock
         self.version += 1
 
@@ -76,7 +76,7 @@ class GuardTable(msgspec.Struct, array_like=True):
             self.sessions[guard] = session
         self.version += 1
 
-    def is_news(self, answer: GuardAnswer) -> bool:
+    def is_news(self, answer: ExternalLockResponse) -> bool:
         """Return whether the table does not say so yet."""
         lock = self.locks.get(answer.job)
         if lock is None or answer.state is None:

@@ -14,8 +14,8 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import AuthFailedError, NoAuthError, NodeExistsError, NoNodeError
 from kazoo.handlers.threading import SequentialThreadingHandler
 
-from jobrunner.external_locks.address import GuardAddress
-from jobrunner.external_locks.session import CALL_S, TTL_S, GuardError, GuardSessionEnded, read_secret
+from jobrunner.external_locks.address import ExternalLockAddress
+from jobrunner.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.ids import JobId
 
 _NODES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
@@ -47,7 +47,7 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
 
 
 class ZooKeeperSession:
-    def __init__(self, address: GuardAddress, id: str) -> None:
+    def __init__(self, address: ExternalLockAddress, id: str) -> None:
         number, _, password = id.partition(":")
         secret, options = read_secret(address), address.options
         self._node = _NODES[options.get("recipe", "kazoo")]
@@ -66,7 +66,7 @@ class ZooKeeperSession:
             raise
         if id and self.id != id:
             self.end()
-            raise GuardSessionEnded
+            raise ExternalSessionEnded
 
     def _current(self) -> str:
         """Return the session that the client has now. When one ends, kazoo begins another without a word."""
@@ -78,11 +78,11 @@ class ZooKeeperSession:
     def _ask(self, call: str, *args: Any, **options: Any) -> Any:
         """Call a method of the client, and wait for its answer no longer than CALL_S."""
         if self._current() != self.id:
-            raise GuardSessionEnded
+            raise ExternalSessionEnded
         try:
             return getattr(self._client, f"{call}_async")(*args, **options).get(timeout=CALL_S)
         except (AuthFailedError, NoAuthError):
-            raise GuardError("ZooKeeper does not allow it: see the option auth", is_final=True) from None
+            raise ExternalLockError("ZooKeeper does not allow it: see the option auth", is_final=True) from None
 
     def renew(self) -> None:
         """The client sends signs of life by itself. Make sure that the server has heard of all that others did."""

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.errors import Fatal
 from jobrunner.formats.encoding import escape_surrogates, open_text
-from jobrunner.formats.lines import BLOCK_BYTES, LEFT_OUT_CHARS_MAX
+from jobrunner.formats.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import BAD_RECORDS, KEPT
 from jobrunner.spec.formats import Csv, InputFormat, JsonLines, Text
@@ -85,13 +85,13 @@ def _as_json(entry: dict[str, Any]) -> str:
     record = entry["record"]
     try:
         text = msgspec.json.encode(entry, enc_hook=repr).decode()
-        if len(text) <= LEFT_OUT_CHARS_MAX:
+        if len(text) <= SKIPPED_CHARS_MAX:
             return text
     except (TypeError, ValueError, RecursionError):  # Lone surrogates are a ValueError.
         pass
     shown = record if isinstance(record, str) else repr(record)
-    cut = {"is_cut": True} if len(shown) > LEFT_OUT_CHARS_MAX else {}
-    return msgspec.json.encode({**entry, "record": escape_surrogates(shown[:LEFT_OUT_CHARS_MAX]), **cut}).decode()
+    cut = {"is_cut": True} if len(shown) > SKIPPED_CHARS_MAX else {}
+    return msgspec.json.encode({**entry, "record": escape_surrogates(shown[:SKIPPED_CHARS_MAX]), **cut}).decode()
 
 
 def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator[int | None]:

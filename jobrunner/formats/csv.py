@@ -230,11 +230,11 @@ class _CsvReaderBase(LineReader):
             row_ends.append(len(data))  # The last row is incomplete.
         return row_ends
 
-    def _leave_out(self, data: bytes, error: BadRecord) -> None:
+    def _skip_record(self, data: bytes, error: BadRecord) -> None:
         if self._progress.is_header_due:  # Without this row, the next one would be taken for the header.
             raise error.as_fatal() from error
         self._has_torn_row |= isinstance(error.__cause__, csv.Error)
-        super()._leave_out(data, error)
+        super()._skip_record(data, error)
 
     def _no_row(self, number: int, why: str) -> BadInput:
         """Return the error for a row whose end is unknown. It ends the job, because the next rows may be parts of

@@ -4,7 +4,7 @@ functions."""
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Protocol, cast
 
-from jobrunner.formats.lines import BatchReader, LeaveOut, LineReader
+from jobrunner.formats.lines import BatchReader, LineReader, SkipRecord
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import Csv, InputFormat, JsonLines, Parquet, Records, SequenceFile, Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
@@ -50,15 +50,15 @@ def open_records(
     inputs: Sequence[InputFile],
     pieces: Sequence[Piece],
     counters: MutableMapping[str, int],
-    leave_out: LeaveOut | None = None,
+    skip_record: SkipRecord | None = None,
 ) -> RecordSource:
-    """Open pieces of files for a record function. `leave_out` receives bad records, unless they end the job."""
+    """Open pieces of files for a record function. `skip_record` receives bad records, unless they end the job."""
     kind: Any = LineReader
     if isinstance(plan.format, Csv):
         from jobrunner.formats.csv import CsvReader as kind
     elif isinstance(plan.format, JsonLines):
         from jobrunner.formats.jsonl import JsonReader as kind
-    return cast("RecordSource", _open(kind, plan, inputs, pieces, counters, leave_out))
+    return cast("RecordSource", _open(kind, plan, inputs, pieces, counters, skip_record))
 
 
 def open_batches(
@@ -66,7 +66,7 @@ def open_batches(
     inputs: Sequence[InputFile],
     pieces: Sequence[Piece],
     counters: MutableMapping[str, int],
-    leave_out: LeaveOut | None = None,
+    skip_record: SkipRecord | None = None,
 ) -> BatchSource:
     """Open pieces of files for a batch function."""
     kind: Any = BatchReader
@@ -74,7 +74,7 @@ def open_batches(
         from jobrunner.formats.csv import CsvBatchReader as kind
     elif isinstance(plan.format, JsonLines):
         from jobrunner.formats.jsonl import JsonBatchReader as kind
-    return cast("BatchSource", _open(kind, plan, inputs, pieces, counters, leave_out))
+    return cast("BatchSource", _open(kind, plan, inputs, pieces, counters, skip_record))
 
 
 def _open(
@@ -83,7 +83,7 @@ def _open(
     inputs: Sequence[InputFile],
     pieces: Sequence[Piece],
     counters: MutableMapping[str, int],
-    leave_out: LeaveOut | None,
+    skip_record: SkipRecord | None,
 ) -> Any:
     """Return the reader of a format. `line_reader` is used if the format consists of lines."""
     shape = plan.format
@@ -107,7 +107,7 @@ def _open(
         counters=counters,
         encoding=shape.encoding or plan.encoding,
     )
-    reader.leave_out = leave_out if plan.bad_records != "fail" else None
+    reader.skip_record = skip_record if plan.bad_records != "fail" else None
     if isinstance(shape, Text):
         return reader
     reader.shape = shape

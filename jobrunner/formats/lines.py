@@ -46,8 +46,8 @@ class BadRecord(BadInput):
 
 
 # Receives a bad record that is left out: its position, its text, and the reason.
-LeaveOut = Callable[[RecordPosition, str, str], None]
-LEFT_OUT_CHARS_MAX = 65_536  # So much of the text is kept. LeaveOut gets more, so that a longer text is recognised.
+SkipRecord = Callable[[RecordPosition, str, str], None]
+SKIPPED_CHARS_MAX = 65_536  # So much of the text is kept. SkipRecord gets more, so that a longer text is recognised.
 
 
 class LineReader:
@@ -76,7 +76,7 @@ class LineReader:
         self._data = b""  # Whole lines that are being decoded.
         self._offset = 0  # Position of `_data` in the file.
         self._progress: Any = None  # Everything that decoding changes in a subclass, as one value that can be copied.
-        self.leave_out: LeaveOut | None = None  # Receives bad records. If this is None, they raise BadRecord.
+        self.skip_record: SkipRecord | None = None  # Receives bad records. If this is None, they raise BadRecord.
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self._decode_blocks(lambda data: [self._decode(data)])
@@ -89,8 +89,8 @@ class LineReader:
         return RecordPosition(self.url, self._offset + at)
 
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
-        """Apply `decode` to blocks of whole lines, and pass bad records to `leave_out` if it is set."""
-        if self.leave_out is None:
+        """Apply `decode` to blocks of whole lines, and pass bad records to `skip_record` if it is set."""
+        if self.skip_record is None:
             return chain.from_iterable(map(decode, self._read_pieces()))
         return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_pieces())
 
@@ -109,7 +109,7 @@ class LineReader:
             self._counters.update(counters)
             ends = self._record_ends(data)
             if len(ends) < 2:
-                self._leave_out(data, error)
+                self._skip_record(data, error)
                 return
             offset, middle = self._offset, ends[len(ends) // 2 - 1]
             for start, end in ((0, middle), (middle, len(data))):
@@ -126,11 +126,11 @@ class LineReader:
         offset = self.position(number).offset
         return BadRecord(f"{self.url}: the line at byte {offset}: {why}", url=self.url, offset=offset, reason=why)
 
-    def _leave_out(self, data: bytes, error: BadRecord) -> None:
-        assert self.leave_out is not None
-        data = data.rstrip(b"\r\n")[: 4 * LEFT_OUT_CHARS_MAX + 4]  # A character has at most 4 bytes.
+    def _skip_record(self, data: bytes, error: BadRecord) -> None:
+        assert self.skip_record is not None
+        data = data.rstrip(b"\r\n")[: 4 * SKIPPED_CHARS_MAX + 4]  # A character has at most 4 bytes.
         text = data.decode(self._text.encoding, "backslashreplace")
-        self.leave_out(RecordPosition(self.url, self._offset), text, error.fields["reason"])
+        self.skip_record(RecordPosition(self.url, self._offset), text, error.fields["reason"])
 
     def _record_ends(self, data: bytes) -> list[int]:
         """Return the end of each record in whole lines."""

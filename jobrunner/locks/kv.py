@@ -56,7 +56,7 @@ class KvStore:
         results = [
             self._step(client, step, staged, limits) for step in (request.then if succeeded else request.otherwise)
         ]
-        self._check_room(staged, limits)
+        self._check_capacity(staged, limits)
         self._commit(staged, limits)
         return Transacted(self.revision, succeeded, results)
 
@@ -93,7 +93,7 @@ class KvStore:
         staged[step.key] = item
         return item
 
-    def _check_room(self, staged: Staged, limits: LockLimits) -> None:
+    def _check_capacity(self, staged: Staged, limits: LockLimits) -> None:
         growth = sum(_size(item) - _size(self.items.get(key)) for key, item in staged.items())
         if growth > 0 and self.bytes + growth > limits.kv_bytes_max:
             raise Refused(f"{self.bytes} bytes are kept: locks.kv_bytes_max is {limits.kv_bytes_max}")

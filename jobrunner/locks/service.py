@@ -36,14 +36,14 @@ class LockService:
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
         """Carry out an operation, or return its earlier answer. Raises SessionEnded, Refused: nothing was done."""
-        known = self.clients.find_answer(client, sequence, lowest, self.limits)
+        known = self.clients.find_response(client, sequence, lowest, self.limits)
         if known is not None:
             return known
         try:
             answer = self._carry_out(client, sequence, operation, at_ms)
         except Refused as refusal:
             answer = OperationRefused(str(refusal))
-        self.clients.save_answer(client, sequence, answer)
+        self.clients.save_response(client, sequence, answer)
         return answer
 
     def _carry_out(self, client: ClientId, sequence: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:

@@ -166,8 +166,8 @@ class ClientTable:
             raise SessionEnded(f"the session of client {id} is over")
         return self.live[id]
 
-    def find_answer(self, id: ClientId, sequence: int, lowest: int, limits: LockLimits) -> AnyOutcome | None:
-        """Return the saved answer of a request, or None if it must be carried out. Then call `save_answer`.
+    def find_response(self, id: ClientId, sequence: int, lowest: int, limits: LockLimits) -> AnyOutcome | None:
+        """Return the saved answer of a request, or None if it must be carried out. Then call `save_response`.
 
         Raises SessionEnded, Refused.
         """
@@ -183,5 +183,5 @@ class ClientTable:
             raise Refused(f"client {id} has {len(session.answers)} unacknowledged requests: locks.unanswered_max")
         return known
 
-    def save_answer(self, id: ClientId, sequence: int, answer: AnyOutcome) -> None:
+    def save_response(self, id: ClientId, sequence: int, answer: AnyOutcome) -> None:
         self.live[id].answers[sequence] = answer

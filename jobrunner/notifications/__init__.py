@@ -1,6 +1,7 @@
 """Notices: tell programs outside the cluster that a job runs or has ended.
 
-    job changes ─► NoticeOutbox (replicated) ─► the leader sends ─► sink answers 2xx ─► RecordNotice ─► taken
+    job changes ─► NotificationOutbox (replicated) ─► the leader sends ─► sink answers 2xx ─► RecordNotification ─►
+    taken
 
 The order matters: only after the sink has answered does the log say so. If the leader is lost between the two, the next
 one sends again. So a sink gets each notice at least once, and knows repeats by their id.

@@ -10,7 +10,7 @@ import msgspec
 import jobrunner
 from jobrunner.clock import rfc3339
 from jobrunner.ids import job_number
-from jobrunner.notifications.outbox import Notice
+from jobrunner.notifications.outbox import Notification
 from jobrunner.protocol.client import JobStatus
 from jobrunner.storage.urls import is_local
 
@@ -79,7 +79,7 @@ class RunEvent(msgspec.Struct, frozen=True, rename="camel"):
     schema_url: str = msgspec.field(name="schemaURL", default=f"{_SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent")
 
 
-def run_event(notice: Notice, status: JobStatus, namespace: str) -> RunEvent:
+def run_event(notice: Notification, status: JobStatus, namespace: str) -> RunEvent:
     """Describe a job that begins to run or has ended. A job that has not committed has written nothing."""
     run: dict[str, Facet] = {}
     if notice.event == "failed" and status.error is not None:
@@ -100,7 +100,7 @@ def run_event(notice: Notice, status: JobStatus, namespace: str) -> RunEvent:
     )
 
 
-def _output(notice: Notice, status: JobStatus) -> LineageDataset:
+def _output(notice: Notification, status: JobStatus) -> LineageDataset:
     output, written = dataset(status.output), status.written
     if notice.event != "committed":
         return output

@@ -6,32 +6,32 @@ Source: the transactional outbox. Richardson, Microservices Patterns, section 3.
 import msgspec
 
 from jobrunner.ids import JobId
-from jobrunner.spec.settings import NoticeEvent
+from jobrunner.spec.settings import NotificationEvent
 
 TRIES_MAX = 8
 
 
-class Notice(msgspec.Struct, frozen=True, array_like=True):
+class Notification(msgspec.Struct, frozen=True, array_like=True):
     """An event of a job for one sink."""
 
     sink: str
     job: JobId
-    event: NoticeEvent
+    event: NotificationEvent
     at_ms: int  # When it happened.
     tries: int = 0  # How often it was sent in vain.
 
 
-class NoticeOutbox(msgspec.Struct, array_like=True):
+class NotificationOutbox(msgspec.Struct, array_like=True):
     """`wanted` has the events that each sink is told, as the leader's settings say.
 
     A notice leaves if its sink has taken it, after TRIES_MAX tries, and when its job is forgotten.
     """
 
-    wanted: dict[str, tuple[NoticeEvent, ...]] = {}
-    pending: dict[JobId, list[Notice]] = {}  # The notices of a job in their order.
+    wanted: dict[str, tuple[NotificationEvent, ...]] = {}
+    pending: dict[JobId, list[Notification]] = {}  # The notices of a job in their order.
     given_up: dict[str, int] = {}  # Number of notices by sink.
 
-    def set_wanted(self, wanted: dict[str, tuple[NoticeEvent, ...]]) -> None:
+    def set_wanted(self, wanted: dict[str, tuple[NotificationEvent, ...]]) -> None:
         """Use these sinks from now on. Drop the notices that none of them wants."""
         self.wanted = wanted
         for job, notices in list(self.pending.items()):
@@ -42,9 +42,9 @@ class NoticeOutbox(msgspec.Struct, array_like=True):
         for sink, events in self.wanted.items():
             for wanted in events:
                 if wanted == event:
-                    self.pending.setdefault(job, []).append(Notice(sink, job, wanted, at_ms))
+                    self.pending.setdefault(job, []).append(Notification(sink, job, wanted, at_ms))
 
-    def record(self, job: JobId, sink: str, event: NoticeEvent, problem: str) -> bool:
+    def record(self, job: JobId, sink: str, event: NotificationEvent, problem: str) -> bool:
         """Take in the answer to a try: "" or a problem. Return True if the notice is given up."""
         notices = self.pending.get(job, [])
         found = [one for one in notices if (one.sink, one.event) == (sink, event)]
@@ -64,7 +64,7 @@ class NoticeOutbox(msgspec.Struct, array_like=True):
         for notice in self.pending.pop(job, []):
             self._count_given_up(notice.sink)
 
-    def _keep(self, job: JobId, notices: list[Notice]) -> None:
+    def _keep(self, job: JobId, notices: list[Notification]) -> None:
         if notices:
             self.pending[job] = notices
         else:

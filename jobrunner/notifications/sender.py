@@ -1,6 +1,6 @@
 """Sends the notices that no sink has taken yet, on the leader.
 
-    outbox ─► due? ─► ask the master about the job ─► POST ─► 2xx: taken; all else: a problem ─► RecordNotice
+    outbox ─► due? ─► ask the master about the job ─► POST ─► 2xx: taken; all else: a problem ─► RecordNotification
 
 A sink gets the notices of one job in their order. Secrets are read from their files at each try, so that they can be
 changed. Nothing that a sink answers is kept or logged but the status.
@@ -22,7 +22,7 @@ from jobrunner.errors import JobrunnerError, NotLeader, SpecError, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import JobId
 from jobrunner.notifications import openlineage, webhook
-from jobrunner.notifications.outbox import TRIES_MAX, Notice, NoticeOutbox
+from jobrunner.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
 from jobrunner.notifications.traces import TraceBuilder
 from jobrunner.protocol.client import (
     COLUMN_ROWS_MAX,
@@ -48,7 +48,7 @@ assert len(PAUSES_S) == TRIES_MAX
 Key = tuple[JobId, str, str]  # Job, sink and event of a notice.
 
 
-class NoticeSender:
+class NotificationSender:
     """Sends notices until `run` is cancelled or `leads` is false.
 
     `ask` answers requests of clients. `record` takes a notice and its problem to the log, and raises NotLeader.
@@ -58,10 +58,10 @@ class NoticeSender:
         self,
         sinks: Mapping[str, SinkSection],
         *,
-        outbox: Callable[[], NoticeOutbox],
+        outbox: Callable[[], NotificationOutbox],
         leads: Callable[[], bool],
         ask: Callable[[msgspec.Struct], Awaitable[msgspec.Struct]],
-        record: Callable[[Notice, str], Awaitable[None]],
+        record: Callable[[Notification, str], Awaitable[None]],
         now: Callable[[], float],
     ) -> None:
         self._sinks, self._outbox, self._leads = sinks, outbox, leads
@@ -103,7 +103,7 @@ class NoticeSender:
                     self._sending[job, notice.sink] = task
                     busy[notice.sink] += 1
 
-    async def _send(self, session: aiohttp.ClientSession, notice: Notice) -> None:
+    async def _send(self, session: aiohttp.ClientSession, notice: Notification) -> None:
         try:
             problem = await self._post(session, notice)
             if not problem:
@@ -123,7 +123,7 @@ class NoticeSender:
         finally:
             del self._sending[notice.job, notice.sink]
 
-    async def _post(self, session: aiohttp.ClientSession, notice: Notice) -> str:
+    async def _post(self, session: aiohttp.ClientSession, notice: Notification) -> str:
         """Try once. Return "" if the sink has taken the notice, or else why not, without any secret."""
         sink = self._sinks[notice.sink]
         try:
@@ -147,7 +147,7 @@ class NoticeSender:
             logger.exception("notice %s of %s for %s", notice.event, notice.job, notice.sink)
             return type(error).__name__
 
-    async def _content(self, notice: Notice, sink: SinkSection, secret: str) -> tuple[bytes, dict[str, str]]:
+    async def _content(self, notice: Notification, sink: SinkSection, secret: str) -> tuple[bytes, dict[str, str]]:
         """Return body and headers of a request."""
         status = await self._ask(GetJob(notice.job, stale=True))
         assert isinstance(status, JobStatus)
@@ -167,7 +167,7 @@ class NoticeSender:
             return msgspec.json.encode(openlineage.run_event(notice, status, sink.namespace)), headers
         return await self._trace(notice, status), headers
 
-    async def _trace(self, notice: Notice, status: JobStatus) -> bytes:
+    async def _trace(self, notice: Notification, status: JobStatus) -> bytes:
         builder = TraceBuilder()
         for stage in status.stages:
             for offset in range(0, stage.tasks, COLUMN_ROWS_MAX):
@@ -184,5 +184,5 @@ class NoticeSender:
         return await asyncio.to_thread(builder.trace, status, notice.at_ms, failed)
 
 
-def _key(notice: Notice) -> Key:
+def _key(notice: Notification) -> Key:
     return notice.job, notice.sink, notice.event

@@ -9,7 +9,7 @@ import msgspec
 
 from jobrunner.clock import rfc3339
 from jobrunner.errors import SpecError
-from jobrunner.notifications.outbox import Notice
+from jobrunner.notifications.outbox import Notification
 from jobrunner.protocol.client import JobError, JobStatus
 from jobrunner.protocol.views import JobView, job_view
 
@@ -28,12 +28,12 @@ class Webhook(msgspec.Struct, frozen=True):
     data: JobView
 
 
-def webhook_id(notice: Notice) -> str:
+def webhook_id(notice: Notification) -> str:
     """Return the id of a notice. All tries have the same, so that the receiver knows repeats."""
     return f"{notice.job}-{notice.event}"
 
 
-def webhook_body(notice: Notice, status: JobStatus, page: str) -> bytes:
+def webhook_body(notice: Notification, status: JobStatus, page: str) -> bytes:
     """Return the payload as JSON. `page` is the address of the cluster's pages, or ""."""
     url = f"{page.rstrip('/')}/?job={notice.job}" if page else None
     view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
@@ -52,7 +52,7 @@ def _short(error: JobError | None) -> JobError | None:
     return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
 
 
-def sentence(notice: Notice, status: JobStatus) -> str:
+def sentence(notice: Notification, status: JobStatus) -> str:
     """Say in one sentence what has happened."""
     seconds = max(0, notice.at_ms - status.submitted_ms) / 1000
     text = f"{status.name} {'runs' if notice.event == 'running' else notice.event} after {seconds:.1f} s"

@@ -12,9 +12,9 @@ from jobrunner.protocol.values import (
     InputPath,
     JobSkew,
     Message,
-    Needs,
     Positive,
     Priority,
+    ResourceRequest,
     SplitRule,
     TaskKind,
     Value,
@@ -89,7 +89,7 @@ class SubmitJob(Message, frozen=True):
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
     slots_max: Natural = 0  # Slots that the job may have at once. 0: any number.
-    needs: Needs = Needs()  # Of each map, merge and reduce task.
+    needs: ResourceRequest = ResourceRequest()  # Of each map, merge and reduce task.
     extras_max: Natural = 10  # Second attempts of slow tasks that the job may start.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as the user gave them, without secrets. For display.
     guard: str = ""  # Where to hold a lock for the output. "": as the masters' settings say.
@@ -186,7 +186,7 @@ class JobAhead(Value, frozen=True):
     slots: int
 
 
-class GuardLockStatus(Value, frozen=True):
+class ExternalLockStatus(Value, frozen=True):
     """The lock that a job holds or wants outside the cluster, so that other tools keep away from its output."""
 
     name: str  # As the guard's own tools take it.
@@ -237,13 +237,13 @@ class JobStatus(Message, frozen=True, omit_defaults=True):
     slots_max: int = 0
     waiting_since_ms: int | None = None  # None while the job makes progress.
     waiting_behind: str = ""  # Who has what the job waits for.
-    needs: Needs = Needs()
+    needs: ResourceRequest = ResourceRequest()
     sources: tuple[str, ...] = ()  # As in SubmitJob.
     written: OutputTotals = OutputTotals()
     ahead: tuple[JobAhead, ...] = ()  # Up to 3 jobs, those with the most slots first. Only while the job has no slot.
     untold: tuple[str, ...] = ()  # Sinks that have not taken all notices about the job yet.
     left_ms: tuple[int, int] | None = None  # The job will probably run for a time in this range. None: unknown.
-    lock: GuardLockStatus | None = None  # None: the job has no guard, or has released its lock.
+    lock: ExternalLockStatus | None = None  # None: the job has no guard, or has released its lock.
     excluded: tuple[ExcludedWorker, ...] = ()
 
     @property
@@ -430,7 +430,7 @@ class Transferred(Message, frozen=True):
 NO_TASK = -1
 
 
-class StoryEvent(Value, frozen=True, array_like=True):
+class HistoryEvent(Value, frozen=True, array_like=True):
     """An event of a job. Without a stage it concerns the job as a whole."""
 
     number: int  # Grows within the job.
@@ -447,7 +447,7 @@ class StoryEvent(Value, frozen=True, array_like=True):
         return not self.stage or (self.stage, self.partition) == (task.stage, task.partition)
 
 
-class GetStory(Message, frozen=True):
+class GetHistory(Message, frozen=True, tag="GetStory"):
     job: JobId
     task: TaskId | None = None
     after: int = 0  # Only events with higher numbers.
@@ -455,8 +455,8 @@ class GetStory(Message, frozen=True):
     limit: Natural = 0
 
 
-class Story(Message, frozen=True):
-    events: list[StoryEvent]  # In order.
+class JobHistory(Message, frozen=True, tag="Story"):
+    events: list[HistoryEvent]  # In order.
     dropped: int  # Number of events that are no longer kept.
     now: str  # What the job or the task does now, or waits for.
     more: bool = False
@@ -472,14 +472,14 @@ class ClusterEvent(Value, frozen=True, array_like=True):
     cause: str = ""
 
 
-class GetChronicle(Message, frozen=True):
+class GetClusterEvents(Message, frozen=True, tag="GetChronicle"):
     """Ask what happened to workers and masters."""
 
     after: int = 0  # Only events with higher numbers.
     stale: bool = False
 
 
-class Chronicle(Message, frozen=True):
+class ClusterEventLog(Message, frozen=True, tag="Chronicle"):
     events: list[ClusterEvent]  # In order.
     dropped: int = 0  # Number of events that are no longer kept.
     more: bool = False
@@ -489,8 +489,9 @@ ClientMessage = (
     HaveBlobs | BlobsHeld | PutBlob | SubmitJob | Submitted | KillJob | PrioritizeJob | JobStatus | GetJob | WaitJob
     | SubmitWithBlobs
     | ListJobs | JobList | FindJobs | JobsFound | GetAttempts | AttemptList | GetCluster | ClusterInfo | GetMember
-    | MemberInfo | TransferLeadership | Transferred | GetStory | Story | GetColumns | TaskColumns | GetChronicle
-    | Chronicle
+    | MemberInfo | TransferLeadership | Transferred | GetHistory | JobHistory | GetColumns | TaskColumns
+    | GetClusterEvents
+    | ClusterEventLog
 )  # fmt: skip
 
 

@@ -6,7 +6,7 @@ All of them can be repeated. A change that was made before is not made again.
 import msgspec
 
 from jobrunner.clock import rfc3339
-from jobrunner.protocol.client import Chronicle, ClusterInfo
+from jobrunner.protocol.client import ClusterEventLog, ClusterInfo
 from jobrunner.protocol.locks import LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import Message, Value
 from jobrunner.protocol.views import Time, View
@@ -176,7 +176,7 @@ class ClusterEventView(View, frozen=True):
     cause: str | None
 
 
-class ChronicleView(View, frozen=True):
+class ClusterEventsView(View, frozen=True):
     """What happened to workers and masters, in order. `dropped` counts older events, which are no longer kept.
 
     `next` is the value of `after` for the next page, or null at the end.
@@ -187,9 +187,9 @@ class ChronicleView(View, frozen=True):
     next: int | None
 
 
-def chronicle_view(found: Chronicle) -> ChronicleView:
+def cluster_events_view(found: ClusterEventLog) -> ClusterEventsView:
     events = [ClusterEventView(rfc3339(one.at_ms), one.who, one.what, one.cause or None) for one in found.events]
-    return ChronicleView(events, found.dropped, found.events[-1].number if found.more else None)
+    return ClusterEventsView(events, found.dropped, found.events[-1].number if found.more else None)
 
 
 class DrainingView(View, frozen=True):

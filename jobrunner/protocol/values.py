@@ -51,7 +51,7 @@ def parse_priority(text: str) -> Priority:
 DEFAULT_QUEUE = "default"
 
 
-class Needs(Value, frozen=True, omit_defaults=True):
+class ResourceRequest(Value, frozen=True, omit_defaults=True):
     """What a task needs. 0: no more than a slot has."""
 
     milli_cpus: int = 0

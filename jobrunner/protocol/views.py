@@ -1,6 +1,6 @@
 """The JSON in which people and programs see jobs. `--json`, REST and the pages share it.
 
-    answer of a master ──► job_view, story_view ... ──► a struct here ──► JSON
+    answer of a master ──► job_view, history_view ... ──► a struct here ──► JSON
 
 The names and meanings of fields are a contract: add to them, never change them. OpenAPI is made from these structs. So
 their docstrings are for people who have never seen the code.
@@ -19,19 +19,19 @@ from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
     ExcludedWorker,
-    GuardLockStatus,
+    ExternalLockStatus,
     JobAhead,
     JobError,
+    JobHistory,
     JobState,
     JobStatus,
     OutputTotals,
     StageStatus,
-    Story,
     TaskColumns,
     phases_of,
     without_phases,
 )
-from jobrunner.protocol.values import JobSkew, Message, Needs, Priority, ShownPartition, TaskKind, Value
+from jobrunner.protocol.values import JobSkew, Message, Priority, ResourceRequest, ShownPartition, TaskKind, Value
 from jobrunner.protocol.worker import Winner
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
@@ -90,7 +90,7 @@ class SkewView(View, frozen=True):
     keys: list[KeyView]
 
 
-class NeedsView(View, frozen=True):
+class ResourceRequestView(View, frozen=True):
     """What each task needs. Null: no more than a slot has."""
 
     cpus: float | None
@@ -98,7 +98,7 @@ class NeedsView(View, frozen=True):
     gpus: int
 
 
-class GuardLockView(View, frozen=True):
+class ExternalLockView(View, frozen=True):
     """The lock that a job holds, or waits for, in ZooKeeper, etcd or Consul. Other tools that respect it keep away.
 
     `state` is "waiting", "held" or "in doubt". `since` is when the job got the lock, or began to lack it.
@@ -139,12 +139,12 @@ class JobView(View, frozen=True):
     queue: str
     priority: Priority
     slots_max: int | None
-    needs: NeedsView
+    needs: ResourceRequestView
     sources: tuple[str, ...]
     written: OutputTotals
     ahead: tuple[JobAhead, ...]
     left_s: tuple[float, float] | None
-    lock: GuardLockView | None
+    lock: ExternalLockView | None
     excluded: tuple[ExcludedWorker, ...]
     version: int
 
@@ -187,7 +187,7 @@ def job_view(status: JobStatus) -> JobView:
         queue=status.queue,
         priority=status.priority,
         slots_max=status.slots_max or None,
-        needs=_needs_view(status.needs),
+        needs=_resource_request_view(status.needs),
         sources=status.sources,
         written=status.written,
         ahead=status.ahead,
@@ -198,8 +198,8 @@ def job_view(status: JobStatus) -> JobView:
     )
 
 
-def _lock_view(lock: GuardLockStatus | None) -> GuardLockView | None:
-    return None if lock is None else GuardLockView(lock.name, lock.guard, lock.state, rfc3339(lock.since_ms))
+def _lock_view(lock: ExternalLockStatus | None) -> ExternalLockView | None:
+    return None if lock is None else ExternalLockView(lock.name, lock.guard, lock.state, rfc3339(lock.since_ms))
 
 
 def _time(unix_ms: int | None) -> str | None:
@@ -225,8 +225,8 @@ def _skew_view(skew: JobSkew) -> SkewView:
     return SkewView(skew.usual_bytes, skew.partitions, [KeyView(key.key, key.rows) for key in skew.keys])
 
 
-def _needs_view(needs: Needs) -> NeedsView:
-    return NeedsView(needs.milli_cpus / 1000 or None, needs.memory_bytes or None, needs.gpus)
+def _resource_request_view(needs: ResourceRequest) -> ResourceRequestView:
+    return ResourceRequestView(needs.milli_cpus / 1000 or None, needs.memory_bytes or None, needs.gpus)
 
 
 # --- what a job did --------------------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class EventView(View, frozen=True):
     cause: str | None
 
 
-class StoryView(View, frozen=True):
+class HistoryView(View, frozen=True):
     """What happened to a job or a task, in order. `now` says what it does now, or waits for.
 
     `dropped` is the number of events in between that are no longer kept. `next` is the value of `after` for the next
@@ -307,7 +307,7 @@ class StoryView(View, frozen=True):
     next: int | None
 
 
-def story_view(of: str, story: Story) -> StoryView:
+def history_view(of: str, story: JobHistory) -> HistoryView:
     events = [
         EventView(
             at=rfc3339(event.at_ms),
@@ -319,7 +319,7 @@ def story_view(of: str, story: Story) -> StoryView:
         )
         for event in story.events
     ]
-    return StoryView(of, story.now, events, story.dropped, story.events[-1].number if story.more else None)
+    return HistoryView(of, story.now, events, story.dropped, story.events[-1].number if story.more else None)
 
 
 class PartView(View, frozen=True):

@@ -259,8 +259,8 @@ class Winners(Message, frozen=True):
 
 # --- master to agent (pushed) ----------------------------------------------------------------------------------------
 
-FOLLOWERS_MAX = 16  # Attempts that may follow the same one. Their tokens come right after its own.
-OLD_FOLLOWERS_MAX = 3  # Masters of log level 1, and workers of their version, find no more.
+CHAINED_MAX = 16  # Attempts that may follow the same one. Their tokens come right after its own.
+OLD_CHAINED_MAX = 3  # Masters of log level 1, and workers of their version, find no more.
 
 
 class Start(Value, tag=True, frozen=True, omit_defaults=True):

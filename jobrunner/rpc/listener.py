@@ -128,7 +128,7 @@ class Listener:
         self._resume = self._loop.call_later(_PAUSE_S, self._loop.add_reader, self._socket, self._accept)
 
     def _let_in(self, sock: sockets.socket, host: str) -> None:
-        self._make_room(host)
+        self._make_space(host)
         sock.setblocking(False)
         with contextlib.suppress(OSError):  # The connection is closed already.
             sock.setsockopt(sockets.IPPROTO_TCP, sockets.TCP_NODELAY, 1)
@@ -148,7 +148,7 @@ class Listener:
             self._drop(protocol)
             sock.close()
 
-    def _make_room(self, host: str) -> None:
+    def _make_space(self, host: str) -> None:
         """Close pending connections until there is room for one more from `host`."""
         limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_SHARE))
         if len(self._pending) < limit // 2:

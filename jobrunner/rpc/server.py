@@ -265,7 +265,7 @@ def _peer_address(request: web.Request) -> str:
 # Imports what answers people at their first request. A process that nobody looks at does not pay for it.
 
 
-class PeopleHandler(Protocol):
+class WebHandler(Protocol):
     """Answers requests of people and of their programs."""
 
     async def answer(self, request: web.Request) -> web.StreamResponse: ...
@@ -273,14 +273,14 @@ class PeopleHandler(Protocol):
 
 
 class LazyHandler:
-    """Calls `make_handler(host)` of `module` for a PeopleHandler. `host` is the process that people ask."""
+    """Calls `make_handler(host)` of `module` for a WebHandler. `host` is the process that people ask."""
 
     def __init__(self, module: str, host: object) -> None:
         self._module = module
         self._host = host
-        self._made: asyncio.Task[PeopleHandler] | None = None
+        self._made: asyncio.Task[WebHandler] | None = None
 
-    def begin(self) -> "asyncio.Task[PeopleHandler]":
+    def begin(self) -> "asyncio.Task[WebHandler]":
         """Make the handler, if that has not begun."""
         if self._made is None:
             self._made = asyncio.create_task(self._make())
@@ -290,10 +290,10 @@ class LazyHandler:
         handler = await asyncio.shield(self.begin())  # A caller that gives up must not cancel it for the others.
         return await handler.answer(request)
 
-    async def _make(self) -> PeopleHandler:
+    async def _make(self) -> WebHandler:
         # The import takes longer than masters may be silent, so it runs in a thread.
         module = await asyncio.to_thread(importlib.import_module, self._module)
-        handler: PeopleHandler = module.make_handler(self._host)
+        handler: WebHandler = module.make_handler(self._host)
         return handler
 
     async def close(self) -> None:

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.setting_keys import check_name, merge_tables, shown_value
-from jobrunner.spec.settings import NoticeEvent, QueueSection, SinkSection
+from jobrunner.spec.settings import NotificationEvent, QueueSection, SinkSection
 
 CONF_EXAMPLE = """\
 # Queues, each with a share of the slots: see docs/sharing.md. The queue `default` is always there. An example:
@@ -79,12 +79,12 @@ SINKS_EXAMPLE = """\
 #   page = "https://jobs.example.com"     # where people see the cluster's pages: webhooks link to the job
 #   namespace = "jobrunner"               # of jobs, for openlineage
 """
-_ENDS: tuple[NoticeEvent, ...] = ("committed", "failed", "killed")
+_ENDS: tuple[NotificationEvent, ...] = ("committed", "failed", "killed")
 _SINK_KEYS = {
     "kind": "one of webhook, openlineage, otlp",
     "url": "an address that begins with http:// or https://",
     "secret_file": "the path of a file on every master",
-    "on": f"a list of {', '.join(get_args(NoticeEvent))}",
+    "on": f"a list of {', '.join(get_args(NotificationEvent))}",
     "namespace": "text",
     "page": "the address of the pages",
 }
@@ -127,7 +127,7 @@ def check_sinks(sinks: Mapping[str, SinkSection], source: str = "") -> None:
             raise SpecError(f"{prefix}notify.{name}.url: {found}, allowed: {_SINK_KEYS['url']}")
 
 
-def events_of(sink: SinkSection) -> tuple[NoticeEvent, ...]:
+def events_of(sink: SinkSection) -> tuple[NotificationEvent, ...]:
     """Return the events that a sink is told. Lineage needs to know when a job begins to run."""
     return sink.on or (("running", *_ENDS) if sink.kind == "openlineage" else _ENDS)
 

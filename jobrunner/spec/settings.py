@@ -334,7 +334,7 @@ class QueueSection(Section, frozen=True):
     share_max: float = 1.0
 
 
-NoticeEvent = Literal["running", "committed", "failed", "killed"]  # Changes of a job that notices tell.
+NotificationEvent = Literal["running", "committed", "failed", "killed"]  # Changes of a job that notices tell.
 
 
 class SinkSection(Section, frozen=True):
@@ -343,7 +343,7 @@ class SinkSection(Section, frozen=True):
     kind: Literal["webhook", "openlineage", "otlp"] = "webhook"
     url: str = ""
     secret_file: str = ""
-    on: tuple[NoticeEvent, ...] = ()  # Empty: as the kind needs.
+    on: tuple[NotificationEvent, ...] = ()  # Empty: as the kind needs.
     namespace: str = "jobrunner"
     page: str = ""
 

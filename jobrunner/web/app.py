@@ -19,7 +19,7 @@ from jobrunner.protocol.views import JobView, View
 from jobrunner.web.authorization import Caller
 from jobrunner.web.frontend import problem
 from jobrunner.web.rest import TABLE
-from jobrunner.web.routes import API, Route, StreamAnswer, TextAnswer, from_body, from_query
+from jobrunner.web.routes import API, Route, StreamResult, TextResponse, from_body, from_query
 from jobrunner.web.source import Source
 
 # --- answer cache ----------------------------------------------------------------------------------------------------
@@ -33,7 +33,7 @@ _SHARED_S = 1.0  # What changes without an entry of the log, such as the time le
 _SHARED_MAX = 64
 
 
-class EncodedAnswer(msgspec.Struct, frozen=True):
+class EncodedResponse(msgspec.Struct, frozen=True):
     body: bytes
     headers: dict[str, str]
 
@@ -41,18 +41,18 @@ class EncodedAnswer(msgspec.Struct, frozen=True):
 class _Made(msgspec.Struct, frozen=True):
     index: int
     at: float
-    answer: asyncio.Task[EncodedAnswer]
+    answer: asyncio.Task[EncodedResponse]
 
 
-class AnswerCache:
+class ResponseCache:
     def __init__(self, index: Callable[[], int]) -> None:
         """`index` returns the index of the last entry that a new answer would show."""
         self._index = index
         self._made: dict[str, _Made] = {}
 
     async def get(
-        self, key: str, heard: int, make: Callable[[], Coroutine[None, None, EncodedAnswer]]
-    ) -> EncodedAnswer:
+        self, key: str, heard: int, make: Callable[[], Coroutine[None, None, EncodedResponse]]
+    ) -> EncodedResponse:
         """Return what `make` has returned for this key, if that shows the entry `heard`. Otherwise, call it."""
         now, made = asyncio.get_running_loop().time(), self._made.get(key)
         if made is None or made.index < heard or now - made.at > _SHARED_S or _has_failed(made.answer):
@@ -63,7 +63,7 @@ class AnswerCache:
         return await asyncio.shield(made.answer)  # A caller that gives up must not cancel it for the others.
 
 
-def _has_failed(answer: asyncio.Task[EncodedAnswer]) -> bool:
+def _has_failed(answer: asyncio.Task[EncodedResponse]) -> bool:
     return answer.done() and (answer.cancelled() or answer.exception() is not None)
 
 
@@ -90,7 +90,7 @@ class App:
         self._source = source
         self.times: dict[tuple[str, str], DurationCounts] = {}  # Of requests by route and status, without streams.
         self._busy = asyncio.Semaphore(BUSY_MAX)
-        self._shared = AnswerCache(source.index)
+        self._shared = ResponseCache(source.index)
 
     async def answer(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Answer a request. Errors become answers, too."""
@@ -125,26 +125,26 @@ class App:
             query = {name: request.query.getall(name) for name in request.query}
             asked = from_query(route.parameters, values, query)
 
-        async def handle() -> View | TextAnswer | StreamAnswer:
+        async def handle() -> View | TextResponse | StreamResult:
             async with nullcontext() if route.waits else self._turn():
                 return await route.handler(self._source, asked, caller)
 
         if isinstance(route.answer, str):
             answer = await handle()
-            if isinstance(answer, StreamAnswer):
+            if isinstance(answer, StreamResult):
                 return await answer.serve(request)
-            assert isinstance(answer, TextAnswer)
+            assert isinstance(answer, TextResponse)
             return _text_response(route.answer, answer)
 
         return await self._share(request, route, handle)
 
     async def _share(
-        self, request: web.Request, route: Route, handle: Callable[[], Awaitable[View | TextAnswer | StreamAnswer]]
+        self, request: web.Request, route: Route, handle: Callable[[], Awaitable[View | TextResponse | StreamResult]]
     ) -> web.Response:
         """Return the answer of `handle` as JSON, or one that somebody else has got and that shows as much."""
         packs, heard = "gzip" in request.headers.get("Accept-Encoding", ""), request.headers.get(INDEX, "")
 
-        async def make() -> EncodedAnswer:
+        async def make() -> EncodedResponse:
             headers = {INDEX: str(index)} if (index := self._source.index()) else {}
             answer = await handle()
             if route.created:
@@ -154,7 +154,7 @@ class App:
             if packs and len(body) >= _PACKED_BYTES_MIN:
                 headers["Content-Encoding"] = "gzip"
                 body = await asyncio.to_thread(gzip.compress, body, _PACK_LEVEL)
-            return EncodedAnswer(body, headers)
+            return EncodedResponse(body, headers)
 
         if route.method == "GET" and heard.isdecimal():  # What callers get does not depend on who they are.
             made = await self._shared.get(f"{packs} {request.path_qs}", int(heard[:19]), make)
@@ -178,7 +178,7 @@ class App:
             self._busy.release()
 
 
-def _text_response(kind: str, answer: TextAnswer) -> web.Response:
+def _text_response(kind: str, answer: TextResponse) -> web.Response:
     headers = {"Cache-Control": "no-store", **answer.headers}
     charset = "utf-8" if kind.startswith("text/") else None
     response = web.Response(

@@ -116,10 +116,10 @@ class Caller(msgspec.Struct, frozen=True):
     user: str = ""
 
 
-NOBODY = Caller(WebRole.NONE)
+ANONYMOUS = Caller(WebRole.NONE)
 
 
-class Guard:
+class Authorizer:
     """Checks requests.
 
     `host_names`: by which browsers may reach this process, with or without a port. `generation` returns the generation
@@ -161,7 +161,7 @@ class Guard:
             raise Denied(f"{method} needs the header Content-Type: {JSON}")
 
     async def caller(self, headers: Mapping[str, str], cookies: Mapping[str, str]) -> Caller:
-        """Return who asks, or NOBODY without a token and a cookie.
+        """Return who asks, or ANONYMOUS without a token and a cookie.
 
         Raises Denied for a token that is not valid. An old cookie is nobody's fault: it counts as none.
         """
@@ -173,7 +173,7 @@ class Guard:
                     return await self._caller_of(self.signer.read(GrantKind.COOKIE, cookies[name], self.wall()))
                 except Denied:
                     continue
-        return NOBODY
+        return ANONYMOUS
 
     async def caller_of_token(self, token: str) -> Caller:
         """Return whom the cluster's token or an access token is for. Raises Denied."""

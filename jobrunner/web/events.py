@@ -19,8 +19,8 @@ from aiohttp_sse import sse_response
 
 from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.ids import JobId
-from jobrunner.protocol.client import GetStory, Story
-from jobrunner.protocol.views import Changes, GetChanges, story_view
+from jobrunner.protocol.client import GetHistory, JobHistory
+from jobrunner.protocol.views import Changes, GetChanges, history_view
 from jobrunner.web.source import Source
 
 logger = logging.getLogger(__name__)
@@ -101,10 +101,10 @@ async def news_after(source: Source, job: JobId | None, last: News) -> News:
     assert isinstance(changes, Changes)
     events, seen = [Event(kind, _json(data)) for kind, data in events_of(changes, job)], last.seen
     while job is not None and events:
-        story = await source.ask(GetStory(job, after=seen, stale=True))
-        assert isinstance(story, Story)
+        story = await source.ask(GetHistory(job, after=seen, stale=True))
+        assert isinstance(story, JobHistory)
         if story.events:
-            events.append(Event("story", _json({"events": story_view(job, story).events})))
+            events.append(Event("story", _json({"events": history_view(job, story).events})))
             seen = story.events[-1].number
         if not story.more:
             break

@@ -23,7 +23,7 @@ from jobrunner.rpc.address import join_address
 from jobrunner.rpc.listener import Listener
 from jobrunner.rpc.server import bind, http_logger
 from jobrunner.spec.settings import WebSection
-from jobrunner.web.authorization import READS, Caller, Guard, WebRole
+from jobrunner.web.authorization import READS, Authorizer, Caller, WebRole
 from jobrunner.web.login import LOGIN, TICKETS, Login
 from jobrunner.web.static_files import StaticFile, read_static_files
 
@@ -47,10 +47,10 @@ class HealthCheck(msgspec.Struct, frozen=True):
     vital: bool = False
 
 
-class Door:
+class FrontEnd:
     def __init__(
         self,
-        guard: Guard,
+        guard: Authorizer,
         answer: Callable[[web.Request, Caller], Awaitable[web.StreamResponse]],
         *,
         health: Callable[[], Sequence[HealthCheck]],
@@ -90,7 +90,7 @@ class Door:
                 return web.Response(body=self._files[path].data, headers=self._files[path].headers)
         guard.check_origin(request.method, request.headers)
         if path == LOGIN:
-            return await self.login.answer_login(request)
+            return await self.login.handle_login(request)
         try:
             caller = await guard.caller(request.headers, request.cookies)
         except Denied as error:
@@ -100,7 +100,7 @@ class Door:
         for let_in in self.let_in:
             let_in(request)
         if path == TICKETS and request.method == "POST":
-            return await self.login.answer_tickets(request, caller)
+            return await self.login.handle_tickets(request, caller)
         return await self._answer(request, caller)
 
     def _probe(self, request: web.Request) -> web.Response:
@@ -138,8 +138,8 @@ _RETRY_S = 10.0
 
 
 class PageServer:
-    def __init__(self, door: Door) -> None:
-        self._door = door
+    def __init__(self, door: FrontEnd) -> None:
+        self._frontend = door
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
 
@@ -147,14 +147,14 @@ class PageServer:
         """Listen, and return "host:port". Port 0 lets the system choose. For `shared` see `bind`. Raises SpecError."""
         sock = bind(host, port, shared=shared)
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", self._door.answer)
+        app.router.add_route("*", "/{path:.*}", self._frontend.answer)
         self._runner = web.AppRunner(
             app, access_log=None, handle_signals=False, shutdown_timeout=_CLOSE_S, logger=http_logger
         )
         await self._runner.setup()
         assert self._runner.server is not None
         listener = Listener(sock, self._runner.server, authenticate_s=_NOBODY_S, context=context)
-        self._door.let_in.append(lambda request: listener.authenticated(request.protocol))
+        self._frontend.let_in.append(lambda request: listener.authenticated(request.protocol))
         self._listener = listener
         listener.start()
         return join_address(*sock.getsockname()[:2])
@@ -173,7 +173,7 @@ class TeamPages:
     disk is used within a minute.
     """
 
-    def __init__(self, door: Door, section: WebSection) -> None:
+    def __init__(self, door: FrontEnd, section: WebSection) -> None:
         self._server = PageServer(door)
         self._section = section
         self._task = asyncio.create_task(self._serve())

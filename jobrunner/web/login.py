@@ -19,12 +19,12 @@ from aiohttp import web
 
 from jobrunner.errors import Denied, SpecError
 from jobrunner.web.authorization import (
+    ANONYMOUS,
     COOKIE_S,
-    NOBODY,
+    Authorizer,
     Caller,
     Grant,
     GrantKind,
-    Guard,
     WebRole,
     check_user,
     is_secure,
@@ -59,7 +59,7 @@ class TicketView(msgspec.Struct, frozen=True):
 
 
 class Login:
-    def __init__(self, guard: Guard) -> None:
+    def __init__(self, guard: Authorizer) -> None:
         self._guard = guard
         self._tickets: dict[str, tuple[float, Caller]] = {}  # With the time of their end, the oldest first.
 
@@ -73,7 +73,7 @@ class Login:
         self._tickets[ticket] = now + life_s, caller
         return ticket
 
-    async def answer_tickets(self, request: web.Request, caller: Caller) -> web.Response:
+    async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
         """Answer POST tickets. Raises Denied, SpecError."""
         if caller != Caller(WebRole.OPERATE):  # Others could become somebody else, or outlive their token.
             raise Denied("tickets need the cluster's own token")
@@ -84,7 +84,7 @@ class Login:
         wanted = Caller(WebRole[asked.role.upper()], check_user(asked.user))
         return _json(TicketView(self.make_ticket(wanted, asked.seconds)))
 
-    async def answer_login(self, request: web.Request) -> web.Response:
+    async def handle_login(self, request: web.Request) -> web.Response:
         """Answer a request for LOGIN, of which the guard knows only that no other site has caused it.
 
         Raises Denied, SpecError.
@@ -93,7 +93,7 @@ class Login:
         if request.method in ("GET", "HEAD"):
             return _show(await guard.caller(request.headers, request.cookies))
         if request.method == "DELETE":
-            return self._set_cookie(request, _show(NOBODY), "", 0)
+            return self._set_cookie(request, _show(ANONYMOUS), "", 0)
         if request.method != "POST":
             raise SpecError(f"method: found {request.method}, allowed: GET, POST, DELETE")
         proof = await _read(request, LoginProof)
@@ -105,7 +105,7 @@ class Login:
         """Return whom the proof is for, and when the cookie ends: not after the token. Raises Denied."""
         guard, now = self._guard, self._guard.wall()
         if proof.ticket:
-            expires_s, caller = self._tickets.pop(proof.ticket, (0.0, NOBODY))
+            expires_s, caller = self._tickets.pop(proof.ticket, (0.0, ANONYMOUS))
             if expires_s <= now:
                 raise Denied("this address was used before, or is too old: run `jobrunner ui` again")
             return caller, now + COOKIE_S

@@ -80,7 +80,7 @@ def _process() -> ProcessCollector:
     return ProcessCollector(registry=None)
 
 
-async def metrics_answer(request: web.Request, metrics: Iterable[Metric]) -> web.Response:
+async def metrics_response(request: web.Request, metrics: Iterable[Metric]) -> web.Response:
     """Return the metrics as text. A thread goes through `metrics`, so they must not refer to what changes."""
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
     body = await asyncio.to_thread(encode, _Collected(metrics))

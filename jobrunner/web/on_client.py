@@ -8,9 +8,9 @@ from jobrunner.protocol.client import AttemptInfo, ClusterInfo, GetCluster
 from jobrunner.protocol.values import Message
 from jobrunner.spec.settings import Settings
 from jobrunner.web.app import App
-from jobrunner.web.authorization import Caller, Guard
-from jobrunner.web.frontend import Door, HealthCheck, PageServer
-from jobrunner.web.source import LogPiece, read_log
+from jobrunner.web.authorization import Authorizer, Caller
+from jobrunner.web.frontend import FrontEnd, HealthCheck, PageServer
+from jobrunner.web.source import LogChunk, read_log
 
 _ANSWER_S = 10.0
 
@@ -29,7 +29,7 @@ class ClientSource:
         assert isinstance(answer, Message)
         return answer
 
-    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogPiece:
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         return await read_log(self.http, info, stream, offset, await self._readers_of_store())
 
     async def _readers_of_store(self) -> list[str]:
@@ -53,10 +53,12 @@ async def serve_pages(source: ClientSource, caller: Caller, *, port: int, ticket
     async def generation(user: str) -> int:
         return 0
 
-    guard = Guard(
+    guard = Authorizer(
         cluster_id=secrets.token_hex(4), cluster_token=secrets.token_hex(32), host_names=(), generation=generation
     )
-    door = Door(guard, App(source).answer, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))])
+    door = FrontEnd(
+        guard, App(source).answer, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
+    )
     server = PageServer(door)
     address = await server.start("127.0.0.1", port)
     return server, address, door.login.make_ticket(caller, ticket_s)

@@ -9,11 +9,11 @@ from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.values import Message
 from jobrunner.rpc.client import MasterClient
 from jobrunner.web.app import App
-from jobrunner.web.authorization import READS, Caller, Guard, generation_key
-from jobrunner.web.frontend import Door, HealthCheck, TeamPages
+from jobrunner.web.authorization import READS, Authorizer, Caller, generation_key
+from jobrunner.web.frontend import FrontEnd, HealthCheck, TeamPages
 from jobrunner.web.master_metrics import master_metrics
-from jobrunner.web.metrics import METRICS, metrics_answer
-from jobrunner.web.source import LogPiece, read_log
+from jobrunner.web.metrics import METRICS, metrics_response
+from jobrunner.web.source import LogChunk, read_log
 
 _LEADER_S = 5.0  # Then the answer is that no master leads.
 _BEHIND_MAX = 10_000  # Entries that a ready master may still have to apply.
@@ -65,7 +65,7 @@ class MasterSource:
             )
         return self._leader
 
-    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogPiece:
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         live = self._parts.master.state.sessions.live.values() if self.settings.worker.logs_url else ()
         return await read_log(self.http, info, stream, offset, [one.address for one in live])
 
@@ -77,14 +77,14 @@ class MasterSource:
             await self._leader.close()
 
 
-class PeopleOfMaster:
-    """A PeopleHandler: see rpc/server.py."""
+class MasterWebHandler:
+    """A WebHandler: see rpc/server.py."""
 
     def __init__(self, parts: MasterParts) -> None:
         self._parts = parts
         self._source = MasterSource(parts)
         settings, roster = parts.config.settings, parts.roster
-        guard = Guard(
+        guard = Authorizer(
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,
             host_names=[
@@ -95,16 +95,16 @@ class PeopleOfMaster:
             generation=self._generation,
         )
         self._app = App(self._source)
-        self._door = Door(guard, self._answer, health=self._health)
-        self._door.let_in.append(parts.server.let_in)
-        self._team = TeamPages(self._door, settings.web) if settings.web.listen else None
+        self._frontend = FrontEnd(guard, self._answer, health=self._health)
+        self._frontend.let_in.append(parts.server.let_in)
+        self._team = TeamPages(self._frontend, settings.web) if settings.web.listen else None
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        return await self._door.answer(request)
+        return await self._frontend.answer(request)
 
     async def _answer(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
-            return await metrics_answer(request, await master_metrics(self._parts, self._app.times))
+            return await metrics_response(request, await master_metrics(self._parts, self._app.times))
         return await self._app.answer(request, caller)
 
     async def _generation(self, user: str) -> int:
@@ -128,5 +128,5 @@ class PeopleOfMaster:
         await self._source.close()
 
 
-def make_handler(parts: MasterParts) -> PeopleOfMaster:
-    return PeopleOfMaster(parts)
+def make_handler(parts: MasterParts) -> MasterWebHandler:
+    return MasterWebHandler(parts)

@@ -10,10 +10,10 @@ from prometheus_client.core import Metric
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.protocol.locks import Keys, ReadKeys
 from jobrunner.protocol.worker import LossKind
-from jobrunner.web.authorization import READS, Caller, Guard, WebRole, generation_key
-from jobrunner.web.frontend import Door, HealthCheck, refuse
-from jobrunner.web.metrics import METRICS, build_info, counter, gauge, metrics_answer
-from jobrunner.web.submission import PATH, answer_submit
+from jobrunner.web.authorization import READS, Authorizer, Caller, WebRole, generation_key
+from jobrunner.web.frontend import FrontEnd, HealthCheck, refuse
+from jobrunner.web.metrics import METRICS, build_info, counter, gauge, metrics_response
+from jobrunner.web.submission import PATH, handle_submit
 from jobrunner.worker.daemon.http_server import WorkerParts
 from jobrunner.worker.daemon.master_session import measure_load
 
@@ -56,38 +56,38 @@ _ANSWER_S = 2.0
 _KNOWN_MAX = 1_000
 
 
-class PeopleOfWorker:
-    """A PeopleHandler: see rpc/server.py."""
+class WorkerWebHandler:
+    """A WebHandler: see rpc/server.py."""
 
     def __init__(self, parts: WorkerParts) -> None:
         self._parts = parts
         self._generations: dict[str, tuple[float, int]] = {}  # By user, with the time of the answer.
         self._submitting = asyncio.Lock()
         config = parts.config
-        guard = Guard(
+        guard = Authorizer(
             cluster_id=config.cluster_id,
             cluster_token=config.cluster_token,
             host_names=[config.host, config.advertised_host, *config.settings.web.hosts.split(",")],
             generation=self._generation,
         )
-        self._door = Door(guard, self._answer, health=self._health, has_page=False)
-        self._door.let_in.append(parts.server.let_in)
+        self._frontend = FrontEnd(guard, self._answer, health=self._health, has_page=False)
+        self._frontend.let_in.append(parts.server.let_in)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        return await self._door.answer(request)
+        return await self._frontend.answer(request)
 
     async def close(self) -> None:
         pass
 
     async def _answer(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
-            return await metrics_answer(request, await worker_metrics(self._parts))
+            return await metrics_response(request, await worker_metrics(self._parts))
         if (request.method, request.path) == ("POST", PATH) and caller.role is WebRole.OPERATE and not caller.user:
             if self._submitting.locked():
                 return web.Response(status=503, text="this worker is submitting another job")
             async with self._submitting:
                 masters = self._parts.masters.addresses
-                status, text = await answer_submit(self._parts.config, masters, await request.read())
+                status, text = await handle_submit(self._parts.config, masters, await request.read())
                 return web.Response(status=status, text=text)
         return refuse(404, SpecError(f"a worker has no {request.path}: ask a master"))
 
@@ -118,5 +118,5 @@ class PeopleOfWorker:
         return known
 
 
-def make_handler(parts: WorkerParts) -> PeopleOfWorker:
-    return PeopleOfWorker(parts)
+def make_handler(parts: WorkerParts) -> WorkerWebHandler:
+    return WorkerWebHandler(parts)

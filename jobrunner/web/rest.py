@@ -11,34 +11,34 @@ from jobrunner.ids import AttemptId, JobId, StageName, TaskId, Token, parse_job_
 from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
-    Chronicle,
+    ClusterEventLog,
     ClusterInfo,
     GetAttempts,
-    GetChronicle,
     GetCluster,
+    GetClusterEvents,
     GetColumns,
+    GetHistory,
     GetJob,
-    GetStory,
+    JobHistory,
     JobList,
     JobState,
     JobStatus,
     KillJob,
     ListJobs,
     PrioritizeJob,
-    Story,
     TaskColumns,
     TransferLeadership,
     Transferred,
 )
 from jobrunner.protocol.cluster import (
-    ChronicleView,
+    ClusterEventsView,
     ClusterView,
     Draining,
     DrainingView,
     DrainWorker,
     LeaderView,
     LocksView,
-    chronicle_view,
+    cluster_events_view,
     cluster_view,
     locks_view,
 )
@@ -49,22 +49,22 @@ from jobrunner.protocol.views import (
     AttemptsView,
     AttemptView,
     ColumnsView,
+    HistoryView,
     JobsView,
     JobView,
     PartsView,
-    StoryView,
     attempt_view,
     columns_view,
+    history_view,
     job_view,
     part_views,
-    story_view,
 )
 from jobrunner.protocol.worker import GetWinners, Winners
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.web.authorization import Caller, WebRole
 from jobrunner.web.events import STREAMS
 from jobrunner.web.openapi import document
-from jobrunner.web.routes import NoParameters, Parameters, Route, StreamAnswer, Table, TextAnswer
+from jobrunner.web.routes import NoParameters, Parameters, Route, StreamResult, Table, TextResponse
 from jobrunner.web.source import Source
 from jobrunner.web.submission import JobText, SubmitBody, submit_at_worker
 from jobrunner.web.trace import trace_file
@@ -80,7 +80,7 @@ class TargetGroup(msgspec.Struct, frozen=True):
     labels: dict[str, str]
 
 
-async def get_targets(source: Source, asked: NoParameters, caller: Caller) -> TextAnswer:
+async def get_targets(source: Source, asked: NoParameters, caller: Caller) -> TextResponse:
     """Return all masters and workers for Prometheus, which asks again every minute.
 
     Masters that are down are listed, because they are missed. Lost workers are not: others may have taken their place.
@@ -94,7 +94,7 @@ async def get_targets(source: Source, asked: NoParameters, caller: Caller) -> Te
     groups += [
         TargetGroup([one.address], {**common, "worker": str(one.id)}) for one in info.workers if one.state != "lost"
     ]
-    return TextAnswer(msgspec.json.encode(groups))
+    return TextResponse(msgspec.json.encode(groups))
 
 
 # --- rest ------------------------------------------------------------------------------------------------------------
@@ -219,17 +219,17 @@ async def set_priority(source: Source, asked: PriorityBody, caller: Caller) -> J
 # --- what a job did --------------------------------------------------------------------------------------------------
 
 
-class StoryQuery(JobPath, frozen=True):
+class HistoryQuery(JobPath, frozen=True):
     task: Annotated[str, msgspec.Meta(description="Only events of this task, such as map/17, and of the job.")] = ""
     limit: Limit = 1000
     after: Number = 0
 
 
-async def get_story(source: Source, asked: StoryQuery, caller: Caller) -> StoryView:
+async def get_story(source: Source, asked: HistoryQuery, caller: Caller) -> HistoryView:
     """Return what happened to a job, or to one of its tasks, and why."""
     task = _task(asked.id, asked.task)
-    question = GetStory(asked.id, task, asked.after, stale=not asked.fresh, limit=asked.limit)
-    return story_view(str(task or asked.id), await ask(source, question, Story))
+    question = GetHistory(asked.id, task, asked.after, stale=not asked.fresh, limit=asked.limit)
+    return history_view(str(task or asked.id), await ask(source, question, JobHistory))
 
 
 def _task(job: JobId, text: str) -> TaskId | None:
@@ -292,11 +292,11 @@ async def get_columns(source: Source, asked: ColumnsQuery, caller: Caller) -> Co
     return columns_view(await ask(source, question, TaskColumns))
 
 
-async def get_trace(source: Source, asked: JobPath, caller: Caller) -> TextAnswer:
+async def get_trace(source: Source, asked: JobPath, caller: Caller) -> TextResponse:
     """Return the timeline of a job as a file for https://ui.perfetto.dev."""
     status = await ask(source, GetJob(asked.id, stale=not asked.fresh), JobStatus)
     name = f'attachment; filename="{status.id}.trace.json"'
-    return TextAnswer(await trace_file(source, status), {"Content-Disposition": name})
+    return TextResponse(await trace_file(source, status), {"Content-Disposition": name})
 
 
 class LogQuery(JobPath, frozen=True, kw_only=True):
@@ -307,7 +307,7 @@ class LogQuery(JobPath, frozen=True, kw_only=True):
     offset: Annotated[int, msgspec.Meta(description="In bytes. A negative offset counts from the end.")] = 0
 
 
-async def get_log(source: Source, asked: LogQuery, caller: Caller) -> TextAnswer:
+async def get_log(source: Source, asked: LogQuery, caller: Caller) -> TextResponse:
     """Return what an attempt printed, or a first piece of it. At the end of the log, the answer is empty.
 
     Headers: `jobrunner-log-from` says who still had the log: worker, store or tail (the last lines, which the masters
@@ -318,7 +318,7 @@ async def get_log(source: Source, asked: LogQuery, caller: Caller) -> TextAnswer
     info = await _attempt(source, id, fresh=asked.fresh)
     piece = await source.log(info, asked.stream, asked.offset)
     headers = {"from": piece.origin, "offset": str(piece.offset), "size": str(piece.total)}
-    return TextAnswer(piece.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
+    return TextResponse(piece.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
 
 
 async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo:
@@ -346,13 +346,13 @@ async def get_cluster(source: Source, asked: ClusterQuery, caller: Caller) -> Cl
     return cluster_view(await ask(source, GetCluster(stale=not asked.fresh), ClusterInfo))
 
 
-class ChronicleQuery(ClusterQuery, frozen=True):
+class ClusterEventsQuery(ClusterQuery, frozen=True):
     after: Number = 0
 
 
-async def get_chronicle(source: Source, asked: ChronicleQuery, caller: Caller) -> ChronicleView:
+async def get_chronicle(source: Source, asked: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
     """Return what happened to workers and masters."""
-    return chronicle_view(await ask(source, GetChronicle(asked.after, stale=not asked.fresh), Chronicle))
+    return cluster_events_view(await ask(source, GetClusterEvents(asked.after, stale=not asked.fresh), ClusterEventLog))
 
 
 class WorkerBody(Parameters, frozen=True):
@@ -430,7 +430,7 @@ class EventsQuery(Parameters, frozen=True):
     job: Annotated[JobText | None, msgspec.Meta(description="Only events of this job.")] = None
 
 
-async def follow_events(source: Source, asked: EventsQuery, caller: Caller) -> StreamAnswer:
+async def follow_events(source: Source, asked: EventsQuery, caller: Caller) -> StreamResult:
     """Tell what has changed, as Server-Sent Events.
 
     `reset`: load everything again. This is the first event, unless `Last-Event-ID` says where to go on, at any master.
@@ -440,12 +440,12 @@ async def follow_events(source: Source, asked: EventsQuery, caller: Caller) -> S
     event of this kind. The first has all that is still known.
     """
     job = None if asked.job is None else parse_job_id(asked.job)
-    return StreamAnswer(lambda request: STREAMS.serve(request, source, job))
+    return StreamResult(lambda request: STREAMS.serve(request, source, job))
 
 
-async def get_openapi(source: Source, asked: NoParameters, caller: Caller) -> TextAnswer:
+async def get_openapi(source: Source, asked: NoParameters, caller: Caller) -> TextResponse:
     """Return this description."""
-    return TextAnswer(await asyncio.to_thread(document, TABLE))
+    return TextResponse(await asyncio.to_thread(document, TABLE))
 
 
 _TEXT = "text/plain"
@@ -456,7 +456,7 @@ TABLE = Table(
         Route("GET", "/jobs", JobsQuery, JobsView, list_jobs),
         Route("POST", "/jobs", SubmitBody, JobView, submit_job, _SUBMIT, created=True, waits=True),
         Route("GET", "/jobs/{job}", JobPath, JobView, get_job),
-        Route("GET", "/jobs/{job}/story", StoryQuery, StoryView, get_story),
+        Route("GET", "/jobs/{job}/story", HistoryQuery, HistoryView, get_story),
         Route("GET", "/jobs/{job}/attempts", AttemptsQuery, AttemptsView, list_attempts),
         Route("GET", "/jobs/{job}/attempts/{stage}/{partition}/{attempt}/log", LogQuery, _TEXT, get_log, waits=True),
         Route("GET", "/jobs/{job}/stages/{stage}/columns", ColumnsQuery, ColumnsView, get_columns),
@@ -465,7 +465,7 @@ TABLE = Table(
         Route("POST", "/jobs/{job}/kill", KillBody, JobView, kill_job, _SUBMIT, waits=True),
         Route("POST", "/jobs/{job}/priority", PriorityBody, JobView, set_priority, _SUBMIT, waits=True),
         Route("GET", "/cluster", ClusterQuery, ClusterView, get_cluster, waits=True),
-        Route("GET", "/cluster/story", ChronicleQuery, ChronicleView, get_chronicle),
+        Route("GET", "/cluster/story", ClusterEventsQuery, ClusterEventsView, get_chronicle),
         Route("POST", "/workers/{worker}/drain", WorkerBody, DrainingView, drain_worker, _OPERATE, waits=True),
         Route("POST", "/workers/{worker}/resume", WorkerBody, DrainingView, resume_worker, _OPERATE, waits=True),
         Route("POST", "/masters/{master}/lead", MasterBody, LeaderView, transfer_leadership, _OPERATE, waits=True),

@@ -26,20 +26,20 @@ class NoParameters(Parameters, frozen=True):
     pass
 
 
-class TextAnswer(msgspec.Struct, frozen=True):
+class TextResponse(msgspec.Struct, frozen=True):
     """An answer that is no struct. `body` may come in pieces."""
 
     body: bytes | AsyncIterator[bytes]
     headers: dict[str, str] = {}
 
 
-class StreamAnswer(msgspec.Struct, frozen=True):
+class StreamResult(msgspec.Struct, frozen=True):
     """An answer that goes on until the reader leaves."""
 
     serve: Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-Handler = Callable[[Source, Any, Caller], Awaitable[View | TextAnswer | StreamAnswer]]
+Handler = Callable[[Source, Any, Caller], Awaitable[View | TextResponse | StreamResult]]
 
 
 class Route(msgspec.Struct, frozen=True):

@@ -21,7 +21,7 @@ from jobrunner.spec.settings import Settings
 LogOrigin = Literal["worker", "store", "tail"]  # Tail: the last bytes, which the masters keep of a failed attempt.
 
 
-class LogPiece(msgspec.Struct, frozen=True):
+class LogChunk(msgspec.Struct, frozen=True):
     """A piece of an attempt's log, from `offset` on. `total` is the size of the whole log. Both count bytes."""
 
     data: bytes
@@ -45,7 +45,7 @@ class Source(Protocol):
         """
         ...
 
-    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogPiece:
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         """Return the log from `offset` on, in bytes, or a first piece of it. `stream`: stdout, stderr or traceback.
 
         A negative offset counts from the end. At the end of the log, the piece is empty.
@@ -66,7 +66,7 @@ _OTHERS_MAX = 2  # Workers that are asked for the log of one that is gone.
 
 async def read_log(
     http: HttpSession, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()
-) -> LogPiece:
+) -> LogChunk:
     """Do what Source.log does. `http` has the credentials of the cluster.
 
     `others` are addresses of workers that can read `worker.logs_url`, if there is one.
@@ -77,7 +77,7 @@ async def read_log(
     return kept_log(info, stream, offset)
 
 
-async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offset: int) -> LogPiece:
+async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Return a piece of a log from the worker that ran the attempt. Raises Unavailable if worker or log is gone."""
     if not info.worker:
         raise Unavailable(f"attempt {info.attempt}: its worker is gone")
@@ -85,19 +85,19 @@ async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offse
     try:
         async with asyncio.timeout(_WORKER_S), http.client.get(url) as answer:
             if answer.status == 404 and info.state == "running":  # It has printed nothing yet.
-                return LogPiece(b"", 0, 0, "worker")
+                return LogChunk(b"", 0, 0, "worker")
             if answer.status != 200:
                 raise Unavailable(f"{info.worker} has no log of {info.attempt}")
             began, total = (int(answer.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
             origin: LogOrigin = "store" if answer.headers.get("jobrunner-log-from") == "store" else "worker"
-            return LogPiece(await answer.read(), began, total, origin)
+            return LogChunk(await answer.read(), began, total, origin)
     except (TimeoutError, aiohttp.ClientError, OSError) as error:
         raise Unavailable(f"{info.worker}: {error}") from error
 
 
-def kept_log(info: AttemptInfo, stream: str, offset: int) -> LogPiece:
+def kept_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Return a piece of what the masters keep of an attempt that failed: its last lines and its traceback."""
     text = info.traceback if stream == "traceback" else info.tail if stream == "stderr" else ""
     data = text.encode()
     began = start_of(offset, len(data))
-    return LogPiece(data[began:], began, len(data), "tail")
+    return LogChunk(data[began:], began, len(data), "tail")

@@ -100,7 +100,7 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
 # --- on the worker ---------------------------------------------------------------------------------------------------
 
 
-async def answer_submit(config: "AgentConfig", masters: tuple[str, ...], data: bytes) -> tuple[int, str]:
+async def handle_submit(config: "AgentConfig", masters: tuple[str, ...], data: bytes) -> tuple[int, str]:
     """Submit a job. Return a status of HTTP, and the job's id or what is wrong."""
     body = msgspec.json.decode(data, type=SubmitBody)
     return await asyncio.to_thread(_submit, config, masters, body)

@@ -17,7 +17,7 @@ from jobrunner.protocol.client import AttemptInfo, AttemptList, GetAttempts, Get
 from jobrunner.web.source import Source
 
 _RUN_ROWS = 4096  # Rows that are sorted at once.
-_PIECE_ROWS = 200
+_CHUNK_ROWS = 200
 _PAUSE_S = 0.002
 _TYPES = {"state": "B", "began_ms": "I", "ran_ms": "I", "worker": "H", "read_kib": "I", "written_kib": "I"}
 _STATES = ("open", "running", "done")
@@ -85,15 +85,15 @@ async def trace_file(source: Source, status: JobStatus) -> AsyncIterator[bytes]:
 async def _pieces(head: bytes, bars: Iterator[Bar]) -> AsyncIterator[bytes]:
     """Yield the file. Between pieces, the event loop has as much time for its other work."""
     tracks = Tracks()
-    yield head + _next_piece(bars, tracks)
-    while piece := _next_piece(bars, tracks):
+    yield head + _next_chunk(bars, tracks)
+    while piece := _next_chunk(bars, tracks):
         yield b",\n" + piece
         await asyncio.sleep(_PAUSE_S)
     yield b"\n]}\n"
 
 
-def _next_piece(bars: Iterator[Bar], tracks: "Tracks") -> bytes:
-    return b",\n".join(event for bar in islice(bars, _PIECE_ROWS) for event in tracks.events(bar))
+def _next_chunk(bars: Iterator[Bar], tracks: "Tracks") -> bytes:
+    return b",\n".join(event for bar in islice(bars, _CHUNK_ROWS) for event in tracks.events(bar))
 
 
 async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _StageColumns:

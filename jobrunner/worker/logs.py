@@ -155,10 +155,10 @@ def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None =
     for name in names[:surplus]:
         shutil.rmtree(os.path.join(jobs, name), ignore_errors=True)
     if running is not None:
-        _make_room(jobs, [os.path.join(jobs, name) for name in names[surplus:] if name not in running])
+        _make_space(jobs, [os.path.join(jobs, name) for name in names[surplus:] if name not in running])
 
 
-def _make_room(jobs: str, oldest_first: list[str]) -> None:
+def _make_space(jobs: str, oldest_first: list[str]) -> None:
     """On a disk that is short of bytes or inodes, delete logs until the rest takes no more than is free.
 
     So small logs stay on a disk that something else has nearly filled: deleting them would not help.

@@ -20,7 +20,7 @@ from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs
-from jobrunner.protocol.client import GetAttempts, GetChronicle, GetColumns, GetJob, GetStory, ListJobs
+from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, GetHistory, GetJob, ListJobs
 from jobrunner.protocol.worker import GetMapOutputs
 from jobrunner.spec.settings import Settings
 from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
@@ -53,8 +53,8 @@ def questions(tasks: int) -> dict[str, msgspec.Struct]:
         "attempts, from the middle on": GetAttempts(LARGE_JOB, after=f"{REDUCES}/{tasks // 4}"),
         "attempts of the last task": GetAttempts(LARGE_JOB, TaskId(LARGE_JOB, MAPS, tasks - 1)),
         "columns of 32,768 tasks": GetColumns(LARGE_JOB, MAPS, tasks // 2),
-        "story": GetStory(LARGE_JOB),
-        "chronicle of the cluster": GetChronicle(),
+        "story": GetHistory(LARGE_JOB),
+        "chronicle of the cluster": GetClusterEvents(),
         "where map outputs are, one page": GetMapOutputs(LARGE_JOB, MAPS, 0),
     }
 

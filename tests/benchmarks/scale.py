@@ -28,13 +28,13 @@ import msgspec
 from jobrunner.ids import Epoch, Hash, SessionId, StageName, job_id_from_number
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.leader.leases import beat_ms_of
+from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.state.commands import (
     LEVEL,
     AnyCommand,
     CommandEntry,
     EndAttempts,
-    PutPiece,
+    PutChunk,
     RegisterSession,
     Submit,
     decode_entry,
@@ -107,7 +107,7 @@ class Cluster:
             self._beat_at[session] = number / workers * self.beat_s(workers)
 
     def beat_s(self, workers: int) -> float:
-        return beat_ms_of(self._settings.session, workers) / 1000
+        return heartbeat_ms_of(self._settings.session, workers) / 1000
 
     def lead(self, epoch: int) -> None:
         self.epoch = Epoch(epoch)
@@ -130,7 +130,7 @@ class Cluster:
         return result
 
     def submit(self, tasks: int, *, map_only: bool, number: int = 0) -> None:
-        self.propose(PutPiece(blob_hash(b"plan"), 0, 4, b"plan"))
+        self.propose(PutChunk(blob_hash(b"plan"), 0, 4, b"plan"))
         stages = [StageSpec(StageName("map"), TaskKind.MAP, tasks, final=map_only)]
         if not map_only:
             stages.append(StageSpec(StageName("reduce"), TaskKind.REDUCE, 1, final=True, reads=StageName("map")))

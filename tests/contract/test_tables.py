@@ -21,7 +21,7 @@ from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.keys import encode_key, encode_keys
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.kernels.columns import concat_rows, rows_bytes
-from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, encode_column, join_rows, rows_of, table_pieces
+from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, encode_column, join_rows, rows_of, table_chunks
 from jobrunner.shuffle.map_side.buffer import BadPair
 from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.testing import run_inline
@@ -122,7 +122,7 @@ def test_rows_of_one_length_are_joined_with_any_others(shapes: list[tuple[Any, A
     held, encoded = [], []
     for number, (key_type, value_type, count) in enumerate(shapes):
         keys, values = (sample(kind, count, number) for kind in (key_type, value_type))
-        ((keys, values),) = table_pieces(pa.table({"key": keys, "value": values}), bytes_max=1 << 20, keys_only=False)
+        ((keys, values),) = table_chunks(pa.table({"key": keys, "value": values}), bytes_max=1 << 20, keys_only=False)
         encoded.append(rows_of(keys, values, None))
         held.append(bare_rows(keys, values) or encoded[-1])
         if isinstance(held[-1], BareRows):

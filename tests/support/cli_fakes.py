@@ -23,10 +23,11 @@ from jobrunner.protocol.client import (
     FindJobs,
     GetAttempts,
     GetCluster,
+    GetHistory,
     GetJob,
-    GetStory,
     HaveBlobs,
     JobError,
+    JobHistory,
     JobList,
     JobsFound,
     JobState,
@@ -37,7 +38,6 @@ from jobrunner.protocol.client import (
     PrioritizeJob,
     PutBlob,
     StageStatus,
-    Story,
     SubmitJob,
     Submitted,
     SubmitWithBlobs,
@@ -140,8 +140,8 @@ class FakeMasters:
                 return self.jobs[job]
             case ListJobs():
                 return JobList(list(self.jobs.values()))
-            case GetStory():
-                return Story([], 0, "done")
+            case GetHistory():
+                return JobHistory([], 0, "done")
             case GetAttempts():
                 return AttemptList(self.attempts)
             case GetSlots():

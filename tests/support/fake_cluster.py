@@ -12,7 +12,7 @@ from jobrunner.master.state.commands import (
     CommandEntry,
     EndAttempts,
     Placement,
-    PutPiece,
+    PutChunk,
     RegisterSession,
     Submit,
     decode_entry,
@@ -26,8 +26,8 @@ from jobrunner.protocol.values import (
     Capacity,
     EndCause,
     HostInfo,
-    Needs,
     OutputFile,
+    ResourceRequest,
     TaskKind,
 )
 from jobrunner.protocol.worker import (
@@ -84,11 +84,12 @@ class FakeCluster:
         return SessionId(id)
 
     def submit(
-        self, maps: int = 2, reduces: int = 2, job: JobId = JOB, output: str = "/out", needs: Needs = Needs(),
+        self, maps: int = 2, reduces: int = 2, job: JobId = JOB, output: str = "/out",
+        needs: ResourceRequest = ResourceRequest(),
         guard: str = "", **more: int,
     ) -> object:  # fmt: skip
         for data in (b"plan" + job.encode(), b"code"):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+            self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, maps, final=not reduces)]
         if reduces:
             stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, reads=MAP))

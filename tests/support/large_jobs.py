@@ -5,7 +5,7 @@ from array import array
 from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.locks.table import PackedWinners, SealedOutput
 from jobrunner.master.apply.state_machine import apply_entry
-from jobrunner.master.state.commands import Command, CommandEntry, PutPiece, RegisterSession, Submit
+from jobrunner.master.state.commands import Command, CommandEntry, PutChunk, RegisterSession, Submit
 from jobrunner.master.state.job_lifecycle import JobEvent
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIMES, Stage, TaskEvent, TaskState
@@ -45,7 +45,7 @@ def large_state(tasks: int, workers: int = 20, jobs: int = 0) -> MasterState:
 
 def submit_job(state: MasterState, id: JobId, maps: int, reduces: int) -> None:
     data = b"plan" + id.encode()
-    apply(state, PutPiece(blob_hash(data), 0, len(data), data))
+    apply(state, PutChunk(blob_hash(data), 0, len(data), data))
     stages = [
         StageSpec(MAPS, TaskKind.MAP, maps, final=False),
         StageSpec(REDUCES, TaskKind.REDUCE, reduces, final=True, reads=MAPS),

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from jobrunner.external_locks.table import GuardState
+from jobrunner.external_locks.table import ExternalLockState
 from jobrunner.ids import StageName
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master.state.job_lifecycle import JobPhase
@@ -35,9 +35,9 @@ def _broken(state: MasterState) -> Iterator[str]:
             yield f"{id}: notices that no sink wants"
     for id, lock in state.guards.locks.items():
         owner = state.active.get(id)
-        if lock.is_over != (owner is None) or (owner and owner.lacks_lock != (lock.state != GuardState.HELD)):
+        if lock.is_over != (owner is None) or (owner and owner.lacks_lock != (lock.state != ExternalLockState.HELD)):
             yield f"{id}: its lock at a guard is {lock}"
-        if owner and lock.state == GuardState.WAITING and owner.commit_stages[_PUBLISH].running:
+        if owner and lock.state == ExternalLockState.WAITING and owner.commit_stages[_PUBLISH].running:
             yield f"{id}: is published without its lock"
     for id, job in state.jobs.items():
         if (id in state.active) == job.cleaned_up:

@@ -5,7 +5,7 @@ from collections import Counter
 from jobrunner.ids import Epoch, JobId, SessionId, job_id_from_number
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, QueueRule, SharingRules
-from jobrunner.master.state.commands import Assign, Command, PutPiece, Submit
+from jobrunner.master.state.commands import Assign, Command, PutChunk, Submit
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import Capacity, EndCause, TaskKind
@@ -31,7 +31,7 @@ class SharedCluster(FakeCluster):
     def add(self, number: int, maps: int, **more: object) -> JobId:
         """Submit a map-only job, which needs one slot for each map."""
         job, data = job_id_from_number(number), b"data"
-        self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+        self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, maps, final=True)]
         submit = SubmitJob(job, "x", f"/out{number}", blob_hash(data), blob_hash(data), stages, 4, 1, **more)  # type: ignore[arg-type]
         self.propose(Submit(submit))

@@ -1,7 +1,7 @@
 """A fake cluster that runs a job with several steps."""
 
 from jobrunner.ids import StageName
-from jobrunner.master.state.commands import EndSession, PutPiece, Submit
+from jobrunner.master.state.commands import EndSession, PutChunk, Submit
 from jobrunner.master.state.tasks import DIGEST_MASK, Stage
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
@@ -24,7 +24,7 @@ class Chain(FakeCluster):
         super().__init__()
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+            self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1)
         self.propose(Submit(submit))
         self.run_stage("setup")

@@ -5,8 +5,8 @@ from typing import Any
 
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.spec.settings import Settings
-from jobrunner.web.authorization import Grant, GrantKind, Guard, Signer, WebRole
-from jobrunner.web.source import LogPiece
+from jobrunner.web.authorization import Authorizer, Grant, GrantKind, Signer, WebRole
+from jobrunner.web.source import LogChunk
 from tests.support.cli_fakes import FakeMasters
 
 
@@ -23,9 +23,9 @@ class FakeSource:
     async def ask(self, message: Any) -> Any:
         return await self.masters.call(message, deadline_s=1, timeout_s=1)
 
-    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogPiece:
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         whole = self.logs.get(stream, b"")
-        return LogPiece(whole[offset:], offset, len(whole), "worker")
+        return LogChunk(whole[offset:], offset, len(whole), "worker")
 
     def index(self) -> int:
         return self.applied
@@ -35,11 +35,11 @@ SECRET = "c" * 64
 NOW = 1_800_000_000.0
 
 
-def make_guard(generations: Mapping[str, int] = {}, wall: float = NOW) -> Guard:
+def make_guard(generations: Mapping[str, int] = {}, wall: float = NOW) -> Authorizer:
     async def generation(user: str) -> int:
         return generations.get(user, 0)
 
-    return Guard(
+    return Authorizer(
         cluster_id="251c504d", cluster_token=SECRET, generation=generation,
         host_names=["", " Jobs.Example.com:443", "node7:7100"], wall=lambda: wall,
     )  # fmt: skip

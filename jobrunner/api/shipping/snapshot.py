@@ -262,7 +262,7 @@ class JobSnapshot(Fingerprinter):
         try:
             pickles = self._pickle_values(values, _LimitedBuffer(bytes_max))
         except Exception:
-            self._leave_out(values, bytes_max)
+            self._skip_record(values, bytes_max)
             pickles = self._pickle_values(values, _LimitedBuffer(sys.maxsize))
         classes = [self._class_record(number, bytes_max) for number in range(len(self.classes))]
         numbers = {one: number for number, one in enumerate(values)}
@@ -301,7 +301,7 @@ class JobSnapshot(Fingerprinter):
         pickler.dump(self._steps)
         return sink.getvalue()
 
-    def _leave_out(self, values: list[_Value], bytes_max: int) -> None:
+    def _skip_record(self, values: list[_Value], bytes_max: int) -> None:
         """Find the values that cannot be pickled, and the largest ones until the others fit."""
         earlier: dict[int, int] = {}
         sizes: dict[_Value, int] = {}

@@ -23,7 +23,7 @@ from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, DeniedWorker, JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import NO_NEEDS, fits_any, slots_for
+from jobrunner.master.state.resources import DEFAULT_REQUEST, fits_any, slots_for
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState
 from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, ExcludedWorker, JobError
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
@@ -132,9 +132,9 @@ def able_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requi
 
     A draining worker counts only while it still runs attempts of the job.
     """
-    needs = NO_NEEDS if stage.spec.kind in COMMIT_KINDS else job.submit.needs
+    needs = DEFAULT_REQUEST if stage.spec.kind in COMMIT_KINDS else job.submit.needs
     if not fits_any(needs, state.assigned.shapes):  # The job waits for a larger worker, and says so.
-        needs = NO_NEEDS
+        needs = DEFAULT_REQUEST
     for id, session in state.sessions.live.items():
         if job.exclusions.allows(id, needed, with_retries=False) and slots_for(needs, state.assigned.shape_of(id)):
             attempts = state.assigned.by_session.get(id, {}).values()

@@ -4,9 +4,9 @@ While a job lacks its lock, no set-up, commit or publication begins. Its maps an
 have the lock, a publication that runs is stopped. It may have ended just before: then its report still counts.
 """
 
-from jobrunner.external_locks.table import GuardLock, GuardState
+from jobrunner.external_locks.table import ExternalLock, ExternalLockState
 from jobrunner.ids import JobId, StageName
-from jobrunner.master.state.commands import RecordGuard
+from jobrunner.master.state.commands import RecordExternalLock
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
@@ -16,24 +16,24 @@ from jobrunner.protocol.values import EndCause, TaskKind
 
 def add_lock(state: MasterState, submit: SubmitJob) -> None:
     """Let a new job wait for the lock of its output."""
-    state.guards.put(submit.job, GuardLock(submit.guard, submit.output, state.at_ms))
+    state.guards.put(submit.job, ExternalLock(submit.guard, submit.output, state.at_ms))
     state.jobs[submit.job].lacks_lock = True
 
 
 def doubt_locks(state: MasterState) -> None:
     """Let a new leader ask for all locks, because the old one may have been lost long ago."""
     for id, lock in list(state.guards.locks.items()):
-        if lock.state == GuardState.HELD:
-            _change(state, id, lock, GuardState.IN_DOUBT, "for which a new leader asks")
+        if lock.state == ExternalLockState.HELD:
+            _change(state, id, lock, ExternalLockState.IN_DOUBT, "for which a new leader asks")
 
 
-def record_guard(state: MasterState, command: RecordGuard) -> None:
+def record_external_lock(state: MasterState, command: RecordExternalLock) -> None:
     guards = state.guards
     if command.session != guards.sessions.get(command.guard, ""):
         guards.begin_session(command.guard, command.session)
         for id, lock in guards.of(command.guard).items():
-            if lock.state != GuardState.WAITING:
-                _change(state, id, lock, GuardState.WAITING, "whose session has ended")
+            if lock.state != ExternalLockState.WAITING:
+                _change(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
     for answer in command.answers:
         wanted = guards.locks.get(answer.job)
         if wanted is None or wanted.guard != command.guard:
@@ -48,7 +48,7 @@ def record_guard(state: MasterState, command: RecordGuard) -> None:
             state.fail_job(job, JobError("guard", f"output.guard, {answer.detail}"))
 
 
-def _change(state: MasterState, id: JobId, lock: GuardLock, now: GuardState, detail: str) -> None:
+def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLockState, detail: str) -> None:
     after = lock.after(now, detail, state.at_ms)
     if after == lock:
         return
@@ -57,11 +57,11 @@ def _change(state: MasterState, id: JobId, lock: GuardLock, now: GuardState, det
     if job is None:
         return
     if after.state != lock.state:
-        what = "lost" if after.state == GuardState.WAITING else after.state
+        what = "lost" if after.state == ExternalLockState.WAITING else after.state
         job.add_event(state.at_ms, f"lock {what}", cause=detail)
-    job.lacks_lock = after.state != GuardState.HELD
+    job.lacks_lock = after.state != ExternalLockState.HELD
     job.version += 1
-    if after.state == GuardState.WAITING:
+    if after.state == ExternalLockState.WAITING:
         stop_publication(state, job, "the lock of the output was lost")
 
 

@@ -8,7 +8,7 @@ from jobrunner.ids import SessionId
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import slots_for, task_needs
+from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.locations import host_keys
 from jobrunner.protocol.values import EndCause
@@ -40,7 +40,7 @@ def host_to_pin(state: MasterState, job: JobRecord, stage: Stage, partition: int
     if host is None or _is_on(sessions.live[worker], host):
         return None
     workers = [id for id, session in sessions.live.items() if _is_on(session, host)]
-    needs = task_needs(job, stage, partition, state.assigned.shapes)
+    needs = task_resource_request(job, stage, partition, state.assigned.shapes)
     if workers and not any(slots_for(needs, state.assigned.shape_of(id)) for id in workers):
         return None
     return host if workers or EndCause.INPUT_CHANGED in stage.ends else None

@@ -15,7 +15,7 @@ from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, Ses
 from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access, lost_output, transitions
-from jobrunner.master.apply.external_locks import add_lock, doubt_locks, record_guard, stop_publication
+from jobrunner.master.apply.external_locks import add_lock, doubt_locks, record_external_lock, stop_publication
 from jobrunner.master.state.commands import (
     HOSTS_LEVEL,
     Assign,
@@ -40,12 +40,12 @@ from jobrunner.master.state.commands import (
     Placement,
     Prioritize,
     PutAndSubmit,
-    PutPiece,
+    PutChunk,
     RaiseLevel,
     Recheck,
     RecordEvent,
-    RecordGuard,
-    RecordNotice,
+    RecordExternalLock,
+    RecordNotification,
     RegisterSession,
     RunOperation,
     SetLockLimits,
@@ -213,7 +213,7 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
 # --- jobs ------------------------------------------------------------------------------------------------------------
 
 
-def _put_piece(state: MasterState, command: PutPiece) -> Result:
+def _put_chunk(state: MasterState, command: PutChunk) -> Result:
     return state.blobs.put(command.hash, command.offset, command.total, command.data)
 
 
@@ -468,7 +468,7 @@ def _set_sinks(state: MasterState, command: SetSinks) -> Result:
     return None
 
 
-def _record_notice(state: MasterState, command: RecordNotice) -> Result:
+def _record_notification(state: MasterState, command: RecordNotification) -> Result:
     job = state.jobs.get(command.job)
     if state.outbox.record(command.job, command.sink, command.event, command.problem) and job is not None:
         if job.cleaned_up:  # Such a record never changes: snapshots keep its bytes. So this is another record.
@@ -497,7 +497,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     RegisterSession: _register,
     EndSession: _end_session,
     LeaveSession: _end_session,
-    PutPiece: _put_piece,
+    PutChunk: _put_chunk,
     DropBlobs: _drop_blobs,
     Submit: _submit,
     PutAndSubmit: _put_and_submit,
@@ -522,8 +522,8 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     TakeLock: _take_lock,
     SetLockLimits: _set_lock_limits,
     SetSinks: _set_sinks,
-    RecordNotice: _record_notice,
-    RecordGuard: record_guard,
+    RecordNotification: _record_notification,
+    RecordExternalLock: record_external_lock,
     HashState: _change_nothing,
     StopMaster: _change_nothing,
     RaiseLevel: _raise_level,

@@ -13,7 +13,7 @@ from jobrunner.master.state.commands import HOSTS_LEVEL, LATE_KILL_LEVEL, Placem
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import grow_memory, size_at, task_needs
+from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
 from jobrunner.protocol.client import AttemptInfo, JobError
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
@@ -119,7 +119,7 @@ def assign(
     Return its token, or 0 if the task does not fit there or may not run there.
     """
     partition, session = placement.partition, placement.session
-    size = size_at(task_needs(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
+    size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
     if size is None or not access.allows(job, stage, partition, session):
         return Token(0)
     attempt = AttemptId(placement.job, placement.stage, partition, stage.next_attempt(partition))

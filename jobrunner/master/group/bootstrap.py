@@ -23,7 +23,7 @@ from jobrunner.errors import CorruptData, JobrunnerError
 from jobrunner.files import RealFiles, write_atomically
 from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
-from jobrunner.raft.core.admission import Admission, Testimony, admit_new, check_not_outdated
+from jobrunner.raft.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
 from jobrunner.raft.driver import Driver
 from jobrunner.raft.storage.store import FOUNDING_FILE, Store
 from jobrunner.rpc.address import split_address
@@ -67,13 +67,13 @@ class Founding(msgspec.Struct, frozen=True):
         files.sync_dir(str(directory.parent))
 
 
-async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str]) -> dict[MemberId, Testimony]:
+async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str]) -> dict[MemberId, PeerStatus]:
     """Return what each of the `others` says about `member`. Masters that do not answer at once are left out."""
 
-    async def one(address: str) -> Testimony | None:
+    async def one(address: str) -> PeerStatus | None:
         try:
             body = await fetch(http, address, PATH + member, bytes_max=_ANSWER_BYTES_MAX, timeout_s=_ANSWER_S)
-            return msgspec.json.decode(body, type=Testimony)
+            return msgspec.json.decode(body, type=PeerStatus)
         except (JobrunnerError, msgspec.MsgspecError) as error:
             logger.debug("%s says nothing: %s", address, error)
             return None
@@ -109,7 +109,7 @@ class Witness:
         term, index = self._driver.acknowledged_by(member)
         # This master joins, and has no log yet.
         new = self._config.member if self._driver.status().last_index == 0 else ""
-        said = Testimony(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
+        said = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
         return web.Response(body=msgspec.json.encode(said))
 
 
@@ -142,7 +142,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     if founding.heard:  # The process ended before it could write its first record.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
-    said: dict[MemberId, Testimony] = {}
+    said: dict[MemberId, PeerStatus] = {}
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 
@@ -153,7 +153,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
 
     async def answer(request: web.Request) -> web.Response:
         heard = founding.heard.get(MemberId(request.match_info["member"]), "")
-        return web.Response(body=msgspec.json.encode(Testimony(new=founding.directory, heard=heard)))
+        return web.Response(body=msgspec.json.encode(PeerStatus(new=founding.directory, heard=heard)))
 
     server = RpcServer(
         cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=_Nobody(),

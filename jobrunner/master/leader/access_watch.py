@@ -9,7 +9,7 @@ import msgspec
 
 from jobrunner.ids import JobId, SessionId
 from jobrunner.master.apply import access
-from jobrunner.master.scheduling.capacity import WorkerRoom
+from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import AnyCommand, GiveUp, Recheck
 from jobrunner.master.state.jobs import JobRecord
@@ -27,7 +27,7 @@ class _Timer(msgspec.Struct):
 
 
 class AccessWatch:
-    def __init__(self, room: WorkerRoom, health: WorkerHealth) -> None:
+    def __init__(self, room: WorkerCapacity, health: WorkerHealth) -> None:
         self._room, self._health = room, health
         self._timers: dict[JobId, _Timer] = {}
         self._scan_at = 0.0

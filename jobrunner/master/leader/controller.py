@@ -14,9 +14,9 @@ from jobrunner.clock import update_median
 from jobrunner.ids import Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.leader.access_watch import AccessWatch
-from jobrunner.master.leader.leases import Leases, LockTimers, beat_ms_of
+from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.reconciler import Drops, WorkerReconciler
-from jobrunner.master.scheduling.capacity import WorkerRoom
+from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import JobWatch, ShareMemory, SharingRules
 from jobrunner.master.scheduling.locality import InputLocator
 from jobrunner.master.scheduling.preemption import Preemptor
@@ -46,7 +46,7 @@ from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind, WorkerLoad
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, WorkerHeartbeat
-from jobrunner.spec.settings import NoticeEvent, SessionSection
+from jobrunner.spec.settings import NotificationEvent, SessionSection
 
 # --- follow ups ------------------------------------------------------------------------------------------------------
 # Predicts the commands that will be due when a command is applied.
@@ -154,7 +154,7 @@ class LeaderLimits(msgspec.Struct, frozen=True):
     avoid_s: float = 60.0
     locks: LockLimits | None = None  # None: leave the limits in the state as they are.
     sharing: SharingRules = SharingRules()
-    sinks: dict[str, tuple[NoticeEvent, ...]] = {}  # Events that each sink is told.
+    sinks: dict[str, tuple[NotificationEvent, ...]] = {}  # Events that each sink is told.
     # For the time between heartbeats, which grows with the number of workers.
     times: SessionSection = msgspec.field(default_factory=SessionSection)
     master: str = ""  # Name of this master for people. "": nobody records that it leads.
@@ -177,7 +177,7 @@ class Controller:
         kept          content                                   stale after             updated by
         workers       attempts that each live worker has        a heartbeat             beat
         _crowded      workers where attempts wait for a slot    a heartbeat             beat
-        _room         attempts of workers that may get more     an attempt starts/ends  _update_room
+        _room         attempts of workers that may get more     an attempt starts/ends  _update_capacity
         _watch        what each job needs                       an entry of the log     _watch.update
 
     `_reconcile` looks at the workers in `_changed` and in `state.assigned.changed`. When a session begins or ends, all
@@ -196,7 +196,7 @@ class Controller:
         self._is_recorded = False  # The chronicle says, or will say, that this master leads.
         self._sessions_seen: tuple[AssignmentIndex, int] | None = None
         self._changed: dict[SessionId, None] = {}
-        self._room = WorkerRoom()
+        self._room = WorkerCapacity()
         self._watch = JobWatch()
         self._sharing = ShareMemory(limits.sharing, now)
         self._crowded: dict[SessionId, None] = {}
@@ -313,7 +313,7 @@ class Controller:
             return
         self._sessions_seen = (state.assigned, version)
         live, times = state.sessions.live, self._limits.times
-        self.leases.ttl_s = self._limits.ttl_s * beat_ms_of(times, len(live)) / times.beat_ms
+        self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms_of(times, len(live)) / times.beat_ms
         self.leases.follow(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
         self._stragglers.follow(live)
@@ -343,10 +343,10 @@ class Controller:
             for attempt in self._stragglers.overtaken(state, id):
                 self.health.overtaken(id, str(attempt.task), now)
             self._stragglers.judge(state, id, self.health.pace(id))
-            self._update_room(state, id)
+            self._update_capacity(state, id)
         return instructs
 
-    def _update_room(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
+    def _update_capacity(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
         """Take in how many attempts a worker has, without those that are `ending`."""
         session = state.sessions.live[id]
         is_avoided = self.health.is_avoided(id) and any(other != id for other in self._room.slots_of)
@@ -429,11 +429,11 @@ class Controller:
         """Return a Placer that counts on what will be true when `command` is applied."""
         for id in state.assigned.changed:  # The last tick has not seen these.
             if id in self._room.slots_of:
-                self._update_room(state, id)
+                self._update_capacity(state, id)
         if isinstance(command, EndAttempts) and command.session in self._room.slots_of:
             running = {item.token: state.assigned.by_token.get(item.token) for item in command.items}
             ending = sum(one.size.slots for one in running.values() if one and one.kind not in COMMIT_KINDS)
-            self._update_room(state, command.session, ending)
+            self._update_capacity(state, command.session, ending)
             self._changed[command.session] = None  # If the command fails, nothing has ended.
         self._watch.update(state)
         return self._placer(state, now)

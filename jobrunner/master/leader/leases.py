@@ -17,7 +17,7 @@ from jobrunner.master.state.commands import AnyCommand, EndClient, EndDelay, Set
 from jobrunner.spec.settings import SessionSection
 
 
-def beat_ms_of(times: SessionSection, workers: int) -> int:
+def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
     """Return the time between two heartbeats of a worker.
 
     It grows with the number of workers, to limit the leader's load.

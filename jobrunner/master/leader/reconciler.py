@@ -20,7 +20,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
-    OLD_FOLLOWERS_MAX,
+    OLD_CHAINED_MAX,
     Ended,
     Forget,
     HeldAttempt,
@@ -37,9 +37,9 @@ Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
 
 _START_BYTES = 256  # Size of a Start without its schema.
-RESEND_BEATS = 2  # Instructions are repeated after so many heartbeats that do not acknowledge them.
+RESEND_HEARTBEATS = 2  # Instructions are repeated after so many heartbeats that do not acknowledge them.
 FOLLOWED_MS_MAX = 200  # No attempt waits at a worker for the result of one that has run longer.
-STUCK_BEATS = 2  # An attempt that had no slot in so many heartbeats may go to another worker.
+STUCK_HEARTBEATS = 2  # An attempt that had no slot in so many heartbeats may go to another worker.
 
 
 class WorkerReconciler(msgspec.Struct):
@@ -66,7 +66,7 @@ class WorkerReconciler(msgspec.Struct):
         self.received = received
         self.held = {held.token: held for held in beat.held}
         self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in beat.held if not held.running}
-        if self.beats_unreceived >= RESEND_BEATS:
+        if self.beats_unreceived >= RESEND_HEARTBEATS:
             _drop_above(self.sent, received)
             _drop_above(self.stopped, received)
             _drop_above(self.forgotten, received)
@@ -83,7 +83,7 @@ class WorkerReconciler(msgspec.Struct):
 
     def stuck(self) -> list[Token]:
         """Return the attempts that have waited long for a slot."""
-        return [token for token, beats in self.waited.items() if beats >= STUCK_BEATS and token in self.held]
+        return [token for token, beats in self.waited.items() if beats >= STUCK_HEARTBEATS and token in self.held]
 
     def has_forgotten(self, job: JobId) -> bool:
         """Return whether the worker knows that it may delete the data of a job."""
@@ -116,8 +116,8 @@ class WorkerReconciler(msgspec.Struct):
     def _is_overlooked(self, state: MasterState, running: AssignedAttempt) -> bool:
         """Return whether a follower has input and a slot, but waits. Workers of older versions begin only three."""
         has_slot = running.token not in state.assigned.waiting.get(running.session, ())
-        is_far = running.token - running.after > OLD_FOLLOWERS_MAX
-        return is_far and has_slot and self.waited.get(running.token, 0) >= STUCK_BEATS
+        is_far = running.token - running.after > OLD_CHAINED_MAX
+        return is_far and has_slot and self.waited.get(running.token, 0) >= STUCK_HEARTBEATS
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
         """Return the next instruction, or None if the worker knows everything.

@@ -14,9 +14,9 @@ from jobrunner.master.apply.access import barred_workers
 from jobrunner.master.scheduling.fair_share import SlotLimits
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import WorkerShape, slots_for, task_needs
+from jobrunner.master.state.resources import WorkerShape, slots_for, task_resource_request
 from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.values import Needs
+from jobrunner.protocol.values import ResourceRequest
 
 AHEAD_MAX = 8_192  # Attempts that wait at one worker. Its heartbeats list all of them, and must fit a frame.
 
@@ -50,7 +50,7 @@ class HeldWorker(msgspec.Struct, frozen=True):
     partition: int
 
 
-class WorkerRoom:
+class WorkerCapacity:
     """Workers that may get attempts, and how many slots their attempts need. Commit tasks need none.
 
     A placement counts at once. What the state says replaces this when it has changed.
@@ -96,10 +96,10 @@ class WorkerRoom:
 class LeastLoaded:
     """Gives out places for attempts: for each one, the least loaded worker with room for it.
 
-    Several of these, with other depths, may look at one WorkerRoom.
+    Several of these, with other depths, may look at one WorkerCapacity.
     """
 
-    def __init__(self, room: WorkerRoom, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
+    def __init__(self, room: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
         """Attempts wait only at workers for which `runs_short` is true: elsewhere no slot may be free for hours."""
         self._room, self._depth, self._runs_short = room, depth, runs_short
         self.fills = False  # When no slot is free, one worker gets all that may wait there before the next gets any.
@@ -182,7 +182,9 @@ _HELD_PART = 4  # At most every fourth worker is held, and at least one.
 Refuses = Callable[[SessionId], bool]
 
 
-def unfit_workers(state: MasterState, job: JobRecord, stage: Stage, partition: int, room: WorkerRoom) -> set[SessionId]:
+def unfit_workers(
+    state: MasterState, job: JobRecord, stage: Stage, partition: int, room: WorkerCapacity
+) -> set[SessionId]:
     """Return the workers that are excluded from a task, and those that were lost under it if there are others.
 
     Otherwise a host that keeps crashing could use up all losses that the task is allowed.
@@ -190,7 +192,7 @@ def unfit_workers(state: MasterState, job: JobRecord, stage: Stage, partition: i
     barred = barred_workers(job, stage, partition)
     if not (job.losses and job.runs_alone(stage, partition)):
         return barred
-    sessions, needs = state.sessions.by_directory, task_needs(job, stage, partition, state.assigned.shapes)
+    sessions, needs = state.sessions.by_directory, task_resource_request(job, stage, partition, state.assigned.shapes)
     lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
     fitting = (id for id in room.slots_of if slots_for(needs, state.assigned.shape_of(id)))
     return workers_to_avoid(lost, among=fitting, barred=barred)
@@ -199,16 +201,16 @@ def unfit_workers(state: MasterState, job: JobRecord, stage: Stage, partition: i
 class FittingWorkers:
     """Gives out places for the tasks of one tick. Workers of one shape are in one heap, those with free slots first."""
 
-    def __init__(self, state: MasterState, room: WorkerRoom, is_overdue: Callable[[JobId], bool]) -> None:
+    def __init__(self, state: MasterState, room: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
         self._state, self._room, self._is_overdue = state, room, is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._gpus: dict[SessionId, int] = {}  # That were given out in this tick.
         self.wanted: dict[JobId, int] = {}  # The most slots that a job's waiting task takes at any worker.
 
-    def needs_of(self, job: JobRecord, stage: Stage, partition: int) -> Needs:
-        return task_needs(job, stage, partition, self._state.assigned.shapes)
+    def resource_request_of(self, job: JobRecord, stage: Stage, partition: int) -> ResourceRequest:
+        return task_resource_request(job, stage, partition, self._state.assigned.shapes)
 
-    def take(self, needs: Needs, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
+    def take(self, needs: ResourceRequest, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
         """Return a worker where the task fits now, and the slots that it takes there. Return None if there is none.
 
         The task may take at most `slots_max` slots. `refuses` tells at which workers it must not run.
@@ -221,7 +223,7 @@ class FittingWorkers:
                 return id, slots
         return None
 
-    def take_at(self, id: SessionId, needs: Needs, slots_max: float) -> int:
+    def take_at(self, id: SessionId, needs: ResourceRequest, slots_max: float) -> int:
         """Return the slots that the task takes at this worker, or 0 if it does not fit there now."""
         room = self._room
         if id not in room.free or id in room.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
@@ -273,7 +275,7 @@ class FittingWorkers:
 
     # --- held workers ------------------------------------------------------------------------------------------------
 
-    def hold(self, task: HeldWorker, needs: Needs, slots_max: float, barred: Container[SessionId]) -> None:
+    def hold(self, task: HeldWorker, needs: ResourceRequest, slots_max: float, barred: Container[SessionId]) -> None:
         """Hold the worker where the task will probably fit first, unless its job has one or too many are held."""
         held, assigned = self._room.held, self._state.assigned
         widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
@@ -322,7 +324,7 @@ class FittingWorkers:
                 placed.append((task, id))
         return placed
 
-    def _open_needs(self, task: HeldWorker, id: SessionId) -> Needs | None:
+    def _open_needs(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
         """Return what a task needs, or None if it cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
         stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None) if job else None
@@ -330,7 +332,7 @@ class FittingWorkers:
             return None
         if task.partition in job.held_back(stage) or id in barred_workers(job, stage, task.partition):
             return None
-        return self.needs_of(job, stage, task.partition)
+        return self.resource_request_of(job, stage, task.partition)
 
 
 def _size_of(shape: WorkerShape) -> tuple[int, int, int, int]:

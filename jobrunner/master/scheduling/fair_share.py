@@ -21,7 +21,7 @@ from jobrunner.ids import JobId
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, SlotCounts
-from jobrunner.master.state.resources import NO_NEEDS
+from jobrunner.master.state.resources import DEFAULT_REQUEST
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
@@ -199,7 +199,7 @@ class Claimant(msgspec.Struct, eq=False):
 
 def _assigned_slots(job: JobRecord) -> int:
     """Return the slots that all attempts of a job need, also those that wait at a worker."""
-    if job.submit.needs == NO_NEEDS:
+    if job.submit.needs == DEFAULT_REQUEST:
         return job.running_count
     return sum(one.size.slots for stage in job.stages.values() for one in stage.attempts())
 

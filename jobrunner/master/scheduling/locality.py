@@ -16,7 +16,7 @@ from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
     HeldWorker,
     LeastLoaded,
-    WorkerRoom,
+    WorkerCapacity,
     unfit_workers,
     workers_to_avoid,
 )
@@ -155,11 +155,11 @@ class HostDirectory:
         self._windows = {id: window for id, window in self._windows.items() if id in jobs}
 
 
-class NearbyMaps:
+class DataLocalMaps:
     """Gives out the maps of one job in one tick."""
 
     def __init__(
-        self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerRoom, fitting: FittingWorkers,
+        self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerCapacity, fitting: FittingWorkers,
         failures: Failures,
     ) -> None:  # fmt: skip
         self._state, self._job, self._hosts, self._room, self._fitting = state, job, hosts, room, fitting
@@ -220,7 +220,7 @@ class NearbyMaps:
             over, id = self._free[0]
             partition = self._local_map(id)
             if partition is not None:
-                needs = self._fitting.needs_of(self._job, self._stage, partition)
+                needs = self._fitting.resource_request_of(self._job, self._stage, partition)
                 if slots := self._fitting.take_at(id, needs, slots_max):
                     heapreplace(self._free, (over + slots, id))
                     return partition, id, slots
@@ -253,7 +253,7 @@ class NearbyMaps:
     def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, first on its hosts. Avoid workers where it has failed, if there are others."""
         room, fitting = self._room, self._fitting
-        needs = fitting.needs_of(self._job, self._stage, partition)
+        needs = fitting.resource_request_of(self._job, self._stage, partition)
         near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
         able = (id for id in room.slots_of if slots_for(needs, self._state.assigned.shape_of(id)))
         barred = unfit_workers(self._state, self._job, self._stage, partition, room)

@@ -17,16 +17,16 @@ from heapq import heapify, heappop, heapreplace
 from math import inf
 
 from jobrunner.ids import JobId, SessionId, Token
-from jobrunner.master.scheduling.capacity import HeldWorker, WorkerRoom, unfit_workers, workers_to_avoid
+from jobrunner.master.scheduling.capacity import HeldWorker, WorkerCapacity, unfit_workers, workers_to_avoid
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, ShareMemory, slots_left
 from jobrunner.master.scheduling.scheduler import FailureTracker
 from jobrunner.master.state.commands import DropAttempts
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import needs_more, slots_for, task_needs
+from jobrunner.master.state.resources import needs_more, slots_for, task_resource_request
 from jobrunner.master.state.tasks import AssignedAttempt
-from jobrunner.protocol.values import EndCause, Needs
+from jobrunner.protocol.values import EndCause, ResourceRequest
 
 _Path = tuple[str, ...]  # A queue, then a user, then a job. The empty path is the cluster.
 _SEARCH_S_MAX = 1.0  # Time between searches. A search reads all jobs, which is too much for every tick.
@@ -36,7 +36,7 @@ _TAKEN_MAX = 256  # A search ends when it has chosen so many attempts.
 class Preemptor:
     """Knows since when each job is below its share."""
 
-    def __init__(self, room: WorkerRoom, memory: ShareMemory, failures: FailureTracker) -> None:
+    def __init__(self, room: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
         self._room, self._memory, self._failures = room, memory, failures
         self._below_since: dict[JobId, float] = {}
         self._search_at = -inf
@@ -65,7 +65,7 @@ def _paths_of(job: JobRecord) -> tuple[_Path, _Path, _Path]:
 class VictimSearch:
     """One search for attempts to take back. Counts slots as they will be afterwards."""
 
-    def __init__(self, state: MasterState, room: WorkerRoom, memory: ShareMemory, failures: FailureTracker) -> None:
+    def __init__(self, state: MasterState, room: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
         self._state, self._room, self._memory, self._failures = state, room, memory, failures
         self._slots: Counter[_Path] = Counter()
         self._weights: dict[_Path, float] = {}
@@ -108,7 +108,7 @@ class VictimSearch:
             job = self._state.jobs[id]
             if turn != self._turn(id):
                 heapreplace(heap, (self._turn(id), id))
-            elif self._is_below(job) and (tokens := self._make_room(job)) is not None:
+            elif self._is_below(job) and (tokens := self._make_space(job)) is not None:
                 taken.setdefault(id, []).extend(tokens)
                 count += max(1, len(tokens))
             else:
@@ -161,7 +161,7 @@ class VictimSearch:
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 
-    def _make_room(self, job: JobRecord) -> list[Token] | None:
+    def _make_space(self, job: JobRecord) -> list[Token] | None:
         """Return the attempts to take back for the next task of a job, or None if the task can get no room."""
         id, shapes = job.submit.job, self._state.assigned.shapes
         if self._open[id] <= 0:  # The task waits at a worker, maybe not at the one that gets a free slot.
@@ -177,12 +177,12 @@ class VictimSearch:
             return self._free_one_slot(job, avoided)
         self._open[id] = 0  # A job may hold only one worker at a time.
         task = HeldWorker(id, stage.spec.name, partition)
-        return self._free_worker(job, task, task_needs(job, stage, partition, shapes), avoided)
+        return self._free_worker(job, task, task_resource_request(job, stage, partition, shapes), avoided)
 
     def _free_one_slot(self, job: JobRecord, avoided: set[SessionId]) -> list[Token] | None:
         tokens: list[Token] = []
         if not self._spare or avoided or self._is_queue_full(job):
-            victims = self._find_victims(job, Needs(), avoided)
+            victims = self._find_victims(job, ResourceRequest(), avoided)
             if not victims:
                 return None
             tokens = self._take(victims)
@@ -192,7 +192,7 @@ class VictimSearch:
         return tokens
 
     def _free_worker(
-        self, job: JobRecord, task: HeldWorker, needs: Needs, avoided: set[SessionId]
+        self, job: JobRecord, task: HeldWorker, needs: ResourceRequest, avoided: set[SessionId]
     ) -> list[Token] | None:
         """Make room for a task of several slots or with GPUs, and hold the worker for the task."""
         victims = self._find_victims(job, needs, avoided)
@@ -204,7 +204,9 @@ class VictimSearch:
         self._count(job, slots_for(needs, self._state.assigned.shape_of(session)))
         return tokens
 
-    def _find_victims(self, job: JobRecord, needs: Needs, avoided: Container[SessionId]) -> list[AssignedAttempt]:
+    def _find_victims(
+        self, job: JobRecord, needs: ResourceRequest, avoided: Container[SessionId]
+    ) -> list[AssignedAttempt]:
         """Return attempts of one worker, without which a task fits there. Return [] if there is no such worker."""
         chosen: dict[SessionId, list[AssignedAttempt]] = {}
         for rival, mine in self._rivals(job):

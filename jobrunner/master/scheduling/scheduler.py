@@ -29,7 +29,7 @@ from jobrunner.master.scheduling.capacity import (
     HeldWorker,
     LeastLoaded,
     Refuses,
-    WorkerRoom,
+    WorkerCapacity,
     unfit_workers,
     workers_to_avoid,
 )
@@ -41,11 +41,11 @@ from jobrunner.master.state.model import MasterState, line_of
 from jobrunner.master.state.resources import fits_any, needs_more
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.client import SubmitJob
-from jobrunner.protocol.values import Needs, TaskKind
-from jobrunner.protocol.worker import FOLLOWERS_MAX, OLD_FOLLOWERS_MAX
+from jobrunner.protocol.values import ResourceRequest, TaskKind
+from jobrunner.protocol.worker import CHAINED_MAX, OLD_CHAINED_MAX
 
 if TYPE_CHECKING:
-    from jobrunner.master.scheduling.locality import NearbyMaps
+    from jobrunner.master.scheduling.locality import DataLocalMaps
 
 # --- chains ----------------------------------------------------------------------------------------------------------
 # Chains: all attempts of a tiny job, assigned at once to one worker.
@@ -68,11 +68,11 @@ def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: boo
     """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
     tasks = [spec.tasks for spec in job.stages]
     few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
-    reduces_max = min(max(few, free_slots), FOLLOWERS_MAX) if level >= TINY_JOBS_LEVEL else OLD_FOLLOWERS_MAX
-    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == Needs()
+    reduces_max = min(max(few, free_slots), CHAINED_MAX) if level >= TINY_JOBS_LEVEL else OLD_CHAINED_MAX
+    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == ResourceRequest()
 
 
-def followers_of(set_up: Placement, job: SubmitJob) -> list[Placement]:
+def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
     """Return the rest of the chain that begins with the set-up of a tiny job."""
     return [
         Placement(job.job, spec.name, partition, set_up.session, is_chained=True)
@@ -177,7 +177,7 @@ class Placer:
     def __init__(
         self,
         state: MasterState,
-        room: WorkerRoom,
+        room: WorkerCapacity,
         watch: JobWatch,
         memory: ShareMemory,
         failures: FailureTracker,
@@ -195,7 +195,7 @@ class Placer:
         self._fitting = FittingWorkers(state, room, lambda job: memory.is_overdue(job, now))
         self._sized: dict[JobId, bool] = {}  # Answers of `_needs_more`.
         self._tasks: dict[JobId, OpenTasks] = {}
-        self._nearby: dict[JobId, NearbyMaps] = {}
+        self._data_local: dict[JobId, DataLocalMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
         self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by their number of attempts.
         self._with_short: set[SessionId] = set()  # Workers for which `_runs_short` is known to be true.
@@ -310,7 +310,10 @@ class Placer:
         while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
             assert tasks.stage is not None
             name = tasks.stage.spec.name
-            needs, failed = self._fitting.needs_of(job, tasks.stage, partition), self._failures.of(id, name, partition)
+            needs, failed = (
+                self._fitting.resource_request_of(job, tasks.stage, partition),
+                self._failures.of(id, name, partition),
+            )
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._room)
             taken = self._fitting.take(needs, most, self._refuses(failed, barred))
             if taken is None and failed is not None:  # No other worker may be large enough.
@@ -400,14 +403,14 @@ class Placer:
         return False
 
     def _place_map(self, job: JobRecord, tasks: OpenTasks, places: LeastLoaded | None, most: float) -> int:
-        """Place a map of a stage with locations. Return its slots, or 0. Arguments: see `NearbyMaps.take`."""
+        """Place a map of a stage with locations. Return its slots, or 0. Arguments: see `DataLocalMaps.take`."""
         id, name = job.submit.job, job.first_stage.spec.name
-        maps = self._nearby.get(id)
+        maps = self._data_local.get(id)
         if maps is None:
-            from jobrunner.master.scheduling.locality import NearbyMaps  # A cluster on one host never needs it.
+            from jobrunner.master.scheduling.locality import DataLocalMaps  # A cluster on one host never needs it.
 
             hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
-            maps = self._nearby[id] = NearbyMaps(self._state, job, hosts, self._room, self._fitting, failures)
+            maps = self._data_local[id] = DataLocalMaps(self._state, job, hosts, self._room, self._fitting, failures)
         taken = maps.take(places, most)
         if maps.is_exhausted:
             tasks.leave_stage()
@@ -428,7 +431,7 @@ class Placer:
         state, set_ups = self._state, self._state.assigned.set_ups
         if len(state.queued) == len(set_ups):
             return
-        room, lines = self._room_for_jobs(), list(state.lines.items())
+        room, lines = self._capacity_for_jobs(), list(state.lines.items())
         if room <= 0:  # A line without any job that has begun still gets one, up to a limit.
             begun = {line_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
             lines = [(name, line) for name, line in lines if name not in begun]
@@ -447,16 +450,16 @@ class Placer:
             job = first.job.job
             # Followers report late, so the masters could not tell which task runs when a worker is lost.
             if self._place_commit_task(job, first.job.stages[0]) and not job.losses:
-                self._place_followers(job.submit)
+                self._place_chained(job.submit)
             room -= 1
             order.give()
 
     def place_set_up(self, job: SubmitJob, session: SessionId) -> None:
         """Place the set-up of a job that may not be in the state yet."""
         self.placements.append(Placement(job.job, _SETUP, 0, session))
-        self._place_followers(job)
+        self._place_chained(job)
 
-    def _place_followers(self, job: SubmitJob) -> None:
+    def _place_chained(self, job: SubmitJob) -> None:
         """Let the tasks of a tiny job follow its set-up, which was placed last, if nobody else wants the slot.
 
         A job or queue that may soon have too many slots gets each one by its turn.
@@ -470,7 +473,7 @@ class Placer:
             return
         slots, used = room.slots_of[set_up.session], room.free[set_up.session]
         if is_tiny(job, slots - used, self._state.level, others_are_free=len(room.free) > 1):
-            self.placements += followers_of(set_up, job)
+            self.placements += chained_after(set_up, job)
             room.update(set_up.session, slots, used + 1)
 
     def _may_set_up(self, job: JobRecord) -> bool:
@@ -482,9 +485,9 @@ class Placer:
     def may_begin(self, proposed: int) -> bool:
         """Return whether a new job may be set up at once. `proposed` set-ups may not be in the state yet."""
         waiting = len(self._state.queued) - len(self._state.assigned.set_ups)
-        return waiting + proposed < self._room_for_jobs()
+        return waiting + proposed < self._capacity_for_jobs()
 
-    def _room_for_jobs(self) -> int:
+    def _capacity_for_jobs(self) -> int:
         """Return how many more jobs may be set up now."""
         workers, set_ups = len(self._room.slots_of), len(self._state.assigned.set_ups)
         ready = len(self._watch.fresh) + set_ups

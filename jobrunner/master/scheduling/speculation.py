@@ -17,14 +17,14 @@ from statistics import median
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.master.apply.access import barred_workers
-from jobrunner.master.scheduling.capacity import WorkerRoom
+from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import SharingRules, SlotLimits
 from jobrunner.master.scheduling.scheduler import FailureTracker
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import slots_for, task_needs
+from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskState
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import HeldAttempt
@@ -91,7 +91,12 @@ class StragglerFinder:
         return run_ms / max(1.0, median(run_times) * _relative_size(job, stage, partition))
 
     def place(
-        self, state: MasterState, room: WorkerRoom, rules: SharingRules, failures: FailureTracker, placements_max: int
+        self,
+        state: MasterState,
+        room: WorkerCapacity,
+        rules: SharingRules,
+        failures: FailureTracker,
+        placements_max: int,
     ) -> list[Placement]:
         """Place second attempts of the slowest tasks, as far as there are idle slots."""
         free = dict(sorted(room.free_slots().items(), key=lambda item: (-item[1], item[0])))
@@ -120,7 +125,7 @@ class StragglerFinder:
             if chosen is None or budget <= 0:
                 continue
             if running.kind not in COMMIT_KINDS:
-                needs = task_needs(job, stage, task.partition, state.assigned.shapes)
+                needs = task_resource_request(job, stage, task.partition, state.assigned.shapes)
                 slots = slots_for(needs, state.assigned.shape_of(chosen))
                 if not limits.allows(job, slots):
                     continue

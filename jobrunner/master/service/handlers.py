@@ -15,7 +15,7 @@ from jobrunner.errors import JobrunnerError, NotLeader, Refused, SessionEnded, U
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, Token
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.leader.controller import Controller, Proposal
-from jobrunner.master.leader.leases import beat_ms_of
+from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
@@ -32,7 +32,7 @@ from jobrunner.master.state.commands import (
     Offer,
     Prioritize,
     PutAndSubmit,
-    PutPiece,
+    PutChunk,
     RegisterSession,
     Submit,
     job_at_level,
@@ -45,16 +45,17 @@ from jobrunner.master.views.wait_reasons import without_majority
 from jobrunner.protocol.client import (
     AttemptList,
     BlobsHeld,
-    Chronicle,
+    ClusterEventLog,
     FindJobs,
     GetAttempts,
-    GetChronicle,
     GetCluster,
+    GetClusterEvents,
     GetColumns,
+    GetHistory,
     GetJob,
     GetMember,
-    GetStory,
     HaveBlobs,
+    JobHistory,
     JobList,
     JobsFound,
     JobStatus,
@@ -63,7 +64,6 @@ from jobrunner.protocol.client import (
     MemberInfo,
     PrioritizeJob,
     PutBlob,
-    Story,
     SubmitJob,
     Submitted,
     SubmitWithBlobs,
@@ -176,9 +176,9 @@ class Requests:
             FindJobs: self._find_jobs,
             GetChanges: self._get_changes,
             GetAttempts: self._get_attempts,
-            GetStory: self._get_story,
+            GetHistory: self._get_history,
             GetColumns: self._get_columns,
-            GetChronicle: self._get_chronicle,
+            GetClusterEvents: self._get_cluster_events,
             GetSlots: self._get_slots,
             DrainWorker: self._drain_worker,
             ForgetWorker: self._forget_worker,
@@ -209,7 +209,7 @@ class Requests:
         # A process that registers again because a reply was lost has not sent a heartbeat yet.
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
-        beat_ms = beat_ms_of(times, len(self._master.state.sessions.live))
+        beat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
         return Registered(session, controller.epoch, times.ttl_ms, beat_ms)
 
     async def _beat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
@@ -220,7 +220,7 @@ class Requests:
         # If this master was replaced, the worker must look for the new leader. So it gets no answer.
         await self._master.barrier()
         return WorkerHeartbeatAck(
-            controller.epoch, beat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
+            controller.epoch, heartbeat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
         )
 
     async def _leave(self, message: LeaveCluster) -> Ack:
@@ -338,7 +338,7 @@ class Requests:
     async def _put_blob(self, message: PutBlob) -> Ack:
         self._master.leading()
         self._check_blob(message.total, message.data)
-        await self._master.propose(PutPiece(message.hash, message.offset, message.total, message.data))
+        await self._master.propose(PutChunk(message.hash, message.offset, message.total, message.data))
         return Ack()
 
     def _check_blob(self, total_bytes: int, piece: bytes) -> None:
@@ -366,9 +366,9 @@ class Requests:
             for data in filter(None, (blobs.get(name), self._master.state.blobs.get(name))):
                 check_locations(data, splits=message.stages[0].tasks)
         if guard := message.guard or self._master.settings.output.guard:
-            from jobrunner.external_locks.address import check_guard  # Most clusters have none.
+            from jobrunner.external_locks.address import check_external_lock  # Most clusters have none.
 
-            check_guard(guard, message.output)
+            check_external_lock(guard, message.output)
             message = msgspec.structs.replace(message, guard=guard)
         message = job_at_level(message, self._master.state.level)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)
@@ -490,12 +490,12 @@ class Requests:
             await self._master.barrier()
         return tasks.task_columns(self._master.state, message)
 
-    async def _get_story(self, message: GetStory) -> Story:
+    async def _get_history(self, message: GetHistory) -> JobHistory:
         if not message.stale:
             await self._master.barrier()
         return views.story(self._master.state, message, bytes_max=self._page_bytes)
 
-    async def _get_chronicle(self, message: GetChronicle) -> Chronicle:
+    async def _get_cluster_events(self, message: GetClusterEvents) -> ClusterEventLog:
         if not message.stale:
             await self._master.barrier()
         return views.chronicle(self._master.state, message, bytes_max=self._page_bytes)

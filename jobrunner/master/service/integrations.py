@@ -5,17 +5,17 @@ import logging
 from functools import partial
 
 from jobrunner.errors import JobrunnerError, NotLeader
-from jobrunner.external_locks.holder import GuardKeeper, GuardReport
-from jobrunner.external_locks.table import GuardTable
+from jobrunner.external_locks.holder import ExternalLockReport, LockHolder
+from jobrunner.external_locks.table import ExternalLockTable
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.service.handlers import Master, Requests
-from jobrunner.master.state.commands import RecordGuard, RecordNotice
-from jobrunner.notifications.outbox import Notice
+from jobrunner.master.state.commands import RecordExternalLock, RecordNotification
+from jobrunner.notifications.outbox import Notification
 
 
-async def send_notices(master: Master, requests: Requests, controller: Controller) -> None:
+async def send_notifications(master: Master, requests: Requests, controller: Controller) -> None:
     """Send notices until `controller` leads no longer."""
-    from jobrunner.notifications.sender import NoticeSender  # Most clusters tell nobody.
+    from jobrunner.notifications.sender import NotificationSender  # Most clusters tell nobody.
 
     def leads() -> bool:
         try:
@@ -23,10 +23,10 @@ async def send_notices(master: Master, requests: Requests, controller: Controlle
         except NotLeader:
             return False
 
-    async def record(notice: Notice, problem: str) -> None:
-        await master.propose(RecordNotice(notice.job, notice.sink, notice.event, problem))
+    async def record(notice: Notification, problem: str) -> None:
+        await master.propose(RecordNotification(notice.job, notice.sink, notice.event, problem))
 
-    sender = NoticeSender(
+    sender = NotificationSender(
         master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, ask=requests.answer, record=record,
         now=master.now,
     )  # fmt: skip
@@ -36,57 +36,57 @@ async def send_notices(master: Master, requests: Requests, controller: Controlle
 # --- guard keepers ---------------------------------------------------------------------------------------------------
 # Has a keeper for each guard while this master leads, and takes what they say to the log.
 #
-# state.guards ─► keeper's thread ─► answers ─► those that are news ─► RecordGuard ─► state.guards
+# state.guards ─► keeper's thread ─► answers ─► those that are news ─► RecordExternalLock ─► state.guards
 
 logger = logging.getLogger(__name__)
 
 
-class GuardKeepers:
+class LockHolders:
     def __init__(self, master: Master) -> None:
         self._master = master
         self._loop = asyncio.get_running_loop()
-        self._keepers: dict[str, GuardKeeper] = {}
+        self._lock_holders: dict[str, LockHolder] = {}
         self._recording: dict[str, asyncio.Task[None]] = {}  # By guard. One entry at a time is enough.
         self._seen = -1
 
-    def update(self, table: GuardTable) -> None:
+    def update(self, table: ExternalLockTable) -> None:
         """Tell the keepers which locks the jobs need now. This is cheap if nothing has changed."""
         if table.version == self._seen:
             return
         self._seen = table.version
         guards = {lock.guard: None for lock in table.locks.values()}
-        for guard in [guard for guard in self._keepers if guard not in guards]:
-            self._keepers.pop(guard).stop()
+        for guard in [guard for guard in self._lock_holders if guard not in guards]:
+            self._lock_holders.pop(guard).stop()
         for guard in guards:
-            keeper = self._keepers.get(guard)
+            keeper = self._lock_holders.get(guard)
             if keeper is None:
-                keeper = self._keepers[guard] = GuardKeeper(guard, partial(self._tell, guard))
+                keeper = self._lock_holders[guard] = LockHolder(guard, partial(self._tell, guard))
             keeper.want(table.sessions.get(guard, ""), table.of(guard))
 
     def stop(self) -> None:
         """Let go of all sessions, so that the next leader can go on with them."""
-        for keeper in self._keepers.values():
+        for keeper in self._lock_holders.values():
             keeper.stop()
-        self._keepers.clear()
+        self._lock_holders.clear()
         for task in self._recording.values():
             task.cancel()
 
-    def _tell(self, guard: str, report: GuardReport) -> None:
+    def _tell(self, guard: str, report: ExternalLockReport) -> None:
         """Pass a report from the keeper's thread to the loop."""
         try:
             self._loop.call_soon_threadsafe(self._heard, guard, report)
         except RuntimeError:  # The loop has ended, and this process will too.
-            self._keepers.clear()
+            self._lock_holders.clear()
 
-    def _heard(self, guard: str, report: GuardReport) -> None:
+    def _heard(self, guard: str, report: ExternalLockReport) -> None:
         table = self._master.state.guards
         news = [answer for answer in report.answers if table.is_news(answer)]
         has_news = bool(news) or report.session != table.sessions.get(guard, "")
-        if has_news and guard in self._keepers and guard not in self._recording:
-            command = RecordGuard(guard, report.session, news)
+        if has_news and guard in self._lock_holders and guard not in self._recording:
+            command = RecordExternalLock(guard, report.session, news)
             self._recording[guard] = self._loop.create_task(self._record(command))
 
-    async def _record(self, command: RecordGuard) -> None:
+    async def _record(self, command: RecordExternalLock) -> None:
         try:
             await self._master.propose(command)
         except JobrunnerError as error:  # The keeper will say it again.

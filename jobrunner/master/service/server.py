@@ -26,17 +26,17 @@ from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
-from jobrunner.master.group.bootstrap import PATH as TESTIMONY_PATH
+from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
 from jobrunner.master.group.bootstrap import Witness, check_promises
 from jobrunner.master.group.corruption_monitor import CorruptionMonitor
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.group.peers import Roster
 from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, Proposal
-from jobrunner.master.leader.leases import beat_ms_of
+from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
 from jobrunner.master.service.handlers import Requests, attach_small_data, relay_check
-from jobrunner.master.service.integrations import send_notices
+from jobrunner.master.service.integrations import send_notifications
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.validation import kills_of_invalid_jobs
 from jobrunner.master.state.commands import (
@@ -169,7 +169,7 @@ class MasterServer:
         self._epoch, self._awake = 0, False
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
-        self._guards: Any = None  # GuardKeepers, while this master leads and a job has a guard.
+        self._guards: Any = None  # LockHolders, while this master leads and a job has a guard.
         self._beacon_at = 0.0
         self._failure_logged_at = -math.inf  # Of a tick that has raised.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -197,12 +197,12 @@ class MasterServer:
             clock=self._clock, rng=random.Random(), on_fatal=self._fatal, on_members=self._roster.on_members,
             on_answered=self._server.outbox.flush,
         )  # fmt: skip
-        self._server.add_get(TESTIMONY_PATH + "{member}", Witness(config, self._driver).answer)
+        self._server.add_get(PEER_STATUS_PATH + "{member}", Witness(config, self._driver).answer)
         self.membership = GroupMembership(
             config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
         )
         parts = MasterParts(self, config, self._requests, self._driver, self._roster, self._server, self._http)
-        self._people = self._server.people = LazyHandler("jobrunner.web.on_master", parts)
+        self._web_handler = self._server.people = LazyHandler("jobrunner.web.on_master", parts)
 
     def _make_links(self) -> PeerLinks:
         return PeerLinks(
@@ -222,7 +222,7 @@ class MasterServer:
             raise
         self._roster.link()
         if self.settings.web.listen:
-            self._people.begin()
+            self._web_handler.begin()
         # In a new group all masters are equal. So one starts an election at once, and nobody waits for a timeout.
         await self._driver.start(campaign=self._fresh and self._config.slot == 0)
         self.membership.start(fresh=self._joins)
@@ -252,7 +252,7 @@ class MasterServer:
         await self.membership.stop()
         await self._driver.stop()
         await self._links.close()
-        await self._people.close()
+        await self._web_handler.close()
         await self._server.stop()
         await self._http.close()
 
@@ -317,7 +317,7 @@ class MasterServer:
             self._start_task(self._agree_on_level(self._controller))
         self._announce(epoch, self._roster.own_address)
         if self.settings.notify:
-            self._start_task(send_notices(self, self._requests, self._controller))
+            self._start_task(send_notifications(self, self._requests, self._controller))
         for kill in kills_of_invalid_jobs(self.state):
             self._propose_for(self._controller, Proposal(f"kill {kill.job}", kill))
         for session in self.state.sessions.live.values():
@@ -396,9 +396,9 @@ class MasterServer:
         try:
             self._corruption.tick(self.state, self.now())
             if self._guards is not None or self.state.guards.locks:
-                from jobrunner.master.service.integrations import GuardKeepers  # Few jobs have a guard.
+                from jobrunner.master.service.integrations import LockHolders  # Few jobs have a guard.
 
-                self._guards = self._guards or GuardKeepers(self)
+                self._guards = self._guards or LockHolders(self)
                 self._guards.update(self.state.guards)
             for event in self.membership.tick(self.now()):
                 self._propose_for(controller, Proposal(event.who, event))
@@ -505,7 +505,7 @@ class MasterServer:
             return
         # After an ordinary restart the old connection is closed, and the new process need not wait.
         if any(other is not peer and other.peer.identity == message.directory for other in self._server.connections):
-            beat_ms = beat_ms_of(self.settings.session, len(sessions.live))
+            beat_ms = heartbeat_ms_of(self.settings.session, len(sessions.live))
             wait_ms = min(2 * beat_ms, self.settings.limits.call_timeout_ms // 2)
             await self._clones.refuse_if_alive(sessions, session, wait_s=wait_ms / 1000)
 

@@ -137,7 +137,7 @@ def _check_job_with_blobs(message: SubmitWithBlobs) -> None:
         _check_lengths(_ID_CHARS_MAX, {"hash": name})
 
 
-def _check_piece(piece: PutBlob) -> None:
+def _check_chunk(piece: PutBlob) -> None:
     _check_lengths(_ID_CHARS_MAX, {"hash": piece.hash})
     _check_range("offset", piece.offset, 0, piece.total - len(piece.data))
 
@@ -230,7 +230,7 @@ def _are_valid(weights: Weights, partitions: int) -> bool:
 _CHECKS: dict[type, Callable[[Any], msgspec.Struct | None]] = {
     SubmitJob: _check_job,
     SubmitWithBlobs: _check_job_with_blobs,
-    PutBlob: _check_piece,
+    PutBlob: _check_chunk,
     KillJob: _truncate_reason,
     DrainWorker: _truncate_reason,
     AddMaster: _check_master,

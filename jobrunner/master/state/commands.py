@@ -7,7 +7,7 @@ clock. They are only for display, and decide nothing.
 import msgspec
 
 from jobrunner.errors import LogTooNew
-from jobrunner.external_locks.table import GuardAnswer
+from jobrunner.external_locks.table import ExternalLockResponse
 from jobrunner.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.state.job_lifecycle import JobPhase
@@ -15,7 +15,7 @@ from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
-from jobrunner.spec.settings import NoticeEvent
+from jobrunner.spec.settings import NotificationEvent
 
 # The highest log level that this version writes and understands. A change needs a new level if older versions would not
 # know a command, or would apply it differently. The leader uses a new level once every master understands it.
@@ -54,7 +54,7 @@ class LeaveSession(EndSession, frozen=True):
     """End the session of a worker that has announced its stop. The loss counts against no task."""
 
 
-class PutPiece(Command, frozen=True):
+class PutChunk(Command, frozen=True, tag="PutPiece"):
     hash: Hash
     offset: int
     total: int
@@ -240,27 +240,27 @@ class SetLockLimits(Command, frozen=True):
 class SetSinks(Command, frozen=True):
     """Tell these sinks, and no others, about these events of jobs. They follow from the leader's settings."""
 
-    wanted: dict[str, tuple[NoticeEvent, ...]]
+    wanted: dict[str, tuple[NotificationEvent, ...]]
 
 
-class RecordNotice(Command, frozen=True):
+class RecordNotification(Command, frozen=True, tag="RecordNotice"):
     """Record that a sink has taken a notice, or that it was sent in vain because of a `problem`."""
 
     job: JobId
     sink: str
-    event: NoticeEvent
+    event: NotificationEvent
     problem: str = ""
 
 
-class RecordGuard(Command, frozen=True):
+class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
     """Record what a guard says about locks of jobs, and the session that holds them there."""
 
     guard: str
     session: str
-    answers: list[GuardAnswer] = []
+    answers: list[ExternalLockResponse] = []
 
     def __repr__(self) -> str:
-        return f"RecordGuard({len(self.answers)} answers)"  # The session is a secret.
+        return f"RecordExternalLock({len(self.answers)} answers)"  # The session is a secret.
 
 
 class HashState(Command, frozen=True):
@@ -297,7 +297,7 @@ AnyCommand = (
     RegisterSession
     | EndSession
     | LeaveSession
-    | PutPiece
+    | PutChunk
     | DropBlobs
     | Submit
     | PutAndSubmit
@@ -322,8 +322,8 @@ AnyCommand = (
     | TakeLock
     | SetLockLimits
     | SetSinks
-    | RecordNotice
-    | RecordGuard
+    | RecordNotification
+    | RecordExternalLock
     | HashState
     | StopMaster
     | RaiseLevel

@@ -21,11 +21,11 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState, merges_
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
+    HistoryEvent,
     JobError,
     JobState,
     OutputTotals,
     StageSpec,
-    StoryEvent,
     SubmitJob,
 )
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
@@ -119,29 +119,29 @@ ALONE_AFTER_LOSSES = 2
 KILL_ERROR = "killed"  # The kind of the JobError that tells why a job was killed.
 
 
-class SavedStoryLog(msgspec.Struct, frozen=True, array_like=True):
-    """A StoryLog in a snapshot."""
+class SavedEventLog(msgspec.Struct, frozen=True, array_like=True):
+    """A JobEventLog in a snapshot."""
 
-    ordinary: list[StoryEvent]
-    notable: list[StoryEvent]
+    ordinary: list[HistoryEvent]
+    notable: list[HistoryEvent]
     count: int
 
 
-class StoryLog(msgspec.Struct):
-    ordinary: list[StoryEvent] = msgspec.field(default_factory=list)
-    notable: list[StoryEvent] = msgspec.field(default_factory=list)
+class JobEventLog(msgspec.Struct):
+    ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)
+    notable: list[HistoryEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Events ever added.
 
     def add(self, at_ms: int, what: str, *, cause: str = "", worker: str = "", kept_max: int) -> None:
         """Add an event of the job."""
-        event = StoryEvent(self._next_number(), at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
+        event = HistoryEvent(self._next_number(), at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
         _append(self.notable, event, kept_max)
 
     def add_of_attempt(
         self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = "", kept_max: int
     ) -> None:
         """Add an event of an attempt. An event with a cause is notable."""
-        event = StoryEvent(
+        event = HistoryEvent(
             self._next_number(), at_ms, what, attempt.stage, attempt.partition, attempt.attempt, worker,
             cause[:CAUSE_CHARS_MAX],
         )  # fmt: skip
@@ -149,10 +149,10 @@ class StoryLog(msgspec.Struct):
 
     def add_of_task(self, stage: StageName, partition: int, at_ms: int, what: str, *, kept_max: int) -> None:
         """Add an event of a task that no attempt has caused."""
-        event = StoryEvent(self._next_number(), at_ms, what, stage, partition, NO_TASK)
+        event = HistoryEvent(self._next_number(), at_ms, what, stage, partition, NO_TASK)
         _append(self.ordinary, event, kept_max)
 
-    def events(self) -> list[StoryEvent]:
+    def events(self) -> list[HistoryEvent]:
         """Return the events that are left, in order."""
         return sorted((*self.ordinary, *self.notable), key=lambda event: event.number)
 
@@ -173,7 +173,7 @@ class StoryLog(msgspec.Struct):
         return self.count
 
 
-def _append(events: list[StoryEvent], event: StoryEvent, kept_max: int) -> None:
+def _append(events: list[HistoryEvent], event: HistoryEvent, kept_max: int) -> None:
     if len(events) >= kept_max:
         del events[kept_max // 2]
     events.append(event)
@@ -210,7 +210,7 @@ class JobRecord(msgspec.Struct):
     unsuccessful: list[AttemptInfo] = msgspec.field(default_factory=list)  # Attempts that ended without a result.
     workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
     version: int = 0
-    story: StoryLog = msgspec.field(default_factory=StoryLog)
+    story: JobEventLog = msgspec.field(default_factory=JobEventLog)
     schema: str = ""  # The narrowest schema that holds the values of all sealed tables. "" without tables.
     has_mixed_schemas: bool = False  # Some sealed table has another schema than `schema`.
     is_counted: bool = False  # Every partition was sealed once: counters of rewritten partitions do not count.

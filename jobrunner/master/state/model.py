@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from jobrunner.errors import Refused, UnknownJob
-from jobrunner.external_locks.table import GuardTable
+from jobrunner.external_locks.table import ExternalLockTable
 from jobrunner.ids import Epoch, Hash, JobId, SessionId
 from jobrunner.locks.service import LockService
 from jobrunner.locks.sessions import SessionTable
@@ -23,11 +23,11 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.resources import WorkerShape
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent
-from jobrunner.notifications.outbox import NoticeOutbox
+from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
-from jobrunner.protocol.worker import FOLLOWERS_MAX
+from jobrunner.protocol.worker import CHAINED_MAX
 
 if TYPE_CHECKING:
     from jobrunner.protocol.locations import SplitLocations
@@ -285,7 +285,7 @@ class AssignmentIndex:
         """Return the attempts that wait for the result of this one. Their tokens come right after its own."""
         if running.attempt.partition:
             return []  # Only the single task of a stage in a chain has followers.
-        next_ones = (self.by_token.get(running.token + distance) for distance in range(1, FOLLOWERS_MAX + 1))
+        next_ones = (self.by_token.get(running.token + distance) for distance in range(1, CHAINED_MAX + 1))
         return [one for one in next_ones if one is not None and one.after == running.token]
 
     def mark_changed(self, sessions: Iterable[SessionId]) -> None:
@@ -390,8 +390,8 @@ class MasterState:
         self.service = LockService(self.locks.next_token)
         self.blobs = BlobTable()
         self.assigned = AssignmentIndex()
-        self.outbox = NoticeOutbox()
-        self.guards = GuardTable()
+        self.outbox = NotificationOutbox()
+        self.guards = ExternalLockTable()
         self.totals = EndedTotals()
         self.ended_counts: dict[str, int] = {}  # Number of jobs by final state. Forgotten jobs still count.
         self.chronicle = EventLog()
@@ -511,7 +511,7 @@ class MasterState:
         """Put a job into `active`, `queued`, `lines` and `begun` as its phase says."""
         id = job.submit.job
         if self.queued.pop(id, None) is not None:
-            self._leave_line(job)
+            self._leave_queue(job)
         if job.cleaned_up:
             self.active.pop(id, None)
             self.begun.pop(id, None)
@@ -521,7 +521,7 @@ class MasterState:
         else:
             self.begun[id] = job
 
-    def _leave_line(self, job: JobRecord) -> None:
+    def _leave_queue(self, job: JobRecord) -> None:
         line = self.lines[line_of(job)]
         del line[job.submit.job]
         if not line:
@@ -531,7 +531,7 @@ class MasterState:
         """Change the priority of a job. Its new line stays in the order of submission."""
         waits = job.phase == JobPhase.QUEUED
         if waits:
-            self._leave_line(job)
+            self._leave_queue(job)
         job.submit = msgspec.structs.replace(job.submit, priority=priority)
         if waits:
             line = line_of(job)

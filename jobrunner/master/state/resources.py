@@ -16,19 +16,19 @@ from msgspec.structs import astuple, replace
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage
-from jobrunner.protocol.values import AttemptSize, Capacity, Needs
+from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 
 WorkerShape = tuple[int, Capacity]  # Slots, and what they have together.
-NO_NEEDS = Needs()
+DEFAULT_REQUEST = ResourceRequest()
 ONE_SLOT = AttemptSize()
 _NAMED_MAX = 3  # Sizes of workers that a message names.
 
 
-class WholeWorker(Needs, frozen=True):
+class WholeWorker(ResourceRequest, frozen=True):
     """The needs of a task that must run alone: it takes all slots of any worker that it fits."""
 
 
-def slots_for(needs: Needs, shape: WorkerShape) -> int:
+def slots_for(needs: ResourceRequest, shape: WorkerShape) -> int:
     """Return the slots that a task takes at a worker of this shape, or 0 if it does not fit."""
     slots, capacity = shape
     taken = max(
@@ -45,15 +45,15 @@ def _share(needed: int, available: int, slots: int) -> int:
     return -(-needed * slots // available) if available else 0
 
 
-def fits_any(needs: Needs, shapes: Iterable[WorkerShape]) -> bool:
+def fits_any(needs: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether a worker of one of these shapes is large enough for a task."""
-    return needs == NO_NEEDS or any(slots_for(needs, shape) for shape in shapes)
+    return needs == DEFAULT_REQUEST or any(slots_for(needs, shape) for shape in shapes)
 
 
 def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether some task of the job may need more than one slot, or a GPU. `shapes` are those of live workers."""
     needs = job.submit.needs
-    if needs != NO_NEEDS and (needs.gpus or any(slots_for(needs, shape) != 1 for shape in shapes)):
+    if needs != DEFAULT_REQUEST and (needs.gpus or any(slots_for(needs, shape) != 1 for shape in shapes)):
         return True
     return any(
         stage.memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
@@ -61,29 +61,33 @@ def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     )
 
 
-def task_needs(job: JobRecord, stage: Stage, partition: int, shapes: Iterable[WorkerShape]) -> Needs:
+def task_resource_request(
+    job: JobRecord, stage: Stage, partition: int, shapes: Iterable[WorkerShape]
+) -> ResourceRequest:
     """Return what a task needs. `shapes` are those of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
-        return NO_NEEDS
+        return DEFAULT_REQUEST
     needs, grown = job.submit.needs, stage.memory.get(partition, 0)
     if grown:
         needs = replace(needs, memory_bytes=max(needs.memory_bytes, min(grown, largest_memory(shapes, needs))))
     return WholeWorker(*astuple(needs)) if job.losses and job.runs_alone(stage, partition) else needs
 
 
-def largest_memory(shapes: Iterable[WorkerShape], needs: Needs) -> int:
+def largest_memory(shapes: Iterable[WorkerShape], needs: ResourceRequest) -> int:
     """Return the memory of the largest worker that a task with these needs may have alone."""
     return max((shape[1].memory_bytes for shape in shapes if slots_for(needs, shape)), default=0)
 
 
-def size_at(needs: Needs, session: WorkerSession) -> AttemptSize | None:
+def size_at(needs: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
     """Return what an attempt takes of this worker, or None if it does not fit."""
-    if needs == NO_NEEDS:
+    if needs == DEFAULT_REQUEST:
         return ONE_SLOT
     taken = slots_for(needs, (session.slots, session.capacity))
     if not taken:
         return None
-    own = slots_for(Needs(*astuple(needs)), (session.slots, session.capacity))  # Running alone gives no more memory.
+    own = slots_for(
+        ResourceRequest(*astuple(needs)), (session.slots, session.capacity)
+    )  # Running alone gives no more memory.
     return AttemptSize(taken, needs.memory_bytes or _memory_of(own, session), needs.gpus)
 
 
@@ -104,10 +108,10 @@ def grow_memory(
 
 def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     """Say what the largest workers have."""
-    sizes = {Needs(one.milli_cpus, one.memory_bytes, one.gpus): None for _, one in shapes}
+    sizes = {ResourceRequest(one.milli_cpus, one.memory_bytes, one.gpus): None for _, one in shapes}
     texts = [str(size) for size in sorted(sizes, key=_order_of, reverse=True)[:_NAMED_MAX]]
     return f"the workers have {'; '.join(texts)}"
 
 
-def _order_of(needs: Needs) -> tuple[int, int, int]:
+def _order_of(needs: ResourceRequest) -> tuple[int, int, int]:
     return needs.memory_bytes, needs.milli_cpus, needs.gpus

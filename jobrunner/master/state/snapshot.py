@@ -21,7 +21,7 @@ import msgspec
 
 from jobrunner.big_integers import BigIntegerEncoder
 from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.external_locks.table import GuardTable
+from jobrunner.external_locks.table import ExternalLockTable
 from jobrunner.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.locks.named_locks import LockRequest, NamedLock, NamedLocks, Ticket
@@ -30,10 +30,10 @@ from jobrunner.locks.sessions import ClientSession, WorkerSession
 from jobrunner.locks.table import LockTable, PackedWinners
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.master.state.jobs import Exclusions, JobRecord, SavedStoryLog, StoryLog, TaskLosses
+from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, SavedEventLog, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionSizes, Stage
-from jobrunner.notifications.outbox import NoticeOutbox
+from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
 
@@ -88,7 +88,7 @@ class _Job(_Part, frozen=True):
     unsuccessful: list[AttemptInfo]
     workers_used: list[SessionId]
     version: int
-    story: SavedStoryLog
+    story: SavedEventLog
     schema: str
     has_mixed_schemas: bool
     is_counted: bool
@@ -149,9 +149,9 @@ class _State(_Part, frozen=True):
     ended_counts: dict[str, int]
     draining: dict[str, str]
     chronicle: EventLog
-    outbox: NoticeOutbox = msgspec.field(default_factory=NoticeOutbox)
+    outbox: NotificationOutbox = msgspec.field(default_factory=NotificationOutbox)
     totals: EndedTotals = msgspec.field(default_factory=EndedTotals)
-    guards: GuardTable = msgspec.field(default_factory=GuardTable)
+    guards: ExternalLockTable = msgspec.field(default_factory=ExternalLockTable)
 
 
 _encoder = BigIntegerEncoder()
@@ -223,7 +223,7 @@ def _job(job: JobRecord) -> _Job:
         job.submit, job.phase, [_stage(stage) for stage in job.stages.values()],
         [_stage(stage) for stage in job.commit_stages.values()], job.counters, job.error, job.finished_ms,
         job.cleanup_error, job.unsuccessful, list(job.workers_used), job.version,
-        SavedStoryLog(job.story.ordinary, job.story.notable, job.story.count),
+        SavedEventLog(job.story.ordinary, job.story.notable, job.story.count),
         job.schema, job.has_mixed_schemas, job.is_counted, job.submitted_ms, job.unsuccessful_count, job.written,
         job.lacks_lock,
     )  # fmt: skip
@@ -308,7 +308,7 @@ def _restore_job(saved: _JobWithHosts) -> JobRecord:
         commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
         error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
         unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
-        story=StoryLog(saved.story.ordinary, saved.story.notable, saved.story.count),
+        story=JobEventLog(saved.story.ordinary, saved.story.notable, saved.story.count),
         schema=saved.schema, has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
         submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
         lacks_lock=saved.lacks_lock, exclusions=saved.exclusions, losses=saved.losses,

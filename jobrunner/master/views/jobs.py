@@ -21,27 +21,27 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import NO_NEEDS, describe_workers, fits_any
+from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
-from jobrunner.master.views.wait_reasons import guard_lock_status, wait_reason, waiting_for
+from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for
 from jobrunner.protocol.client import (
-    Chronicle,
-    GetChronicle,
-    GetStory,
+    ClusterEventLog,
+    GetClusterEvents,
+    GetHistory,
     JobError,
+    JobHistory,
     JobList,
     JobsFound,
     JobStatus,
     ListJobs,
     StageStatus,
-    Story,
     WorkerInfo,
     without_phases,
 )
 from jobrunner.protocol.cluster import Draining
-from jobrunner.protocol.values import EndCause, JobSkew, Needs, TaskKind, WorkerLoad
+from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, TaskKind, WorkerLoad
 from jobrunner.protocol.views import Changes, JobChange, StageChange
-from jobrunner.protocol.worker import FOLLOWERS_MAX, BlockOwner, MapOutputs, Winner, Winners
+from jobrunner.protocol.worker import CHAINED_MAX, BlockOwner, MapOutputs, Winner, Winners
 
 # --- time left -------------------------------------------------------------------------------------------------------
 # Estimates how long a job will still run, from the run times of its finished tasks.
@@ -154,7 +154,7 @@ def job_status(
         written=job.written,
         ahead=reason.ahead if reason else (),
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
-        lock=guard_lock_status(state, job) if job.submit.guard else None,
+        lock=external_lock_status(state, job) if job.submit.guard else None,
         excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients refuse the field.
     )
 
@@ -184,7 +184,7 @@ def _stage_status(state: MasterState, stage: Stage) -> StageStatus:
     attempts["superseded"] = stage.ends.get(EndCause.SUPERSEDED, 0)
     attempts["failed"] = sum(stage.faults.values())
     running = len(stage.running)
-    if stage.spec.tasks <= FOLLOWERS_MAX:
+    if stage.spec.tasks <= CHAINED_MAX:
         running -= sum(map(state.assigned.follows, stage.running.values()))
     return StageStatus(stage.spec.name, stage.spec.kind, stage.spec.tasks, stage.done, running, attempts,
                        tuple(stage.run_times))  # fmt: skip
@@ -242,21 +242,21 @@ def jobs_found(state: MasterState, prefix: str) -> JobsFound:
 # --- stories ---------------------------------------------------------------------------------------------------------
 
 
-def story(state: MasterState, request: GetStory, *, bytes_max: int = PAGE_BYTES) -> Story:
+def story(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
     """Return a page of events, and what the job or task does now. Raises UnknownJob, UnknownTask."""
     job, task = state.job(request.job), request.task
     now = _job_now(state, job) if task is None else _task_now(state, job, task)
     events = (event for event in job.story.events() if event.number > request.after)
     wanted = (event for event in events if task is None or event.concerns(task))
     page, more = _page(wanted, bytes_max, request.limit)
-    return Story(page, job.story.dropped, now, more)
+    return JobHistory(page, job.story.dropped, now, more)
 
 
-def chronicle(state: MasterState, request: GetChronicle, *, bytes_max: int = PAGE_BYTES) -> Chronicle:
+def chronicle(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
     """Return a page of what happened to workers and masters."""
     log = state.chronicle
     page, more = _page((event for event in log.events if event.number > request.after), bytes_max)
-    return Chronicle(page, log.count - len(log.events), more)
+    return ClusterEventLog(page, log.count - len(log.events), more)
 
 
 def _job_now(state: MasterState, job: JobRecord) -> str:
@@ -356,12 +356,12 @@ def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[W
 # --- the cluster ------------------------------------------------------------------------------------------------------
 
 
-def misfit(state: MasterState, needs: Needs) -> str:
+def misfit(state: MasterState, needs: ResourceRequest) -> str:
     """Say why a task with these needs can run at no worker that is alive or was lost lately, or return "".
 
     While no worker is known, any task might fit.
     """
-    if needs == NO_NEEDS or not state.assigned.shapes:
+    if needs == DEFAULT_REQUEST or not state.assigned.shapes:
         return ""
     shapes = {**state.assigned.shapes, **{(one.slots, one.capacity): 0 for one in state.sessions.lost.values()}}
     if fits_any(needs, shapes):

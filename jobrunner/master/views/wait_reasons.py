@@ -17,9 +17,9 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import NO_NEEDS, describe_workers, fits_any, needs_more
+from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_more
 from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.client import GuardLockStatus, JobAhead, JobStatus
+from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
 IMPORTS = "its workers: they import its modules, or install what it requires"
@@ -68,7 +68,7 @@ def wait_reason(
     needs, shapes = job.submit.needs, state.assigned.shapes
     if not fits_any(needs, shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
-    room = _room_for(job) if needs != NO_NEEDS and needs_more(job, shapes) else ""
+    room = _capacity_for(job) if needs != DEFAULT_REQUEST and needs_more(job, shapes) else ""
     room = _whole_worker_for(job) or room
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
@@ -96,19 +96,19 @@ def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, sinc
     return WaitReason(text, since_ms, access.describe_lacking(state, job, needed))
 
 
-def guard_lock_status(state: MasterState, job: JobRecord) -> GuardLockStatus | None:
+def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStatus | None:
     """Return the lock of a job at its guard, if it has or wants one."""
     lock = state.guards.locks.get(job.submit.job)
     if lock is None:
         return None
-    from jobrunner.external_locks.address import parse_guard  # Few jobs have a guard.
+    from jobrunner.external_locks.address import parse_external_lock  # Few jobs have a guard.
 
-    address = parse_guard(lock.guard)
-    return GuardLockStatus(address.lock_name(lock.output), address.shown, lock.state, lock.since_ms)
+    address = parse_external_lock(lock.guard)
+    return ExternalLockStatus(address.lock_name(lock.output), address.shown, lock.state, lock.since_ms)
 
 
 def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
-    lock = guard_lock_status(state, job)
+    lock = external_lock_status(state, job)
     assert lock is not None
     detail = state.guards.locks[job.submit.job].detail
     return WaitReason(f"the lock {lock.name} at {lock.guard}{detail and ', '}{detail}", lock.since_ms)
@@ -159,7 +159,7 @@ def _slot_of(job: JobRecord) -> str:
     return "a slot" if job.submit.queue == DEFAULT_QUEUE else f"a slot of queue {job.submit.queue}"
 
 
-def _room_for(job: JobRecord) -> str:
+def _capacity_for(job: JobRecord) -> str:
     queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
     return f"room for {job.submit.needs} {queue}at one worker"
 

@@ -24,7 +24,7 @@ from jobrunner.errors import CorruptData
 from jobrunner.raft.core.progress import majority
 
 
-class Testimony(msgspec.Struct, frozen=True):
+class PeerStatus(msgspec.Struct, frozen=True):
     """A master's memory of another one that starts and asks."""
 
     new: str = ""  # The id of its own directory, if that is new too.
@@ -39,26 +39,26 @@ class Admission(Enum):
     JOIN = 2
 
 
-def admit_new(directory: str, testimonies: Collection[Testimony], *, others: int, wait_for_all: bool) -> Admission:
-    """Decide what a new directory may do. `testimonies` has the last answer of each master that has answered.
+def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: int, wait_for_all: bool) -> Admission:
+    """Decide what a new directory may do. `peer_statuses` has the last answer of each master that has answered.
 
     `others` is the number of other masters. With `wait_for_all`, all of them must answer, because all should start
     soon. Without it, a majority is enough, not counting the new directory itself.
     """
-    if any(not one.new and one.heard != directory for one in testimonies):
+    if any(not one.new and one.heard != directory for one in peer_statuses):
         return Admission.JOIN
     needed = others if wait_for_all else min(others, majority(others + 1))
-    return Admission.BOOTSTRAP if len(testimonies) >= needed else Admission.WAIT
+    return Admission.BOOTSTRAP if len(peer_statuses) >= needed else Admission.WAIT
 
 
 def check_not_outdated(
-    directory: str, slot: int, testimonies: Collection[Testimony], *, term: int, last_index: int
+    directory: str, slot: int, peer_statuses: Collection[PeerStatus], *, term: int, last_index: int
 ) -> None:
     """Raise CorruptData if the log in `directory`, of master `slot`, lacks something that it promised to others.
 
     A log that ends in a later term is newer than the promise.
     """
-    for one in testimonies:
+    for one in peer_statuses:
         if (one.term, one.index) > (term, last_index):
             raise CorruptData(
                 f"{directory} is an older copy of itself: it ends at entry {last_index} of term {term}, and master "

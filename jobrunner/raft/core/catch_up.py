@@ -37,8 +37,8 @@ Source: MongoDB, where members copy the log of any member that is ahead (Zhou an
 from jobrunner.ids import MemberId
 from jobrunner.raft.core import follower
 from jobrunner.raft.core.membership import MEMBERS_MAX
-from jobrunner.raft.core.messages import Append, PreVoteReply, PreVoteRequest, SnapshotPiece
-from jobrunner.raft.core.snapshot import read_piece
+from jobrunner.raft.core.messages import Append, PreVoteReply, PreVoteRequest, SnapshotChunk
+from jobrunner.raft.core.snapshot import read_chunk
 from jobrunner.raft.core.state import MemberState
 
 
@@ -62,14 +62,14 @@ def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
     log = me.log
     index, _ = log.conflict_hint(asked.last_index, asked.last_term)
     term = log.term_at(index)
-    missing: Append | SnapshotPiece
+    missing: Append | SnapshotChunk
     if term is not None:
         entries = tuple(log.slice(index + 1, log.last_index, me.settings.bulk_bytes_max))
         missing = Append(me.term, index, term, min(me.commit_index, entries[-1].index), entries)
     else:
         assert me.snapshot is not None, log.first_index
         offset = asked.offset if asked.snapshot_index == me.snapshot.index else 0
-        missing = read_piece(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_piece_bytes)
+        missing = read_chunk(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_piece_bytes)
     return PreVoteReply(asked.term, False, missing, log.last_index, log.last_term)
 
 
@@ -94,8 +94,8 @@ def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
     """Copy what the reply carries. Return the next request to the same donor, or None if there is none to send."""
     if me.installing or not me.log.is_behind(reply.last_index, reply.last_term):
         return None
-    if isinstance(reply.missing, SnapshotPiece):
-        return _take_piece(me, reply.missing)
+    if isinstance(reply.missing, SnapshotChunk):
+        return _receive_chunk(me, reply.missing)
     assert reply.missing is not None
     return _take_entries(me, reply.missing)
 
@@ -112,8 +112,8 @@ def _take_entries(me: MemberState, missing: Append) -> PreVoteRequest | None:
     return next_request(me)
 
 
-def _take_piece(me: MemberState, piece: SnapshotPiece) -> PreVoteRequest | None:
+def _receive_chunk(me: MemberState, piece: SnapshotChunk) -> PreVoteRequest | None:
     before = len(me.incoming.data) if me.incoming is not None and me.incoming.matches(piece) else -1
-    if follower.add_piece(me, piece) or me.incoming is None or len(me.incoming.data) == before:
+    if follower.add_chunk(me, piece) or me.incoming is None or len(me.incoming.data) == before:
         return None
     return next_request(me)

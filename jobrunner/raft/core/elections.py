@@ -20,7 +20,7 @@ from jobrunner.raft.core.messages import (
     Message,
     PreVoteReply,
     PreVoteRequest,
-    SnapshotPiece,
+    SnapshotChunk,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -92,13 +92,13 @@ def ask_vote(me: MemberState, role: Candidate, member: MemberId) -> None:
 def enter_higher_term(me: MemberState, sender: MemberId, message: Message) -> bool:
     """Enter the term of `message`, if it is one to enter. Return False if the message needs no further processing."""
     match message:
-        case PreVoteRequest() | VoteRequest(transfer=False) if is_loyal(me):
+        case PreVoteRequest() | VoteRequest(transfer=False) if has_live_leader(me):
             if isinstance(message, PreVoteRequest):
                 me.send(sender, PreVoteReply(me.term, False))
             return False
-        case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotPiece()):
+        case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotChunk()):
             return True  # A pre-vote asks about a term that nobody has entered.
-        case Append() | Heartbeat() | TimeoutNow() | SnapshotPiece():
+        case Append() | Heartbeat() | TimeoutNow() | SnapshotChunk():
             new_leader: MemberId | None = sender
         case _:
             new_leader = None
@@ -122,12 +122,12 @@ def is_outsider(me: MemberState, sender: MemberId, message: Message) -> bool:
             return not me.log.is_behind(message.last_index, message.last_term)
         case PreVoteReply():  # From a donor.
             return not isinstance(me.role, PreCandidate)
-        case Append() | Heartbeat() | SnapshotPiece() | TimeoutNow():
+        case Append() | Heartbeat() | SnapshotChunk() | TimeoutNow():
             return False
     return not (isinstance(me.role, Leader) and sender in me.role.progress)
 
 
-def is_loyal(me: MemberState) -> bool:
+def has_live_leader(me: MemberState) -> bool:
     """Return whether this member knows a living leader.
 
     A follower does if it heard the leader within the shortest election timeout. Then the candidate is probably alone in

@@ -35,7 +35,7 @@ from jobrunner.raft.core.messages import (
     PreVoteReply,
     PreVoteRequest,
     Resignation,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
     VoteReply,
@@ -229,8 +229,8 @@ class Engine(MemberState):
                 follower.on_append(self, sender, message)
             case Heartbeat():
                 follower.on_heartbeat(self, sender, message)
-            case SnapshotPiece():
-                follower.on_snapshot_piece(self, sender, message)
+            case SnapshotChunk():
+                follower.on_snapshot_chunk(self, sender, message)
             case _:
                 self._step_leader(sender, message)
 
@@ -255,7 +255,7 @@ class Engine(MemberState):
                 self.send(sender, PreVoteReply(self.term, False))
             case VoteRequest():
                 self.send_after_save(sender, VoteReply(self.term, False))
-            case Append() | Heartbeat() | SnapshotPiece():
+            case Append() | Heartbeat() | SnapshotChunk():
                 self.send_after_save(sender, HeartbeatReply(self.term))
 
     # --- outputs ---

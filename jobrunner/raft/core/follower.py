@@ -5,7 +5,7 @@ The term proves that the sender leads. If the sender is in no configuration here
 
 from jobrunner.errors import CorruptData
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, SnapshotPiece, SnapshotReply
+from jobrunner.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, SnapshotChunk, SnapshotReply
 from jobrunner.raft.core.roles import Follower, Leader
 from jobrunner.raft.core.snapshot import IncomingSnapshot
 from jobrunner.raft.core.state import MemberState
@@ -47,18 +47,18 @@ def add_entries(me: MemberState, message: Append) -> None:
     me.commit_index = max(me.commit_index, min(message.commit, message.prev_index + len(message.entries)))
 
 
-def on_snapshot_piece(me: MemberState, sender: MemberId, message: SnapshotPiece) -> None:
+def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk) -> None:
     accept_leader(me, sender)
     if me.installing:
         return
-    if add_piece(me, message):
+    if add_chunk(me, message):
         me.send_after_save(sender, AppendReply(me.term, max(me.commit_index, message.index)))
     else:
         assert me.incoming is not None
         me.send(sender, SnapshotReply(me.term, message.index, len(me.incoming.data)))
 
 
-def add_piece(me: MemberState, piece: SnapshotPiece) -> bool:
+def add_chunk(me: MemberState, piece: SnapshotChunk) -> bool:
     """Add a piece of a snapshot. Return whether this member now has everything that the snapshot covers."""
     if piece.index > me.commit_index and me.log.matches(piece.index, piece.snapshot_term):
         me.commit_index = piece.index  # Keep the log: no other member may have the entries after it.

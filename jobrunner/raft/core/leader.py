@@ -27,7 +27,7 @@ from jobrunner.raft.core.messages import (
 from jobrunner.raft.core.progress import Progress, ProgressState, majority, quorum_index
 from jobrunner.raft.core.ready import Send
 from jobrunner.raft.core.roles import Leader, Leaving, Transfer
-from jobrunner.raft.core.snapshot import read_piece
+from jobrunner.raft.core.snapshot import read_chunk
 from jobrunner.raft.core.state import MemberState
 
 
@@ -286,7 +286,7 @@ def send_all(me: MemberState, role: Leader) -> None:
                 assert me.snapshot is not None, (progress, me.log.first_index)
                 progress.send_snapshot(me.snapshot, me.now_ms)
             if progress.snapshot is not None:
-                _send_piece(me, member, progress)
+                _send_chunk(me, member, progress)
                 break
             if progress.state is ProgressState.REPLICATE and progress.next > last:
                 break
@@ -309,10 +309,10 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
     return index
 
 
-def _send_piece(me: MemberState, member: MemberId, progress: Progress) -> None:
+def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
     """Send one piece of a snapshot, and wait for the answer. A slow follower then delays nobody else."""
     assert progress.snapshot is not None
-    piece = read_piece(
+    piece = read_chunk(
         progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_piece_bytes
     )
     me.send_now.append(Send(member, piece, bulk=True))

@@ -167,7 +167,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, forbid_unk
         return f"TimeoutNow term={self.term}"
 
 
-class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=10, forbid_unknown_fields=True):
+class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=10, forbid_unknown_fields=True):
     """A part of the leader's snapshot, for a follower whose next entry is no longer in the log."""
 
     term: Count
@@ -180,7 +180,7 @@ class SnapshotPiece(msgspec.Struct, frozen=True, array_like=True, tag=10, forbid
 
     def __str__(self) -> str:
         end = self.offset + len(self.data)
-        return f"SnapshotPiece term={self.term} {self.snapshot_term}/{self.index} {self.offset}-{end} of {self.size}"
+        return f"SnapshotChunk term={self.term} {self.snapshot_term}/{self.index} {self.offset}-{end} of {self.size}"
 
 
 class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
@@ -192,7 +192,7 @@ class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_u
 
     term: Count
     granted: bool
-    missing: Append | SnapshotPiece | None = None
+    missing: Append | SnapshotChunk | None = None
     last_index: Count = 0
     last_term: Count = 0
 
@@ -223,7 +223,7 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=11, forbid
 
 Message = (
     PreVoteRequest | PreVoteReply | VoteRequest | VoteReply | Append | AppendReply | Heartbeat | HeartbeatReply
-    | TimeoutNow | SnapshotPiece | SnapshotReply | Resignation
+    | TimeoutNow | SnapshotChunk | SnapshotReply | Resignation
 )  # fmt: skip
 
 _encoder = msgspec.msgpack.Encoder()

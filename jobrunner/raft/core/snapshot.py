@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.raft.core.membership import Membership
-from jobrunner.raft.core.messages import Configuration, Member, SnapshotPiece
+from jobrunner.raft.core.messages import Configuration, Member, SnapshotChunk
 
 VERSION = 1
 _MAGIC = b"JRSNAP"
@@ -89,9 +89,9 @@ def decode_snapshot(data: bytes, path: str) -> Snapshot:
     return Snapshot(meta.index, meta.term, membership, bytes(body[meta_length:]))
 
 
-def read_piece(source: SnapshotReader, *, term: int, offset: int, bytes_max: int) -> SnapshotPiece:
+def read_chunk(source: SnapshotReader, *, term: int, offset: int, bytes_max: int) -> SnapshotChunk:
     data = source.read(offset, bytes_max)
-    return SnapshotPiece(term, source.index, source.term, offset, source.size, zlib.crc32(data), data)
+    return SnapshotChunk(term, source.index, source.term, offset, source.size, zlib.crc32(data), data)
 
 
 @dataclass(slots=True)
@@ -103,10 +103,10 @@ class IncomingSnapshot:
     size: int
     data: bytearray = field(default_factory=bytearray, repr=False)
 
-    def matches(self, piece: SnapshotPiece) -> bool:
+    def matches(self, piece: SnapshotChunk) -> bool:
         return (self.index, self.term, self.size) == (piece.index, piece.snapshot_term, piece.size)
 
-    def add(self, piece: SnapshotPiece) -> Snapshot | None:
+    def add(self, piece: SnapshotChunk) -> Snapshot | None:
         """Add a piece. Return the snapshot if it is complete now.
 
         A damaged piece, or one that does not follow the last, adds nothing. A complete snapshot that is damaged starts

@@ -33,7 +33,7 @@ from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.protocol.worker import BlockOffer
 
 SUFFIX = ".jrb"
-PIECE_BYTES = 1 << 18  # Files are read in pieces of this size.
+CHUNK_BYTES = 1 << 18  # Files are read in pieces of this size.
 
 _MAGIC = b"JRBLOCK1"
 _TRAILER = struct.Struct("<QII8s")
@@ -183,7 +183,7 @@ def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
     with open(path, "rb", buffering=0) as file:
         file.seek(offset)
         while length:
-            data = file.read(min(length, PIECE_BYTES))
+            data = file.read(min(length, CHUNK_BYTES))
             if not data:
                 raise CorruptData(f"{path}: ends {length} bytes early", path=str(path))
             length -= len(data)
@@ -193,7 +193,7 @@ def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
 def check_partition(path: Path, index: BlockIndex, partition: int) -> None:
     """Compare the checksum of a partition without keeping its bytes. Raises CorruptData."""
     checksum, left = 0, index.lengths[partition]
-    piece = memoryview(bytearray(min(left, PIECE_BYTES)))  # Reused, so that it stays in the processor's cache.
+    piece = memoryview(bytearray(min(left, CHUNK_BYTES)))  # Reused, so that it stays in the processor's cache.
     with open(path, "rb", buffering=0) as file:
         file.seek(index.offsets[partition])
         while left and (count := file.readinto(piece[:left])):

@@ -16,7 +16,7 @@ from jobrunner.shuffle.files.blocks import PartitionFile
 from jobrunner.shuffle.files.runs import FileRun, Run, write_partition
 from jobrunner.shuffle.kernels.columns import concat_rows
 from jobrunner.shuffle.kernels.fold import fold_sorted
-from jobrunner.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_pieces
+from jobrunner.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
 
@@ -36,7 +36,7 @@ def merge_batches(runs: Sequence[Run]) -> Iterator[Any]:
             yield slices[0]
         else:
             joined = concat_rows(slices)
-            yield from sorted_pieces(joined, sort_order(joined.column("key")))
+            yield from sorted_chunks(joined, sort_order(joined.column("key")))
         heads = [head for head in heads if head.refill()]
 
 

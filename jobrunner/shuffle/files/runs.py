@@ -15,7 +15,7 @@ import pyarrow as pa
 from jobrunner.errors import CorruptData
 from jobrunner.shuffle.files.blocks import PartitionFile
 from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, rows_bytes
-from jobrunner.shuffle.kernels.sorting import sorted_pieces
+from jobrunner.shuffle.kernels.sorting import sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
 _SAMPLED_BYTES = 1 << 18  # Smaller batches are always compressed.
@@ -45,7 +45,7 @@ class RowsRun:
     peak: int = 0  # The rows are in memory already.
 
     def batches(self) -> Iterator[Any]:
-        return even_batches(sorted_pieces(self.rows, self.order, bytes_max=self.limits.batch_bytes), self.limits)
+        return even_batches(sorted_chunks(self.rows, self.order, bytes_max=self.limits.batch_bytes), self.limits)
 
 
 @dataclass(frozen=True, slots=True)

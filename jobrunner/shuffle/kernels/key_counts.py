@@ -26,7 +26,7 @@ from jobrunner.shuffle.kernels.columns import concat_rows, make_rows
 SHORT = 8  # Longest text, in bytes, that fits into one integer.
 DOUBLE = 16  # Longest text that fits into two.
 
-_PIECE_ROWS = 1 << 14  # Texts are converted in pieces that stay in the processor's cache.
+_CHUNK_ROWS = 1 << 14  # Texts are converted in pieces that stay in the processor's cache.
 _ONES = np.uint64(0x0101010101010101)
 _ODD = np.uint64(0x9E3779B97F4A7C15)
 _ODD_INVERSE = np.uint64(pow(0x9E3779B97F4A7C15, -1, 1 << 64))
@@ -56,7 +56,7 @@ def text_bytes(column: Any) -> tuple[Any, Any]:
     return raw, offsets - start if start else offsets
 
 
-def load_texts(raw: Any, offsets: Any, out: Any, skip: int) -> tuple[Any, Any]:
+def load_strings(raw: Any, offsets: Any, out: Any, skip: int) -> tuple[Any, Any]:
     """Read texts without zero bytes as integers, without their first `skip` bytes.
 
     Writes short texts to `out`, and 0 for the others. Returns texts of two integers, as `load_doubles` does, and the
@@ -64,10 +64,10 @@ def load_texts(raw: Any, offsets: Any, out: Any, skip: int) -> tuple[Any, Any]:
     """
     loads = every_eight_bytes(np.concatenate((raw, np.zeros(SHORT, np.uint8))))
     pieces = []
-    for first in range(0, len(out), _PIECE_ROWS):
-        cuts = offsets[first : first + _PIECE_ROWS + 1].astype(np.int64)
+    for first in range(0, len(out), _CHUNK_ROWS):
+        cuts = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
         starts = cuts[:-1] + skip
-        pieces.append(first + load_short(loads, starts, cuts[1:] - starts, out[first : first + _PIECE_ROWS]))
+        pieces.append(first + load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS]))
     longer = np.concatenate(pieces)
     starts = offsets[longer].astype(np.int64) + skip
     doubles, long = load_doubles(loads, starts, offsets[longer + 1] - starts)
@@ -126,7 +126,7 @@ def sum_doubles(doubles: Sequence[Any]) -> Any:
 def double_rows(doubles: Any, head: bytes) -> Any:
     """Turn such a table into rows (text, count), with `head` before each text."""
     words = [_unscramble(numbers_of(as_array(doubles.column(name)))) for name in ("first", "last")]
-    return make_rows(decode_texts(words, head), as_array(doubles.column("count")))
+    return make_rows(decode_strings(words, head), as_array(doubles.column("count")))
 
 
 def count_runs(words: Any) -> tuple[Any, Any]:
@@ -149,7 +149,7 @@ def sum_runs(runs: Sequence[tuple[Any, Any]]) -> tuple[Any, Any]:
     return words[starts], np.add.reduceat(counts[order], starts)
 
 
-def decode_texts(words: Sequence[Any], head: bytes) -> Any:
+def decode_strings(words: Sequence[Any], head: bytes) -> Any:
     """Turn integers back into texts, with `head` before each one (pa.binary()).
 
     `words` has one array for each integer of a text.
@@ -241,7 +241,7 @@ class TextCounter:
         if np.count_nonzero(sizes > skip + DOUBLE) * 2 > len(sizes) or not raw.all():
             return False
         self._empty += int(np.count_nonzero(sizes == skip))
-        doubles, long = load_texts(raw, offsets, self.room(len(sizes)), skip)
+        doubles, long = load_strings(raw, offsets, self.room(len(sizes)), skip)
         self.add_doubles(doubles)
         if len(long):
             others = texts.take(number_column(long))
@@ -291,7 +291,7 @@ class TextCounter:
         self._group_doubles()
         self._group()
         self._fold()
-        rows = [make_rows(decode_texts([texts], head), number_column(counts)) for texts, counts in self._short]
+        rows = [make_rows(decode_strings([texts], head), number_column(counts)) for texts, counts in self._short]
         rows += [double_rows(texts, head) for texts in self._doubles]
         rows += [make_rows(add_prefix(each.column("key"), head), each.column("value")) for each in self._long]
         if self._empty:

@@ -184,7 +184,7 @@ def _sort_distinct_keys(column: Any) -> Indices:
     return _sort_words(ranks).rows
 
 
-def sorted_pieces(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) -> Iterator[Any]:
+def sorted_chunks(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) -> Iterator[Any]:
     """Yield `rows` in this order, in batches of about `bytes_max` bytes. Yields nothing if `order` is empty."""
     if not len(order):
         return

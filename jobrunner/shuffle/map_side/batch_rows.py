@@ -62,7 +62,7 @@ def join_rows(held: Sequence[Any]) -> Any:
     return make_rows(keys, _tagged_cells([rows.values for rows in held], value_tag))
 
 
-def table_pieces(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[Any, Any]]:
+def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[Any, Any]]:
     """Cut a table into pieces of about `bytes_max` bytes. Yields key and value columns; values are None if `keys_only`.
 
     Raises BadPair if the columns are not key and value.
@@ -86,7 +86,7 @@ def table_pieces(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tup
 
 def table_pairs(table: Any) -> Iterator[tuple[Any, Any]]:
     """Yield the rows of a table as pairs of Python values. Raises BadPair."""
-    for keys, values in table_pieces(table, bytes_max=1 << 22, keys_only=False):
+    for keys, values in table_chunks(table, bytes_max=1 << 22, keys_only=False):
         yield from zip(_values(keys), _values(values), strict=True)
 
 

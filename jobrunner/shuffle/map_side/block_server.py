@@ -23,8 +23,8 @@ from aiohttp import web
 from jobrunner.errors import CorruptData
 from jobrunner.ids import AttemptId, StageName, Token, parse_job_id
 from jobrunner.shuffle.files.blocks import (
+    CHUNK_BYTES,
     HEADER,
-    PIECE_BYTES,
     BlockIndex,
     BlocksRequest,
     Status,
@@ -116,7 +116,7 @@ async def _send(request: web.Request, response: web.StreamResponse, frames: list
 
 
 def _pieces(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[bytes | _Frame]:
-    """Yield pieces of about PIECE_BYTES. A frame of more than `whole_max` bytes is yielded itself, after its header."""
+    """Yield pieces of about CHUNK_BYTES. A frame of more than `whole_max` bytes is yielded itself, after its header."""
     held: list[bytes] = []
     size = 0
     for frame in frames:
@@ -124,7 +124,7 @@ def _pieces(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[byte
         for data in chain((frame.header,), read_range(frame.path, frame.offset, 0 if large else frame.length)):
             held.append(data)
             size += len(data)
-            if size >= PIECE_BYTES:
+            if size >= CHUNK_BYTES:
                 yield b"".join(held)
                 held, size = [], 0
         if large:

@@ -216,7 +216,7 @@ class KeyOnlyBuffer(PairBuffer):
 
     def add_counted(self, items: list[Any]) -> None:
         """Take bare keys and pairs (key, 1). Raises BadPair, UnsupportedKey."""
-        if not self._keys.add_texts(items):
+        if not self._keys.add_strings(items):
             self._keys.add(counted_keys(items))
         self.rows += len(items)
 
@@ -259,10 +259,10 @@ class KeyBuffer:
 
     def add(self, keys: list[Any]) -> None:
         """Encode and take keys. Raises UnsupportedKey."""
-        if not self.add_texts(keys):
+        if not self.add_strings(keys):
             self.add_column(encode_keys(keys))
 
-    def add_texts(self, keys: list[Any]) -> bool:
+    def add_strings(self, keys: list[Any]) -> bool:
         """Take keys if all of them are texts that can be joined. Otherwise take none and return False."""
         joined = encode_joined(keys)
         if joined is None:
@@ -274,18 +274,18 @@ class KeyBuffer:
 
     def add_column(self, column: Any) -> None:
         """Take a column of encoded keys."""
-        self._close_texts()
+        self._close_strings()
         self._columns.append(column)
         self.bytes += column.nbytes
 
-    def _close_texts(self) -> None:
+    def _close_strings(self) -> None:
         if self._joined:
             self._columns.append(joined_keys(b"".join(self._joined), self._joined_keys))
             self._joined, self._joined_keys = [], 0
 
     def take(self) -> Any:
         """Return all keys as one encoded column. The buffer is empty afterwards."""
-        self._close_texts()
+        self._close_strings()
         columns, self._columns, self.bytes = self._columns, [], 0
         if not columns:
             return pa.nulls(0, pa.binary())

@@ -28,8 +28,8 @@ from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
 from jobrunner.shuffle.kernels.columns import concat_rows, largest_row, make_rows, rows_bytes
 from jobrunner.shuffle.kernels.fold import fold_rows
 from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
-from jobrunner.shuffle.kernels.sorting import sort_order, sorted_pieces
-from jobrunner.shuffle.map_side.batch_rows import BareRows, encode_column, join_rows, table_pieces
+from jobrunner.shuffle.kernels.sorting import sort_order, sorted_chunks
+from jobrunner.shuffle.map_side.batch_rows import BareRows, encode_column, join_rows, table_chunks
 from jobrunner.shuffle.map_side.buffer import CompositeBuffer, KeyBuffer, KeyOnlyBuffer, PairBuffer, ValueBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.shuffle.timing import phase, phased
@@ -128,7 +128,7 @@ class MapOutputWriter:
         """
         if self._combiner.reducer is None:
             self._held_max = self._half * 3 // 2  # The buffer for pairs stays empty, so held rows can have its memory.
-        for keys, values in table_pieces(table, bytes_max=self._half // 2, keys_only=not self._buffer.has_values):
+        for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=not self._buffer.has_values):
             self._flush()
             self._heavy_hitters.add(keys, encode_column)
             self._hold_all(self._combiner.combine_table(keys, values))
@@ -191,7 +191,7 @@ class MapOutputWriter:
         with phase("write"), PartitionFile(path) as file:
             held, self._held, self._held_bytes = join_rows(self._held), [], 0
             for order in self._partitions(held):
-                write_partition(file, sorted_pieces(held, order, bytes_max=self._plan.batch_bytes), self._plan)
+                write_partition(file, sorted_chunks(held, order, bytes_max=self._plan.batch_bytes), self._plan)
             file.finish()
         self._spills.append(
             [FileRun(path, *where) for where in zip(file.offsets, file.lengths, file.peaks, strict=True)],
@@ -290,7 +290,7 @@ class MapOutputWriter:
         """Yield the sorted batches of each reducer."""
         for reducer, order in enumerate(self._partitions(held)):
             if not self._spills:
-                yield sorted_pieces(held, order, bytes_max=self._plan.batch_bytes)
+                yield sorted_chunks(held, order, bytes_max=self._plan.batch_bytes)
                 continue
             runs: list[Run] = [spill[reducer] for spill in self._spills]
             runs.append(RowsRun(held, order, self._plan))

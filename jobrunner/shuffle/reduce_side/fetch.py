@@ -27,10 +27,10 @@ from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.worker import LossKind, MapOutputs
 from jobrunner.rpc.tls import Certificates, client_context
 from jobrunner.shuffle.files.blocks import (
+    CHUNK_BYTES,
     HEADER,
     MAPS_MAX,
     PATH,
-    PIECE_BYTES,
     BlocksRequest,
     Status,
     batch_peak,
@@ -262,10 +262,10 @@ class _Source:
         host, _, port = self._address.rpartition(":")
         timeout_s = fetch.limits.fetch_timeout_ms / 1000
         connection = (
-            http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout_s, blocksize=PIECE_BYTES)
+            http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout_s, blocksize=CHUNK_BYTES)
             if fetch.certificates is None
             else http.client.HTTPSConnection(
-                host.strip("[]"), int(port), timeout=timeout_s, blocksize=PIECE_BYTES,
+                host.strip("[]"), int(port), timeout=timeout_s, blocksize=CHUNK_BYTES,
                 context=client_context(fetch.certificates),
             )
         )  # fmt: skip
@@ -312,17 +312,17 @@ class _Source:
         checksum = 0
         if length == 0 or self._fetch.budget.take(length):
             data = memoryview(pa.allocate_buffer(length))  # A bytearray would first be filled with zeros.
-            for start in range(0, length, PIECE_BYTES):
-                piece = data[start : start + PIECE_BYTES]
+            for start in range(0, length, CHUNK_BYTES):
+                piece = data[start : start + CHUNK_BYTES]
                 _fill(response, piece)
                 checksum = crc32(piece, checksum)
                 self._fetch.progress()
             return BytesRun(data, self._address, peak), checksum
-        room = memoryview(bytearray(min(length, PIECE_BYTES)))
+        room = memoryview(bytearray(min(length, CHUNK_BYTES)))
         file = _on_disk(open_named, self._spill, "a")
         try:
             offset = file.tell()
-            for start in range(0, length, PIECE_BYTES):
+            for start in range(0, length, CHUNK_BYTES):
                 piece = room[: length - start]
                 _fill(response, piece)
                 checksum = crc32(piece, checksum)

@@ -14,7 +14,7 @@ from jobrunner.shuffle.files.runs import Run
 from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, rows_bytes, split_batches, values_list
 from jobrunner.shuffle.kernels.fold import count_groups, fold_rows, fold_sorted, vectorises
 from jobrunner.shuffle.kernels.groups import doubled, grouped
-from jobrunner.shuffle.kernels.sorting import sort_order, sorted_pieces
+from jobrunner.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
 
@@ -86,7 +86,7 @@ def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePl
         yield from cut_rows(fold_sorted(rows, reducer), rows_max=limits.batch_rows_max, bytes_max=limits.batch_bytes)
         return
     folded = fold_rows(rows, reducer)
-    yield from sorted_pieces(folded, sort_order(folded.column("key")))
+    yield from sorted_chunks(folded, sort_order(folded.column("key")))
 
 
 def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:

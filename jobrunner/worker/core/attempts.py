@@ -67,14 +67,14 @@ GATHER_S = 0.025  # While slots are busy, ends are reported together after this 
 FOLLOWED_S = 0.2  # Ends of attempts whose followers run are reported after this time, or with the last follower.
 
 
-def followers_of(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
+def chained_after(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
     """Return the attempts that follow this one, whether or not they have begun."""
     return [attempts[token] for token in before.followers if token in attempts] if before is not None else []
 
 
 def goes_on(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
     """Return whether an attempt that follows this one, directly or not, has not ended yet."""
-    followers = followers_of(attempts, attempts.get(token))
+    followers = chained_after(attempts, attempts.get(token))
     return any(one.phase is not Phase.ENDED or goes_on(attempts, one.start.token) for one in followers)
 
 
@@ -433,7 +433,7 @@ class Attempts:
         """Keep the report until there is a verdict. Prepare the attempts that follow this one, or drop them."""
         attempt.phase, attempt.report = Phase.ENDED, report
         self._ended.add(attempt.start.token)
-        followers = followers_of(self._attempts, attempt)
+        followers = chained_after(self._attempts, attempt)
         if has_result(report):
             return [prepare(one, attempt) for one in followers]
         for one in followers:
@@ -442,7 +442,7 @@ class Attempts:
 
     def _drop(self, token: Token) -> None:
         self._ended.discard(token)
-        for one in followers_of(self._attempts, self._attempts.pop(token, None)):
+        for one in chained_after(self._attempts, self._attempts.pop(token, None)):
             if one.phase is Phase.FOLLOWING:
                 self._drop(one.start.token)
 

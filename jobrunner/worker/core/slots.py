@@ -19,7 +19,7 @@ from jobrunner.clock import update_median
 from jobrunner.ids import JobId, SlotOwner, StageName, Token
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
-from jobrunner.protocol.worker import FOLLOWERS_MAX, Ended, HeldAttempt, Start
+from jobrunner.protocol.worker import CHAINED_MAX, Ended, HeldAttempt, Start
 
 QUEUE_US = 10_000  # Work that may wait at one slot: enough for several turns of the agent's loop.
 QUEUE_MAX = 100
@@ -243,7 +243,7 @@ _UNUSED_S = 5.0  # Shared slots wait so long for the next job with their code.
 def is_tiny(plan: JobPlan) -> bool:
     """Return whether a job has one map and few reduces, so that it may come as one chain."""
     tasks = [stage.tasks for stage in plan.stages]
-    return tasks[0] == 1 and max(tasks) <= FOLLOWERS_MAX
+    return tasks[0] == 1 and max(tasks) <= CHAINED_MAX
 
 
 class SlotOwners:

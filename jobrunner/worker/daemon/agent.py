@@ -116,7 +116,7 @@ class Agent:
             on_push=self._on_push, on_request=self._on_request, settings=self._settings,
         )  # fmt: skip
         parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
-        self._people = self._server.people = LazyHandler("jobrunner.web.on_worker", parts)
+        self._web_handler = self._server.people = LazyHandler("jobrunner.web.on_worker", parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
@@ -154,7 +154,7 @@ class Agent:
         if self._stopping.done() and not self._stopping.cancelled() and self._stopping.result() == 0:
             await self._session.leave()
         await self._pool.close(self._settings.worker.stop_timeout_ms / 1000)
-        await self._people.close()
+        await self._web_handler.close()
         await self._masters.close()
         await self._server.stop()
         self._log_store.close()

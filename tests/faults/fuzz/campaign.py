@@ -42,7 +42,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt
 from jobrunner.notifications import openlineage, webhook
-from jobrunner.notifications.outbox import Notice
+from jobrunner.notifications.outbox import Notification
 from jobrunner.notifications.traces import TraceBuilder
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol import client, locks, worker
@@ -65,7 +65,7 @@ from jobrunner.protocol.values import (
 from jobrunner.spec.plan_values import DataHost
 from jobrunner.web import master_metrics, rest
 from jobrunner.web.authorization import Caller, WebRole
-from jobrunner.web.routes import StreamAnswer, TextAnswer
+from jobrunner.web.routes import StreamResult, TextResponse
 from tests.faults.fuzz.master import SETTINGS, FuzzedMaster, through_wire
 from tests.faults.fuzz.values import ExtremeValues, Live, variants
 from tests.support.master_invariants import check_state
@@ -300,9 +300,9 @@ class Campaign:
         source = SimpleNamespace(ask=self.master.requests.answer, settings=SETTINGS, cluster_id="c")
         with contextlib.suppress(*() if known else (JobrunnerError,)):
             answer = await route.handler(source, parameters, Caller(WebRole.OPERATE))
-            if isinstance(answer, TextAnswer):
+            if isinstance(answer, TextResponse):
                 assert isinstance(answer.body, bytes) or [piece async for piece in answer.body]
-            elif not isinstance(answer, StreamAnswer):
+            elif not isinstance(answer, StreamResult):
                 msgspec.json.encode(answer)
 
     async def _check_views(self, *, with_metrics: bool) -> None:
@@ -321,12 +321,12 @@ class Campaign:
     async def _check_job_views(self, id: JobId) -> None:
         status = await self._ask(client.GetJob(id))
         present.status_text(status)
-        await self._ask(client.GetStory(id))
+        await self._ask(client.GetHistory(id))
         attempts = (await self._ask(client.GetAttempts(id, failed_only=True))).attempts
         for route in _ROUTES:
             if route.method == "GET" and route.path_names == ["job"]:
                 await self._call_route(route, job=id)
-        trace, notice = TraceBuilder(), Notice("sink", id, "committed", self.master.wall_ms())
+        trace, notice = TraceBuilder(), Notification("sink", id, "committed", self.master.wall_ms())
         for stage in status.stages:
             trace.add(await self._ask(client.GetColumns(id, stage.name)))
         trace.trace(status, notice.at_ms, attempts)

@@ -44,7 +44,7 @@ class ForeignLock(Protocol):
     def release(self) -> None: ...
 
 
-class Guard:
+class Authorizer:
     """A server whose data survive its death. `holder` is who has a foreign lock, as `status` says it."""
 
     kind = ""
@@ -87,7 +87,7 @@ class Guard:
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
-class Etcd(Guard):
+class Etcd(Authorizer):
     kind = "etcd"
     holder = "lease "  # etcdctl says no more.
 
@@ -143,7 +143,7 @@ class EtcdctlLock:
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------
 
 
-class ZooKeeper(Guard):
+class ZooKeeper(Authorizer):
     kind = "zookeeper"
     holder = "host-7"
 
@@ -201,7 +201,7 @@ class KazooLock:
 # --- Consul -----------------------------------------------------------------------------------------------------------
 
 
-class Consul(Guard):
+class Consul(Authorizer):
     kind = "consul"
     holder = "Consul lock for 'echo held; exec cat'"
 
@@ -268,7 +268,7 @@ class ConsulLock:
         self._process.communicate()
 
 
-def missing(kind: type[Guard]) -> str:
+def missing(kind: type[Authorizer]) -> str:
     """Return what must be installed before a guard of this kind can be tested, or ""."""
     if kind is Etcd and not (shutil.which("etcd") and shutil.which("etcdctl")):
         return "needs etcd and etcdctl: apt-get install etcd-server etcd-client"

@@ -11,7 +11,7 @@ import pytest
 from jobrunner import Client, Job, JobHandle, Sum
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from tests.integration.external_locks.servers import KINDS, Etcd, Guard, missing
+from tests.integration.external_locks.servers import KINDS, Authorizer, Etcd, missing
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +21,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module", params=KINDS)
-def guard(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guard]:
+def guard(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:
     guard = request.param(tmp_path_factory.mktemp("guard"))
     yield guard
     guard.kill()
@@ -37,7 +37,7 @@ def count(line: str) -> Iterator[tuple[str, int]]:
 class Life:
     """A job that ends its map when `go` is called. `lock` is the name that a person would write."""
 
-    def __init__(self, cluster: LocalCluster, guard: Guard, tmp_path: Path) -> None:
+    def __init__(self, cluster: LocalCluster, guard: Authorizer, tmp_path: Path) -> None:
         self._gate = tmp_path / "gate"
         (tmp_path / "input").write_text(f"{self._gate}\n")
         self.output = tmp_path / "out"
@@ -64,7 +64,7 @@ def waits(handle: JobHandle) -> str:
     return waiting.partition(", ")[2] if waiting.startswith("the lock") else ""
 
 
-def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guard: Guard, tmp_path: Path) -> None:
+def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guard: Authorizer, tmp_path: Path) -> None:
     life = Life(cluster, guard, tmp_path)
     first = guard.want(life.lock)
     wait_until(lambda: first.is_held, what="the other tool's lock")
@@ -86,7 +86,7 @@ def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guar
 
 
 def test_a_job_keeps_its_lock_when_its_leader_and_then_the_guard_is_killed(
-    cluster: LocalCluster, guard: Guard, tmp_path: Path
+    cluster: LocalCluster, guard: Authorizer, tmp_path: Path
 ) -> None:
     """A new leader would wait for the session of the old one."""
     life = Life(cluster, guard, tmp_path)
@@ -110,7 +110,7 @@ def test_a_job_keeps_its_lock_when_its_leader_and_then_the_guard_is_killed(
 
 
 def test_who_has_the_lock_meanwhile_and_writes_the_output_is_not_overwritten(
-    cluster: LocalCluster, guard: Guard, tmp_path: Path
+    cluster: LocalCluster, guard: Authorizer, tmp_path: Path
 ) -> None:
     life = Life(cluster, guard, tmp_path)
     handle = life.submit()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from jobrunner import Job, Sum
 from jobrunner.ids import AttemptId, StageName
-from jobrunner.protocol.client import Chronicle, GetChronicle, GetColumns, JobState, OutputTotals, TaskColumns
+from jobrunner.protocol.client import ClusterEventLog, GetClusterEvents, GetColumns, JobState, OutputTotals, TaskColumns
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 
@@ -70,7 +70,7 @@ def test_a_job_leaves_its_times_sizes_record_and_logs(tmp_path: Path) -> None:
         wait_until(lambda: any(worker.state == "lost" for worker in cluster.status().workers), what="the loss")
         shutil.rmtree(cluster.directory / "jobs")
         assert "about to fail" in jobrunner(cluster, "logs", str(first.attempt))
-        events = bad._connection.call(GetChronicle(), Chronicle).events
+        events = bad._connection.call(GetClusterEvents(), ClusterEventLog).events
         lost = next(event for event in events if event.what == "lost")
         assert lost.who.startswith(f"worker {first.worker_id} ") and lost.cause == "its process has ended"
         assert [event.what for event in events].count("leads") == 1

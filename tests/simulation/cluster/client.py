@@ -30,7 +30,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
-from jobrunner.protocol.values import InputPath, Needs, Priority, SplitRule, TaskKind
+from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, SplitRule, TaskKind
 from jobrunner.spec.plan_values import DataHost
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
@@ -122,10 +122,14 @@ class SimJob:
         return digest + (rng.randint(0, 2) if self.fickle else 0)
 
     @property
-    def needs(self) -> Needs:
+    def needs(self) -> ResourceRequest:
         """What each task needs: worker 0 has it."""
         number = crc32(b"needs" + self.id.encode())
-        return Needs(number % 4 * 1_000, number // 7 % 3 * GIB, number // 11 % 3) if number % 3 == 0 else Needs()
+        return (
+            ResourceRequest(number % 4 * 1_000, number // 7 % 3 * GIB, number // 11 % 3)
+            if number % 3 == 0
+            else ResourceRequest()
+        )
 
     @property
     def sharing(self) -> dict[str, Any]:

@@ -9,8 +9,8 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from jobrunner.errors import JobrunnerError
-from jobrunner.external_locks.table import GuardAnswer, GuardState
-from jobrunner.master.state.commands import AnyCommand, RecordGuard, Submit
+from jobrunner.external_locks.table import ExternalLockResponse, ExternalLockState
+from jobrunner.master.state.commands import AnyCommand, RecordExternalLock, Submit
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.master import Master
@@ -40,14 +40,20 @@ class SimGuard:
         if not session or (not self.is_calm and rng.random() < 0.1):
             self._sessions += 1
             session = str(self._sessions)
-        answers = [GuardAnswer(job, None if lock.is_over else self._state()) for job, lock in table.locks.items()]
+        answers = [
+            ExternalLockResponse(job, None if lock.is_over else self._state()) for job, lock in table.locks.items()
+        ]
         news = [answer for answer in answers if table.is_news(answer)]
         if news or session != table.sessions.get(GUARD, ""):
             try:
-                master.enter(RecordGuard(GUARD, session, news))
+                master.enter(RecordExternalLock(GUARD, session, news))
             except JobrunnerError:
                 return
             master.world.mark("lock of a guard changed")
 
-    def _state(self) -> GuardState:
-        return GuardState.HELD if self.is_calm else self._rng.choice([GuardState.HELD, GuardState.HELD, *GuardState])
+    def _state(self) -> ExternalLockState:
+        return (
+            ExternalLockState.HELD
+            if self.is_calm
+            else self._rng.choice([ExternalLockState.HELD, ExternalLockState.HELD, *ExternalLockState])
+        )

@@ -114,15 +114,15 @@ def token_counter_falls_on_restore(patch: Patch) -> None:
 
 def request_carried_out_again(patch: Patch) -> None:
     """A request whose answer was lost takes effect twice."""
-    right = ClientTable.find_answer
+    right = ClientTable.find_response
 
-    def find_answer(
+    def find_response(
         self: ClientTable, id: ClientId, sequence: int, lowest: int, limits: LockLimits
     ) -> AnyOutcome | None:
         right(self, id, sequence, lowest, limits)
         return None
 
-    patch.setattr(ClientTable, "find_answer", find_answer)
+    patch.setattr(ClientTable, "find_response", find_response)
 
 
 def dead_client_stays_in_line(patch: Patch) -> None:

@@ -318,7 +318,7 @@ def later_steps_keep_what_was_made_of_other_output(patch: Patch) -> None:
 
 def whole_queue_is_set_up(patch: Patch) -> None:
     """Each job that waits has processes at a worker, which ends for lack of them."""
-    patch.setattr(Placer, "_room_for_jobs", lambda self: 1_000)
+    patch.setattr(Placer, "_capacity_for_jobs", lambda self: 1_000)
 
 
 def publication_needs_no_lock(patch: Patch) -> None:

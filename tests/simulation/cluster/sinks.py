@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import JobId
-from jobrunner.master.state.commands import RecordNotice
-from jobrunner.spec.settings import NoticeEvent
+from jobrunner.master.state.commands import RecordNotification
+from jobrunner.spec.settings import NotificationEvent
 from tests.simulation.raft.history import Broken
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.master import Master
 
-WANTED: dict[str, tuple[NoticeEvent, ...]] = {
+WANTED: dict[str, tuple[NotificationEvent, ...]] = {
     "oncall": ("failed", "killed"),
     "lineage": ("running", "committed", "failed", "killed"),
 }
@@ -50,7 +50,7 @@ class SimSinks:
                 problem = "answered 503"
             if self.is_calm or rng.random() < 0.8:
                 try:
-                    master.enter(RecordNotice(one.job, one.sink, one.event, problem))
+                    master.enter(RecordNotification(one.job, one.sink, one.event, problem))
                 except JobrunnerError:
                     return
 

@@ -28,7 +28,7 @@ from jobrunner.master.state.commands import (
     CommandEntry,
     EndAttempts,
     Prioritize,
-    PutPiece,
+    PutChunk,
     RegisterSession,
     Submit,
 )
@@ -75,7 +75,7 @@ class TeamDay:
         self._jobs, self._users, self._slots = jobs, users, slots
         self._awake = False
         self._lead()
-        self._apply(PutPiece(blob_hash(b"x"), 0, 1, b"x"))
+        self._apply(PutChunk(blob_hash(b"x"), 0, 1, b"x"))
         for number in range(workers):
             self._join(number)
         for _ in range(jobs):  # Most of them in the morning and in the afternoon.
@@ -235,7 +235,7 @@ class TeamDay:
         ]
         job, data = job_id_from_number(number), blob_hash(b"x")
         if not self.state.blobs.has(data):
-            self._apply(PutPiece(data, 0, 1, b"x"))
+            self._apply(PutChunk(data, 0, 1, b"x"))
         submit = SubmitJob(
             job, "day", f"/out{number}", data, data, stages, 4, int(self.now * 1000), f"user{user}", 10,
             queue=("default", "etl", "web")[user % 3], priority=rng.choice([*Priority, Priority.NORMAL]),

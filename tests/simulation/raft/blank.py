@@ -7,7 +7,7 @@ says what it may do. Its old uuid is lost (`wiped`) unless that is to begin the 
 from typing import TYPE_CHECKING
 
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.admission import Admission, Testimony, admit_new
+from jobrunner.raft.core.admission import Admission, PeerStatus, admit_new
 from tests.simulation.raft.faults import MS
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ class BlankStart:
         self._world, self._node = world, node
         self.directory = f"d{world.rng.getrandbits(32):08x}"
         self.heard: dict[MemberId, str] = {}
-        self._said: dict[MemberId, Testimony] = {}
+        self._said: dict[MemberId, PeerStatus] = {}
         self._others = [one.id for one in world.members if one.id != node.member]
         self._began_us = world.now_us
         node.blank = self
@@ -60,14 +60,14 @@ class BlankStart:
             node.successor = world.join()
 
 
-def testimony(node: "Node", asker: MemberId) -> Testimony | None:
+def testimony(node: "Node", asker: MemberId) -> PeerStatus | None:
     """What whoever listens at the address of `node` says to `asker`."""
     while node.successor is not None:
         node = node.successor
     if node.blank is not None:
-        return Testimony(new=node.blank.directory)
+        return PeerStatus(new=node.blank.directory)
     if not node.running or node.paused_since is not None:
         return None
     term, index = node.engine.acknowledged_by(asker)
     new = node.member if node.engine.log.last_index == 0 else ""
-    return Testimony(new=new, heard=node.heard.get(asker, ""), term=term, index=index)
+    return PeerStatus(new=new, heard=node.heard.get(asker, ""), term=term, index=index)

@@ -60,7 +60,7 @@ class Node:
         self.reads_term = 0
         self.wiped = True  # It has no directory.
         self.blank: BlankStart | None = None  # It has begun to make one.
-        self.heard: dict[MemberId, str] = {}  # See `Testimony.heard`.
+        self.heard: dict[MemberId, str] = {}  # See `PeerStatus.heard`.
         self.successor: Node | None = None  # Who listens at its address since it lost its disk.
         self.clock_rate = 1.0
         self.clock_ahead_us = 0

@@ -9,7 +9,7 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.core import elections, follower
 from jobrunner.raft.core import leader as replication
 from jobrunner.raft.core.engine import Engine
-from jobrunner.raft.core.messages import Append, AppendReply, Heartbeat, Message, SnapshotPiece, SnapshotReply
+from jobrunner.raft.core.messages import Append, AppendReply, Heartbeat, Message, SnapshotChunk, SnapshotReply
 from jobrunner.raft.core.progress import Progress, VoteResult, tally
 from jobrunner.raft.core.ready import Send
 from jobrunner.raft.core.snapshot import IncomingSnapshot, SnapshotReader
@@ -123,7 +123,7 @@ def commit_taken_as_told(patch: pytest.MonkeyPatch) -> None:
 def older_snapshot_installed(patch: pytest.MonkeyPatch) -> None:
     """A snapshot that was late replaces what is newer (etcd ignores it by its index)."""
 
-    def on_snapshot_piece(me: MemberState, sender: MemberId, message: SnapshotPiece) -> None:
+    def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk) -> None:
         follower.accept_leader(me, sender)
         if me.installing:
             return
@@ -135,4 +135,4 @@ def older_snapshot_installed(patch: pytest.MonkeyPatch) -> None:
         else:
             me.send(sender, SnapshotReply(me.term, message.index, len(me.incoming.data)))
 
-    patch.setattr(follower, "on_snapshot_piece", on_snapshot_piece)
+    patch.setattr(follower, "on_snapshot_chunk", on_snapshot_chunk)

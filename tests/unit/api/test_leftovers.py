@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobrunner.api.leftovers import tidy_output
+from jobrunner.api.leftovers import clean_up_leftovers
 from jobrunner.cluster import run_directory
 from jobrunner.cluster.run_directory import delete_killed_run, hold, killed_runs, mark_kept, record_job
 from jobrunner.commit.directory.disk import PosixDisk
@@ -57,7 +57,7 @@ def stop_replacement_at(point: str, output: Path) -> dict[str, str]:
 def test_undecided_replacement_is_deleted_silently(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
     old = stop_replacement_at("commit.record.temp", output)
     (output.parent.parent / "link").symlink_to(output.parent)
-    tidy_output(str(output.parent.parent / "link" / "out"), NEXT, Settings())
+    clean_up_leftovers(str(output.parent.parent / "link" / "out"), NEXT, Settings())
     assert (beside(output), contents(output), caplog.text) == ([], old, "")
 
 
@@ -81,7 +81,7 @@ def test_job_that_may_be_alive_is_only_named(
             patch.setattr(run_directory, "this_host", lambda: other)
             record_job(run, KILLED, str(output), is_unique=True)
     delete_killed_run(run)
-    tidy_output(str(output), NEXT, Settings())
+    clean_up_leftovers(str(output), NEXT, Settings())
     assert os.listdir(commit.paths.attempts)
     assert commit.paths.staging in caplog.text and f"`jobrunner gc {output} --delete`" in caplog.text
 
@@ -93,20 +93,20 @@ def test_run_waits_for_the_last_processes_of_a_killed_run(
     held = hold(run)
     monkeypatch.setattr(run_directory, "process_alive", lambda _: False)
     monkeypatch.setattr(run_directory.time, "sleep", lambda _: os.close(held))
-    tidy_output(str(output), NEXT, Settings())
+    clean_up_leftovers(str(output), NEXT, Settings())
     assert beside(output) == []
 
 
 def test_run_with_the_same_chosen_id_starts_afresh(run: Path, output: Path) -> None:
     prepare(make_commit(output, 2))
     record_job(run, KILLED, str(output), is_unique=False)
-    tidy_output(str(output), KILLED, Settings())
+    clean_up_leftovers(str(output), KILLED, Settings())
     assert beside(output) == []
 
 
 def test_job_of_the_cluster_is_not_named(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
     prepare(make_commit(output, 1))
-    tidy_output(str(output), NEXT, Settings(), lambda: {job_id_from_number(1)})
+    clean_up_leftovers(str(output), NEXT, Settings(), lambda: {job_id_from_number(1)})
     assert beside(output) and not caplog.text
 
 
@@ -115,7 +115,7 @@ def test_decided_commit_is_kept_for_recover(
     run: Path, output: Path, point: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     stop_replacement_at(point, output)
-    tidy_output(str(output), NEXT, Settings())
+    clean_up_leftovers(str(output), NEXT, Settings())
     assert f"`jobrunner recover {output}`" in caplog.text
     assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
 

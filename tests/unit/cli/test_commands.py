@@ -12,7 +12,7 @@ from jobrunner.cli.app import make_app
 from jobrunner.errors import Denied, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.plan import decode_plan
-from jobrunner.protocol.client import GuardLockStatus, JobState, KillJob, ListJobs, SubmitJob
+from jobrunner.protocol.client import ExternalLockStatus, JobState, KillJob, ListJobs, SubmitJob
 from tests.support.cli_fakes import JOB, FakeMasters, failed_attempt, invoke, masters, status_of
 
 __all__ = ["masters"]  # Fixtures.
@@ -95,7 +95,9 @@ def test_kill_of_an_ended_job_is_no_error(masters: FakeMasters) -> None:
 @pytest.mark.parametrize(("lock", "says"), [("held", "too late"), ("waiting", "will end as killed")])
 def test_kill_of_a_committing_job_is_too_late_only_with_the_lock(masters: FakeMasters, lock: str, says: str) -> None:
     """The user would wait for output that never comes."""
-    masters.jobs[JOB] = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=GuardLockStatus("", "", lock, 0))
+    masters.jobs[JOB] = msgspec.structs.replace(
+        status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0)
+    )
     assert says in invoke("kill", JOB)[1]
 
 

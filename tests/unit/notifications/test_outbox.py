@@ -3,16 +3,16 @@
 from jobrunner.ids import JobId
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.state.commands import Kill, RecordNotice, SetSinks
+from jobrunner.master.state.commands import Kill, RecordNotification, SetSinks
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
 from jobrunner.notifications.outbox import TRIES_MAX
-from jobrunner.spec.settings import NoticeEvent
+from jobrunner.spec.settings import NotificationEvent
 from tests.support.fake_cluster import JOB, FakeCluster
 
-ENDS: tuple[NoticeEvent, ...] = ("committed", "failed", "killed")
+ENDS: tuple[NotificationEvent, ...] = ("committed", "failed", "killed")
 
 
-def cluster_that_tells(**sinks: tuple[NoticeEvent, ...]) -> FakeCluster:
+def cluster_that_tells(**sinks: tuple[NotificationEvent, ...]) -> FakeCluster:
     cluster = FakeCluster()
     limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, sinks=sinks)
     cluster.leader = Controller(cluster.leader.epoch, cluster.now, limits)
@@ -25,8 +25,8 @@ def waiting(cluster: FakeCluster) -> list[tuple[str, str]]:
     return [(one.sink, one.event) for notices in cluster.state.outbox.pending.values() for one in notices]
 
 
-def record(cluster: FakeCluster, sink: str, event: NoticeEvent, problem: str = "", job: JobId = JOB) -> None:
-    cluster.propose(RecordNotice(job, sink, event, problem))
+def record(cluster: FakeCluster, sink: str, event: NotificationEvent, problem: str = "", job: JobId = JOB) -> None:
+    cluster.propose(RecordNotification(job, sink, event, problem))
 
 
 def test_each_sink_is_told_what_it_asked_for_and_only_until_it_has_taken_it() -> None:

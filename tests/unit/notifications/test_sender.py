@@ -17,8 +17,8 @@ from aiohttp.test_utils import TestServer
 from jobrunner.errors import NotLeader, Unavailable
 from jobrunner.ids import JobId, StageName
 from jobrunner.notifications import sender
-from jobrunner.notifications.outbox import TRIES_MAX, Notice, NoticeOutbox
-from jobrunner.notifications.sender import PAUSES_S, NoticeSender
+from jobrunner.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
+from jobrunner.notifications.sender import PAUSES_S, NotificationSender
 from jobrunner.notifications.webhook import BYTES_MAX, webhook_body
 from jobrunner.protocol.client import JobError, StageStatus
 from jobrunner.protocol.values import TaskKind
@@ -37,7 +37,7 @@ class World:
         self.got: list[tuple[dict[str, str], bytes]] = []
         self.hanging = 0
         self.answers: list[int] = []  # Status of the next answers; then 204.
-        self.outbox = NoticeOutbox()
+        self.outbox = NotificationOutbox()
         self.time = 0.0
         self.leads = True
         self.problems: list[str] = []
@@ -51,7 +51,7 @@ class World:
         status = self.answers.pop(0) if self.answers else 204
         return web.Response(status=status, headers={"Location": "/elsewhere"} if status == 302 else None)
 
-    async def record(self, notice: Notice, problem: str) -> None:
+    async def record(self, notice: Notification, problem: str) -> None:
         if self.log_errors:
             self.leads = not isinstance(self.log_errors[0], NotLeader)
             raise self.log_errors.pop(0)
@@ -83,7 +83,8 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
     }
     world.outbox.set_wanted({name: events_of(sink) for name, sink in sinks.items()})
     running = asyncio.create_task(
-        NoticeSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, ask=world.ask, record=world.record,
+        NotificationSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, ask=world.ask,
+        record=world.record,
                      now=lambda: world.time).run()
     )  # fmt: skip
     try:
@@ -224,6 +225,6 @@ def test_a_webhook_stays_small_whatever_the_job_is_like() -> None:
     stages = [StageStatus(StageName(f"{n}-map"), TaskKind.MAP, 3, 0, 0, {"started": 3}) for n in range(500)]
     params = {f"name{n}": "x" * 100 for n in range(1_000)}
     status = msgspec.structs.replace(STATUS, error=error, stages=stages, params=params, command="y" * 100_000)
-    body = webhook_body(Notice("oncall", JOB, "failed", 1), status, "")
+    body = webhook_body(Notification("oncall", JOB, "failed", 1), status, "")
     assert len(body) <= BYTES_MAX
     assert json.loads(body)["data"]["error"]["traceback"].endswith("line\n")

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 import pytest
 
 from jobrunner.errors import Denied, SpecError
-from jobrunner.web.authorization import NOBODY, Caller, GrantKind, Guard, WebRole, check_user
+from jobrunner.web.authorization import ANONYMOUS, Authorizer, Caller, GrantKind, WebRole, check_user
 from tests.support.web_fakes import NOW, SECRET, bearer, make_guard, token
 
 
-def caller_of(headers: Mapping[str, str], cookies: Mapping[str, str] = {}, guard: Guard | None = None) -> Caller:
+def caller_of(headers: Mapping[str, str], cookies: Mapping[str, str] = {}, guard: Authorizer | None = None) -> Caller:
     return asyncio.run((guard or make_guard()).caller(headers, cookies))
 
 
@@ -70,7 +70,7 @@ def test_every_change_is_json(kind: str) -> None:
 
 
 def test_a_token_gives_its_role_and_the_cluster_s_token_gives_all() -> None:
-    assert caller_of({}) == NOBODY
+    assert caller_of({}) == ANONYMOUS
     assert caller_of(bearer(SECRET)) == Caller(WebRole.OPERATE)
     for role in (WebRole.VIEW, WebRole.SUBMIT, WebRole.OPERATE):
         text = token(role=role, user="a_b.c@d-e")
@@ -104,8 +104,8 @@ def test_a_cookie_counts_only_as_a_cookie_and_an_old_one_as_none() -> None:
     assert caller_of({}, {name: good}).role == WebRole.VIEW
     assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == WebRole.VIEW
     for cookies in ({name: token()}, {name: SECRET}, {"jobrunner-other": good}, {name: "x"}):
-        assert caller_of({}, cookies) == NOBODY
-    assert caller_of({}, {name: good}, make_guard({"grafana": 2})) == NOBODY
+        assert caller_of({}, cookies) == ANONYMOUS
+    assert caller_of({}, {name: good}, make_guard({"grafana": 2})) == ANONYMOUS
 
 
 def test_names_are_checked() -> None:

@@ -14,7 +14,7 @@ from jobrunner.errors import SpecError
 from jobrunner.host import pages_address
 from jobrunner.spec.settings import WebSection
 from jobrunner.web.authorization import COOKIE_S, Caller, GrantKind, WebRole
-from jobrunner.web.frontend import HEADERS, Door, HealthCheck, PageServer
+from jobrunner.web.frontend import HEADERS, FrontEnd, HealthCheck, PageServer
 from jobrunner.web.rest import TABLE
 from jobrunner.web.static_files import read_static_files
 from tests.support.rpc_fakes import run
@@ -26,7 +26,7 @@ CHECKS = [HealthCheck("disk", ok=True, vital=True), HealthCheck("leader", ok=Tru
 class Visitor:
     """Sends requests without a memory for cookies."""
 
-    def __init__(self, session: aiohttp.ClientSession, door: Door, address: str) -> None:
+    def __init__(self, session: aiohttp.ClientSession, door: FrontEnd, address: str) -> None:
         self.door = door
         self._session = session
         self._url = f"http://{address}"
@@ -49,7 +49,7 @@ async def visiting(
     async def answer(request: web.Request, caller: Caller) -> web.Response:
         return web.Response(text=f"{caller.role.name} {caller.user}")
 
-    door = Door(make_guard(generations), answer, health=lambda: checks, **options)
+    door = FrontEnd(make_guard(generations), answer, health=lambda: checks, **options)
     server = PageServer(door)
     address = await server.start("127.0.0.1", 0)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from jobrunner.errors import Unavailable
-from jobrunner.protocol.client import JobState, Story, StoryEvent
+from jobrunner.protocol.client import HistoryEvent, JobHistory, JobState
 from jobrunner.protocol.views import Changes, GetChanges, JobChange
-from jobrunner.web.app import AnswerCache, EncodedAnswer
+from jobrunner.web.app import EncodedResponse, ResponseCache
 from jobrunner.web.events import News, news_after
 from tests.support.cli_fakes import JOB
 from tests.support.web_fakes import FakeSource
@@ -18,15 +18,15 @@ def test_an_answer_is_shared_only_if_it_shows_what_the_caller_has_heard_of() -> 
     """Else a page would show a job as running for ever: after its last event, nothing makes the page ask again."""
     index, made = 7, 0
 
-    async def make() -> EncodedAnswer:
+    async def make() -> EncodedResponse:
         nonlocal made
         made += 1
         await asyncio.sleep(0)
-        return EncodedAnswer(str(made).encode(), {})
+        return EncodedResponse(str(made).encode(), {})
 
     async def main() -> None:
         nonlocal index
-        cache = AnswerCache(lambda: index)
+        cache = ResponseCache(lambda: index)
         both = await asyncio.gather(cache.get("a", 7, make), cache.get("a", 5, make))
         assert [one.body for one in both] == [b"1", b"1"]
         assert (await cache.get("b", 7, make)).body == b"2"
@@ -40,14 +40,14 @@ def test_an_answer_is_shared_only_if_it_shows_what_the_caller_has_heard_of() -> 
 def test_an_error_is_not_kept() -> None:
     """The next caller may be luckier."""
 
-    async def fail() -> EncodedAnswer:
+    async def fail() -> EncodedResponse:
         raise Unavailable("no leader")
 
-    async def make() -> EncodedAnswer:
-        return EncodedAnswer(b"ok", {})
+    async def make() -> EncodedResponse:
+        return EncodedResponse(b"ok", {})
 
     async def main() -> None:
-        cache = AnswerCache(lambda: 7)
+        cache = ResponseCache(lambda: 7)
         with pytest.raises(Unavailable):
             await cache.get("a", 7, fail)
         assert (await cache.get("a", 7, make)).body == b"ok"
@@ -57,13 +57,13 @@ def test_an_error_is_not_kept() -> None:
 
 def test_the_story_goes_on_where_the_last_event_ended_at_any_master() -> None:
     """All masters count events alike, so the id of an event says it all."""
-    source, story = FakeSource(), [StoryEvent(number, 0, "assigned") for number in range(1, 6)]
+    source, story = FakeSource(), [HistoryEvent(number, 0, "assigned") for number in range(1, 6)]
 
     async def ask(message: Any) -> Any:
         if isinstance(message, GetChanges):
             return Changes(9, (JobChange(JOB, 3, JobState.RUNNING, []),))
         left = [event for event in story if event.number > message.after]
-        return Story(left[:2], 0, "", more=len(left) > 2)
+        return JobHistory(left[:2], 0, "", more=len(left) > 2)
 
     source.ask = ask  # type: ignore[method-assign]
     news = asyncio.run(news_after(source, JOB, News([], 4, 2)))

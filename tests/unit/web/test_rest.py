@@ -12,7 +12,7 @@ from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
 from jobrunner.ids import JobId
-from jobrunner.protocol.client import GuardLockStatus, JobState, KillJob
+from jobrunner.protocol.client import ExternalLockStatus, JobState, KillJob
 from jobrunner.protocol.views import Changes, JobChange
 from jobrunner.web.app import BUSY_MAX, App
 from jobrunner.web.authorization import Caller, WebRole
@@ -119,7 +119,7 @@ def test_a_submitter_kills_only_jobs_of_his_own() -> None:
 def test_a_kill_of_a_committing_job_is_refused_only_with_the_lock() -> None:
     """The answer was an error, and the job was killed all the same."""
     for lock, status in (("held", 409), ("waiting", 200)):
-        job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=GuardLockStatus("", "", lock, 0))
+        job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0))
         source = FakeSource(FakeMasters(jobs={JOB: job}))
         assert ask(f"/api/v1/jobs/{JOB}/kill", source, method="POST", role=WebRole.OPERATE)[0] == status
 

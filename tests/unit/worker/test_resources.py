@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.job import Job, read_needs
+from jobrunner.api.job import Job, read_resource_request
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId
-from jobrunner.protocol.values import AttemptSize, EndCause, Needs
+from jobrunner.protocol.values import AttemptSize, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start
 from jobrunner.spec.settings import Settings, WorkerSection
 from jobrunner.worker.core import actions as todo
@@ -76,10 +76,14 @@ def test_workers_of_one_host_divide_what_it_has() -> None:
 
 def test_needs_are_read_as_people_write_them() -> None:
     """A typo must not cost a night."""
-    assert read_needs() == Needs()
-    assert read_needs(1.5, "4 GiB", 2) == Needs(1_500, 4 << 30, 2)
-    assert read_needs(memory="1.5gib").memory_bytes == 3 << 29
-    assert read_needs(memory="500MB").memory_bytes == read_needs(memory=500_000_000).memory_bytes == 500_000_000
+    assert read_resource_request() == ResourceRequest()
+    assert read_resource_request(1.5, "4 GiB", 2) == ResourceRequest(1_500, 4 << 30, 2)
+    assert read_resource_request(memory="1.5gib").memory_bytes == 3 << 29
+    assert (
+        read_resource_request(memory="500MB").memory_bytes
+        == read_resource_request(memory=500_000_000).memory_bytes
+        == 500_000_000
+    )
     for wrong in ({"cpus": 0}, {"cpus": "4"}, {"memory": "4 XB"}, {"memory": "4"}, {"memory": -1}, {"gpus": 0.5}):
         with pytest.raises(SpecError, match=f"{next(iter(wrong))}: found"):
             Job(map=str.split, **wrong)  # type: ignore[arg-type]

@@ -13,7 +13,7 @@ from jobrunner.master.state.commands import (
     EndSession,
     LeaveSession,
     LoseOutput,
-    PutPiece,
+    PutChunk,
     RaiseLevel,
     RegisterSession,
     Submit,
@@ -25,7 +25,7 @@ from jobrunner.master.views.jobs import job_status, worker_infos
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import HostRules, JobState, JobStatus, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
-from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, Needs, TaskKind
+from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
 from jobrunner.spec.plan_values import DataHost
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
@@ -33,7 +33,7 @@ from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 PATHS = ("/out", "/a", "/b")  # The first half of the maps reads /a, the second /b.
 OPTIONS = pytest.mark.parametrize(
     "options",
-    [{}, {"needs": Needs(2_000)}, {"located": True}, {"needs": Needs(2_000), "located": True}],
+    [{}, {"needs": ResourceRequest(2_000)}, {"located": True}, {"needs": ResourceRequest(2_000), "located": True}],
     ids=["plain", "wide", "located", "wide and located"],
 )
 
@@ -67,12 +67,13 @@ class Hosts(FakeCluster):
         return self.state.sessions.live[session].name
 
     def begin(
-        self, maps: int = 6, reduces: int = 3, job: JobId = JOB, *, needs: Needs = Needs(), located: bool = False,
+        self, maps: int = 6, reduces: int = 3, job: JobId = JOB, *, needs: ResourceRequest = ResourceRequest(),
+        located: bool = False,
         **rules: int,
     ) -> None:  # fmt: skip
         locations = encode_locations([[DataHost(f"h{n % 3}")] for n in range(maps)])
         for data in (b"code", locations):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+            self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, maps, final=not reduces)]
         stages += [StageSpec(REDUCE, TaskKind.REDUCE, reduces, True, MAP)] if reduces else []
         inputs = (InputPath("/a", 0, 0, maps // 2), InputPath("/b", 1, maps // 2, maps))
@@ -505,7 +506,7 @@ def test_losses_spread_over_tasks_never_fail_the_job() -> None:
 def test_state_below_level_3_has_nothing_that_older_masters_refuse() -> None:
     cluster = FakeCluster()
     session = cluster.register(0)
-    cluster.propose(PutPiece(code := blob_hash(b"code"), 0, 4, b"code"))
+    cluster.propose(PutChunk(code := blob_hash(b"code"), 0, 4, b"code"))
     stages = [StageSpec(MAP, TaskKind.MAP, 2, final=True)]
     cluster.propose(Submit(job_at_level(SubmitJob(JOB, "wc", "/out", code, code, stages, 4, 1, hosts=HostRules()), 2)))
     cluster.tick()

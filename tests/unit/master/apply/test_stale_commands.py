@@ -12,7 +12,7 @@ from jobrunner.ids import AttemptId, Epoch, MemberId, SessionId, Token
 from jobrunner.master.config import raft_settings
 from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
 from jobrunner.master.service.server import pass_failpoints
-from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutPiece
+from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, JobStatus, WaitJob
 from jobrunner.protocol.messages import Ack
@@ -35,7 +35,7 @@ from jobrunner.raft.core.messages import (
     Entry,
     EntryKind,
     Member,
-    SnapshotPiece,
+    SnapshotChunk,
     encode_message,
 )
 from jobrunner.raft.core.ready import HardState, Save
@@ -135,7 +135,7 @@ def test_what_masters_send_each_other_fits_a_frame_whatever_is_set(settings: Set
     """The leader would end of the first snapshot or batch of entries that does not, and so would each one after it."""
     raft, high = raft_settings(settings), (1 << 53) - 1
     channel = Channel(frame_bytes_max=settings.limits.frame_bytes_max, queue_bytes_max=1 << 30, calls_max=1)
-    assert channel.push(encode_message(SnapshotPiece(*[high] * 6, bytes(raft.snapshot_piece_bytes))))
+    assert channel.push(encode_message(SnapshotChunk(*[high] * 6, bytes(raft.snapshot_piece_bytes))))
     for size in (raft.append_bytes_max, raft.bulk_bytes_max):
         for count in (1, 3, size // ENTRY_OVERHEAD_BYTES):
             entry = Entry(high, high, EntryKind.DATA, bytes(size // count - ENTRY_OVERHEAD_BYTES))
@@ -220,7 +220,7 @@ def test_a_snapshot_that_arrives_while_one_is_taken_harms_neither(tmp_path: Path
 def test_a_blob_that_a_client_was_told_of_stays_for_its_job(cluster: FakeCluster) -> None:  # noqa: F811
     """It would be dropped just before the job that names it arrives."""
     code = blob_hash(b"code")
-    cluster.propose(PutPiece(code, 0, 4, b"code"))
+    cluster.propose(PutChunk(code, 0, 4, b"code"))
     cluster.tick()
     cluster.now += ORPHAN_BLOB_S - 1
     cluster.leader.blobs_asked([code], cluster.now)

@@ -8,7 +8,7 @@ import pytest
 from jobrunner.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.leader.leases import Leases, beat_ms_of
+from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
 from jobrunner.master.state.commands import DropAttempts, EndAttempts, EndSession
 from jobrunner.master.state.tasks import Stage, TaskState
@@ -242,7 +242,7 @@ def test_open_tasks_come_in_order_without_a_walk_over_all() -> None:
 def test_many_workers_beat_less_often_and_have_longer_leases() -> None:
     """Ten thousand beats a second would be most of what a leader can do; a lease must outlast several beats."""
     times = SessionSection()
-    assert (beat_ms_of(times, 10), beat_ms_of(times, 10_000)) == (1_000, 5_000)
+    assert (heartbeat_ms_of(times, 10), heartbeat_ms_of(times, 10_000)) == (1_000, 5_000)
     leases = Leases(5.0)
     leases.follow([SessionId(1)], 0.0)
     leases.ttl_s = 25.0

@@ -9,7 +9,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import misfit
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobState
-from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, Needs
+from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start
 from tests.support.fake_cluster import JOB, FakeCluster, cluster  # noqa: F401
 
@@ -34,18 +34,22 @@ def running(cluster: FakeCluster, job: JobId = JOB) -> list[tuple[SessionId, Sta
 def test_a_task_takes_as_many_slots_as_it_needs_shares() -> None:
     """A slot is a share of its worker. Too few of them would let the worker run out of memory."""
     shape = 4, WORKER
-    assert slots_for(Needs(), shape) == slots_for(Needs(1_000, 2 * GIB), shape) == 1
-    assert slots_for(Needs(milli_cpus=1_001), shape) == slots_for(Needs(memory_bytes=2 * GIB + 1), shape) == 2
-    assert slots_for(Needs(memory_bytes=8 * GIB), shape) == 4
-    assert slots_for(Needs(memory_bytes=8 * GIB + 1), shape) == slots_for(Needs(gpus=1), shape) == 0
-    assert slots_for(Needs(9_000, 99 * GIB), (4, Capacity())) == 1, "nothing is known of the worker"
-    assert str(Needs(1_500, GIB // 2, 1)) == "1.5 cpus, 0.5 GiB and 1 gpu"
+    assert slots_for(ResourceRequest(), shape) == slots_for(ResourceRequest(1_000, 2 * GIB), shape) == 1
+    assert (
+        slots_for(ResourceRequest(milli_cpus=1_001), shape)
+        == slots_for(ResourceRequest(memory_bytes=2 * GIB + 1), shape)
+        == 2
+    )
+    assert slots_for(ResourceRequest(memory_bytes=8 * GIB), shape) == 4
+    assert slots_for(ResourceRequest(memory_bytes=8 * GIB + 1), shape) == slots_for(ResourceRequest(gpus=1), shape) == 0
+    assert slots_for(ResourceRequest(9_000, 99 * GIB), (4, Capacity())) == 1, "nothing is known of the worker"
+    assert str(ResourceRequest(1_500, GIB // 2, 1)) == "1.5 cpus, 0.5 GiB and 1 gpu"
 
 
 def test_wide_tasks_fill_a_worker_and_no_more(cluster: FakeCluster) -> None:  # noqa: F811
     """Two that need 3 of 4 slots must not meet."""
     workers = [cluster.register(number, slots=4, capacity=WORKER) for number in range(2)]
-    start(cluster, maps=4, needs=Needs(memory_bytes=5 * GIB))
+    start(cluster, maps=4, needs=ResourceRequest(memory_bytes=5 * GIB))
     assert sorted(id for id, _ in running(cluster)) == workers
     assert {one.size for _, one in running(cluster)} == {AttemptSize(3, 5 * GIB)}
     assert cluster.state.assigned.slots.jobs == {JOB: 6}
@@ -58,7 +62,7 @@ def test_a_wide_task_is_not_starved_by_short_ones(cluster: FakeCluster) -> None:
     """Each slot that becomes free would go to a short task, so that two are never free at once."""
     cluster.register(0, slots=2, capacity=Capacity(2_000, 2 * GIB))
     start(cluster, maps=40, reduces=1)
-    start(cluster, OTHER, maps=1, reduces=0, needs=Needs(milli_cpus=2_000))
+    start(cluster, OTHER, maps=1, reduces=0, needs=ResourceRequest(milli_cpus=2_000))
     for _ in range(8):
         cluster.finish(*running(cluster)[0]) if running(cluster) else None
         cluster.tick()
@@ -72,7 +76,7 @@ def test_others_go_on_while_a_task_waits_for_a_gpu(cluster: FakeCluster) -> None
     """GPUs are few and their tasks long."""
     with_gpus = cluster.register(0, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
     cluster.register(1, slots=4, capacity=WORKER)
-    start(cluster, maps=3, reduces=1, needs=Needs(gpus=1))
+    start(cluster, maps=3, reduces=1, needs=ResourceRequest(gpus=1))
     assert [id for id, _ in running(cluster)] == [with_gpus] * 2
     start(cluster, OTHER, maps=9, reduces=1)
     assert len(running(cluster, OTHER)) >= 4
@@ -97,7 +101,7 @@ def test_a_task_that_ran_out_of_memory_gets_twice_as_much(cluster: FakeCluster) 
 
 def test_a_job_that_fits_no_worker_says_so(cluster: FakeCluster) -> None:  # noqa: F811
     """It would wait for ever, and look as if it were next."""
-    needs = Needs(memory_bytes=64 * GIB)
+    needs = ResourceRequest(memory_bytes=64 * GIB)
     assert misfit(cluster.state, needs) == "", "no worker is known"
     cluster.register(0, slots=4, capacity=WORKER)
     start(cluster, needs=needs)
@@ -112,7 +116,7 @@ def test_a_job_that_fits_no_worker_says_so(cluster: FakeCluster) -> None:  # noq
 
 
 NEEDS = st.builds(
-    Needs,
+    ResourceRequest,
     st.sampled_from([0, 1_000, 2_500]),
     st.sampled_from([0, GIB, 3 * GIB, 8 * GIB]),
     st.sampled_from([0, 0, 1, 2]),
@@ -122,7 +126,7 @@ SHAPES = st.tuples(st.integers(1, 4), st.integers(0, 2))
 
 @given(st.lists(SHAPES, min_size=1, max_size=3), st.lists(st.tuples(NEEDS, st.integers(1, 5)), min_size=1, max_size=4))
 def test_no_worker_gives_more_than_it_has_and_every_job_ends(
-    shapes: list[tuple[int, int]], jobs: list[tuple[Needs, int]]
+    shapes: list[tuple[int, int]], jobs: list[tuple[ResourceRequest, int]]
 ) -> None:
     """Whatever jobs need, in any mixture. `propose` checks the slots after each entry."""
     cluster = FakeCluster()  # noqa: F811

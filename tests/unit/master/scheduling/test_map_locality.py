@@ -12,19 +12,21 @@ from jobrunner.errors import Refused
 from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.apply.pinning import LOCAL_MAPS, REMOTE_MAPS
 from jobrunner.master.scheduling import locality
-from jobrunner.master.state.commands import LEVEL, PutPiece, RegisterSession, Submit, job_at_level
+from jobrunner.master.state.commands import LEVEL, PutChunk, RegisterSession, Submit, job_at_level
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
-from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Needs, TaskKind
+from jobrunner.protocol.values import Capacity, EndCause, HostInfo, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import Failed
 from jobrunner.spec.plan_values import DataHost
 from tests.support.fake_cluster import JOB, MAP, FakeCluster
 
 HOSTS = [DataHost(f"D{number}.example.org") for number in range(6)]
 PRIVATE = DataHost("d0", is_private=True)
-SIZES = pytest.mark.parametrize("needs", [Needs(), Needs(milli_cpus=2_000)], ids=["one slot", "two slots"])
+SIZES = pytest.mark.parametrize(
+    "needs", [ResourceRequest(), ResourceRequest(milli_cpus=2_000)], ids=["one slot", "two slots"]
+)
 
 
 class Hosts(FakeCluster):
@@ -40,12 +42,13 @@ class Hosts(FakeCluster):
         return self.register(number)
 
     def begin(
-        self, splits: Sequence[Sequence[DataHost]], job: JobId = JOB, *, needs: Needs = Needs(), level: int = LEVEL,
+        self, splits: Sequence[Sequence[DataHost]], job: JobId = JOB, *, needs: ResourceRequest = ResourceRequest(),
+        level: int = LEVEL,
         blob: bytes = b"",
     ) -> None:  # fmt: skip
         blob, code = blob or encode_locations(splits), blob_hash(b"code")
         for data in filter(None, (b"code", blob)):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+            self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, len(splits), final=True)]
         submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, needs=needs)
         self.propose(Submit(job_at_level(submit.located(blob_hash(blob)) if blob else submit, level)))
@@ -85,7 +88,7 @@ def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs
 
 @SIZES
 def test_nearly_all_maps_are_local_through_many_windows_and_leaders(
-    needs: Needs, monkeypatch: pytest.MonkeyPatch
+    needs: ResourceRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Slots become free one by one. In the order of the splits, a third of the maps would be local."""
     monkeypatch.setattr(locality, "WINDOW", 32)
@@ -123,7 +126,7 @@ def test_missing_input_fails_the_job_below_level_3_if_no_other_host_can_help(
 ) -> None:
     """Old log entries must lead to the state that they led to."""
     cluster = Hosts(1, 2)
-    cluster.begin([[host]] * 3, needs=Needs(1_000 * cpus))
+    cluster.begin([[host]] * 3, needs=ResourceRequest(1_000 * cpus))
     cluster.settle()
     cluster.fail_at(cluster.workers[worker], EndCause.INPUT_CHANGED)
     assert cluster.state.jobs[JOB].state is JobState.FAILED

@@ -6,7 +6,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts
-from jobrunner.protocol.values import EndCause, Needs, Priority
+from jobrunner.protocol.values import EndCause, Priority, ResourceRequest
 from jobrunner.protocol.worker import Failed
 from tests.support.fake_cluster import MAP
 from tests.support.shared_cluster import QUEUES, PreemptingCluster
@@ -54,7 +54,7 @@ def test_a_job_takes_no_more_than_it_may_have() -> None:
 def test_an_attempt_of_several_slots_gives_all_of_them() -> None:
     """Each counted as one slot, so a job lost all its attempts."""
     cluster = PreemptingCluster(8)
-    jobs = [cluster.begin("ann", needs=Needs(2_000)), cluster.begin("bob")]
+    jobs = [cluster.begin("ann", needs=ResourceRequest(2_000)), cluster.begin("bob")]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [2, 0]
 
@@ -62,7 +62,7 @@ def test_an_attempt_of_several_slots_gives_all_of_them() -> None:
 def test_tasks_that_need_several_slots_get_their_share() -> None:
     """They never preempted anything."""
     cluster = PreemptingCluster(4, 4)
-    jobs = [cluster.begin("ann"), cluster.begin("bob", needs=Needs(2_000))]
+    jobs = [cluster.begin("ann"), cluster.begin("bob", needs=ResourceRequest(2_000))]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [4, 0]
 
@@ -70,7 +70,7 @@ def test_tasks_that_need_several_slots_get_their_share() -> None:
 def test_a_task_that_needs_a_gpu_ends_only_an_attempt_that_has_one() -> None:
     """Other attempts are not in its way."""
     cluster = PreemptingCluster(4, 4)
-    gpu = Needs(gpus=1)
+    gpu = ResourceRequest(gpus=1)
     jobs = [cluster.begin("ann", 2, needs=gpu), cluster.begin("cy", 6), cluster.begin("bob", 1, needs=gpu)]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [1, 6, 1] and cluster.preempted(*jobs) == [1, 0, 0]
@@ -132,7 +132,8 @@ def test_a_job_keeps_the_slot_that_it_got_by_its_age() -> None:
 JOBS = st.fixed_dictionaries({
     "user": st.sampled_from("ab"), "maps": st.integers(2, 9), "queue": st.sampled_from(sorted(QUEUES)),
     "priority": st.sampled_from(Priority), "slots_max": st.sampled_from((0, 0, 1, 3)),
-    "needs": st.sampled_from((Needs(), Needs(), Needs(2_000), Needs(3_000), Needs(gpus=1))),
+    "needs": st.sampled_from((ResourceRequest(), ResourceRequest(), ResourceRequest(2_000), ResourceRequest(3_000),
+    ResourceRequest(gpus=1))),
 })  # fmt: skip
 
 
@@ -150,7 +151,7 @@ def test_preemption_comes_to_rest(jobs: list[dict[str, Any]], workers: list[int]
 
 @settings(max_examples=20, deadline=None, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=4), st.booleans())
-@example([{"user": "a", "priority": Priority.LOW, "needs": Needs(3_000)}, {"user": "a"}], True)
+@example([{"user": "a", "priority": Priority.LOW, "needs": ResourceRequest(3_000)}, {"user": "a"}], True)
 def test_nothing_starves_beside_jobs_that_never_end(jobs: list[dict[str, Any]], preempts: bool) -> None:
     """Each job finishes a task sooner or later, with and without preemption. Tasks take 100 s."""
     cluster = PreemptingCluster(3, preempt_s=10.0 if preempts else 0.0)

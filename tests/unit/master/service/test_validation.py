@@ -27,7 +27,7 @@ from jobrunner.master.views.jobs import OMITTED
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import GetJob, JobState, ListJobs, StageSpec, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.locations import check_locations, encode_locations
-from jobrunner.protocol.values import EndCause, HostInfo, Needs, OutputFile, TaskKind
+from jobrunner.protocol.values import EndCause, HostInfo, OutputFile, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import (
     CommitTaskDone,
     Failed,
@@ -124,7 +124,7 @@ class Scene(FuzzedMaster):
     [
         ({"name": "x" * 2_000}, "name: found 2000 characters"),
         ({"job": "nonsense"}, "job: found 'nonsense'"),
-        ({"needs": Needs(gpus=-1)}, "needs.gpus: found -1"),
+        ({"needs": ResourceRequest(gpus=-1)}, "needs.gpus: found -1"),
         ({"stages": []}, "number of stages: found 0"),
         ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),
         ({"stages": [StageSpec(MAP, TaskKind.MERGE, 1, True)]}, "found kind merge"),

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from jobrunner.ids import AttemptId, SessionId, StageName
-from jobrunner.master.state.commands import EndSession, LoseOutput, Offer, PutPiece, Submit
+from jobrunner.master.state.commands import EndSession, LoseOutput, Offer, PutChunk, Submit
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.state.tasks import DIGEST_MASK, PartitionSizes, TaskState
@@ -39,7 +39,7 @@ class Splitting(FakeCluster):
         self.schemas: dict[int, str] = {}  # Of the tables that reduces write.
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
-            self.propose(PutPiece(blob_hash(data), 0, len(data), data))
+            self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, MAPS, False), StageSpec(REDUCE, TaskKind.REDUCE, REDUCES, True, MAP)]
         submit = SubmitJob(JOB, "wc", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1, split=rule)
         self.propose(Submit(submit))

@@ -13,7 +13,7 @@ from jobrunner.master.state.model import KEPT_MAX, EventLog
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import chronicle, job_status, time_left, worker_infos
 from jobrunner.master.views.tasks import attempt_list, task_columns
-from jobrunner.protocol.client import GetAttempts, GetChronicle, GetColumns, OutputTotals
+from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, OutputTotals
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
 from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
@@ -143,14 +143,14 @@ def test_the_chronicle_tells_who_came_and_went_and_why(cluster: FakeCluster) -> 
     cluster.propose(DrainWorkers([session], True, "again"))
     cluster.propose(DrainWorkers([session], False, ""))
     cluster.propose(EndSession(session, "no heartbeat for 5 s"))
-    found = chronicle(cluster.state, GetChronicle())
+    found = chronicle(cluster.state, GetClusterEvents())
     assert [(event.who, event.what, event.cause) for event in found.events] == [
         ("worker 0 (w0)", "joined", ""),
         ("worker 0 (w0)", "draining", "new kernel"),
         ("worker 0 (w0)", "working again", ""),
         ("worker 0 (w0)", "lost", "no heartbeat for 5 s"),
     ]
-    assert [event.number for event in chronicle(cluster.state, GetChronicle(after=3)).events] == [4]
+    assert [event.number for event in chronicle(cluster.state, GetClusterEvents(after=3)).events] == [4]
     assert [info.reason for info in worker_infos(cluster.state, set())] == ["no heartbeat for 5 s"]
 
 

@@ -10,7 +10,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS
 from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import NO_MAJORITY, WaitReason, wait_reason, without_majority
 from jobrunner.protocol.client import JobAhead
-from jobrunner.protocol.values import Capacity, EndCause, Needs
+from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import CommitTaskDone, Failed
 from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
 from tests.support.shared_cluster import SharedCluster
@@ -127,6 +127,6 @@ def test_tasks_that_wait_for_a_gpu_say_so() -> None:
     """They were said to wait for a slot, although slots were free."""
     shared = SharedCluster()
     shared.register(0, slots=4, capacity=Capacity(gpus=1))
-    job = shared.add(1, 3, needs=Needs(gpus=1))
+    job = shared.add(1, 3, needs=ResourceRequest(gpus=1))
     shared.settle()
     assert reason(shared, job).text == "map: 0 of 3 done, 1 running, 2 waiting for room for 1 gpu at one worker"

@@ -3,12 +3,12 @@
 import pytest
 
 from jobrunner.errors import CorruptData
-from jobrunner.raft.core.admission import Admission, Testimony, admit_new, check_not_outdated
+from jobrunner.raft.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
 
-NEW = Testimony(new="d2")
-HEARD_ME = Testimony(heard="d1")  # It has begun, after it had heard the directory that asks.
-REMEMBERS = Testimony()
-HEARD_ANOTHER = Testimony(heard="d0")
+NEW = PeerStatus(new="d2")
+HEARD_ME = PeerStatus(heard="d1")  # It has begun, after it had heard the directory that asks.
+REMEMBERS = PeerStatus()
+HEARD_ANOTHER = PeerStatus(heard="d0")
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ HEARD_ANOTHER = Testimony(heard="d0")
     ],
 )
 def test_a_new_directory_votes_only_in_a_new_group(
-    said: list[Testimony], others: int, patient: bool, admission: Admission
+    said: list[PeerStatus], others: int, patient: bool, admission: Admission
 ) -> None:
     """Under an old uuid it would vote again, for a master that lacks what the lost directory had acknowledged."""
     assert admit_new("d1", said, others=others, wait_for_all=patient) is admission
@@ -38,7 +38,7 @@ def test_a_new_directory_votes_only_in_a_new_group(
 
 def test_a_log_that_ends_before_what_was_acknowledged_is_refused() -> None:
     """A restored image of a master's disk forgets acknowledged writes as an empty one does."""
-    check_not_outdated("/m", 1, [REMEMBERS, Testimony(term=3, index=10)], term=3, last_index=10)
+    check_not_outdated("/m", 1, [REMEMBERS, PeerStatus(term=3, index=10)], term=3, last_index=10)
     for term, last_index in ((3, 9), (2, 10)):
         with pytest.raises(CorruptData, match="older copy"):
-            check_not_outdated("/m", 1, [REMEMBERS, Testimony(term=3, index=10)], term=term, last_index=last_index)
+            check_not_outdated("/m", 1, [REMEMBERS, PeerStatus(term=3, index=10)], term=term, last_index=last_index)

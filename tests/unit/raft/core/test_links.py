@@ -19,13 +19,13 @@ from jobrunner.raft.core.messages import (
     PreVoteReply,
     PreVoteRequest,
     Resignation,
-    SnapshotPiece,
+    SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
     VoteRequest,
 )
 from jobrunner.raft.core.roles import Follower, Leader, PreCandidate
-from jobrunner.raft.core.snapshot import Snapshot, read_piece
+from jobrunner.raft.core.snapshot import Snapshot, read_chunk
 from tests.support.raft_group import SETTINGS, Kept, RaftGroup
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{slot}") for slot in range(1, 6))
@@ -159,7 +159,7 @@ def test_a_snapshot_is_copied_if_the_voter_has_no_more_of_the_log() -> None:
         group.tick(member, 2 * settings.election_ms)
     group.network.clear()
     hub = campaign(group, M2, {M1, M4, M5})
-    assert [line for line in group.story if "SnapshotPiece" in line]
+    assert [line for line in group.story if "SnapshotChunk" in line]
     assert isinstance(hub.role, Leader)
     assert hub.commit_index == hub.log.last_index == 7
 
@@ -219,7 +219,7 @@ def test_what_a_member_acknowledged_is_remembered_with_the_term_of_that_time() -
 
 
 def test_a_damaged_copy_is_ignored() -> None:
-    missing = SnapshotPiece(2, 5, 2, 0, 10, 0, b"x")
+    missing = SnapshotChunk(2, 5, 2, 0, 10, 0, b"x")
     group = RaftGroup(3)
     engine = group.engines[M1]
     engine.campaign()
@@ -242,7 +242,7 @@ def test_a_snapshot_that_the_leader_had_begun_to_send_goes_on_after_a_pause() ->
     """On a link that fails every second, a large one would never arrive."""
     group = RaftGroup(3)
     engine = group.engines[M1]
-    half = SnapshotPiece(1, 9, 1, 0, 10, crc32(b"half."), b"half.")
+    half = SnapshotChunk(1, 9, 1, 0, 10, crc32(b"half."), b"half.")
     engine.step(M2, half)
     group.tick(M1, 2 * SETTINGS.election_ms)
     assert isinstance(engine.role, PreCandidate)
@@ -377,10 +377,10 @@ def test_member_whose_promotion_is_undone_by_a_copy_does_not_campaign() -> None:
 # --- snapshots ---
 
 
-def snapshot_piece(group: RaftGroup, term: int) -> SnapshotPiece:
+def snapshot_piece(group: RaftGroup, term: int) -> SnapshotChunk:
     """A whole snapshot of entry 9, in one piece."""
     snapshot = Kept(Snapshot(9, 1, group.engines[M1].membership, b"state"))
-    return read_piece(snapshot, term=term, offset=0, bytes_max=snapshot.size)
+    return read_chunk(snapshot, term=term, offset=0, bytes_max=snapshot.size)
 
 
 def test_late_pre_vote_starts_no_election_during_a_snapshot_install() -> None:

@@ -13,7 +13,7 @@ from jobrunner.raft.core.interfaces import RaftSettings
 from jobrunner.raft.core.membership import Membership
 from jobrunner.raft.core.messages import Configuration, Entry, EntryKind, Member
 from jobrunner.raft.core.ready import HardState, Save
-from jobrunner.raft.core.snapshot import IncomingSnapshot, Snapshot, decode_snapshot, encode_head, read_piece
+from jobrunner.raft.core.snapshot import IncomingSnapshot, Snapshot, decode_snapshot, encode_head, read_chunk
 from jobrunner.raft.storage.snapshot_store import KEPT_BYTES_MIN, newest_snapshot, write_snapshot
 from jobrunner.raft.storage.store import Store, init_store
 from tests.support.faulty_files import FaultyDisk, FaultyFiles, PowerCut
@@ -81,19 +81,19 @@ class Bytes:
 def test_a_snapshot_arrives_in_pieces_and_damage_starts_it_again() -> None:
     """A piece that is lost, doubled or changed must not end up in the state."""
     source = Bytes(encode_head(SNAPSHOT) + SNAPSHOT.data)
-    first = read_piece(source, term=3, offset=0, bytes_max=30)
+    first = read_chunk(source, term=3, offset=0, bytes_max=30)
     incoming = IncomingSnapshot(first.index, first.snapshot_term, first.size)
     assert incoming.add(first) is None and len(incoming.data) == 30
     assert incoming.add(first) is None and len(incoming.data) == 30  # Doubled.
-    late = read_piece(source, term=3, offset=60, bytes_max=30)
+    late = read_chunk(source, term=3, offset=60, bytes_max=30)
     assert incoming.add(late) is None and len(incoming.data) == 30  # One is missing.
     found = None
     while found is None:
-        found = incoming.add(read_piece(source, term=3, offset=len(incoming.data), bytes_max=30))
+        found = incoming.add(read_chunk(source, term=3, offset=len(incoming.data), bytes_max=30))
     assert found == SNAPSHOT
     wrong = Bytes(source.data[:-1] + b"!")
     incoming = IncomingSnapshot(first.index, first.snapshot_term, first.size)
-    assert incoming.add(read_piece(wrong, term=3, offset=0, bytes_max=1000)) is None and not incoming.data
+    assert incoming.add(read_chunk(wrong, term=3, offset=0, bytes_max=1000)) is None and not incoming.data
 
 
 def test_a_log_remembers_the_term_before_its_first_entry() -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from jobrunner.shuffle.kernels import sorting
 from jobrunner.shuffle.kernels.columns import make_rows
-from jobrunner.shuffle.kernels.sorting import sort_order, sort_rows, sorted_pieces
+from jobrunner.shuffle.kernels.sorting import sort_order, sort_rows, sorted_chunks
 
 # Keys that agree in their first bytes, end in zeros, or are each other's beginning.
 parts = st.sampled_from([b"", b"\x00", b"\x06", b"a", b"ab\x00", b"abcdefgh", b"\xff", b"\x06abcdefg"])
@@ -65,7 +65,7 @@ def test_rows_move_with_their_keys(count: int) -> None:
     rows = make_rows(pa.array([b"c", b"a", b"b"][:count], pa.binary()), pa.array([3, 1, 2][:count], pa.int64()))
     both = sorted(zip([b"c", b"a", b"b"][:count], [3, 1, 2][:count], strict=True))
     found = sort_rows(rows)
-    pieces = [row for piece in sorted_pieces(rows, sort_order(rows.column("key"))) for row in piece.to_pylist()]
+    pieces = [row for piece in sorted_chunks(rows, sort_order(rows.column("key"))) for row in piece.to_pylist()]
     assert [(row["key"], row["value"]) for row in found.to_pylist()] == both
     assert [(row["key"], row["value"]) for row in pieces] == both
 
@@ -76,7 +76,7 @@ def test_rows_are_taken_alike_whatever_their_lengths(keys: list[bytes], start: i
     """Rows of one length are taken as a matrix: a slice that began elsewhere would give other rows."""
     for some in (keys, [key for key in keys if len(key) == 3]):
         rows = make_rows(pa.array(some, pa.binary()), pa.array(some, pa.binary())).slice(start)
-        pieces = list(sorted_pieces(rows, sort_order(rows.column("key"))))
+        pieces = list(sorted_chunks(rows, sort_order(rows.column("key"))))
         assert [key for piece in pieces for key in piece.column("key").to_pylist()] == sorted(some[start:])
         assert [value for piece in pieces for value in piece.column("value").to_pylist()] == sorted(some[start:])
         assert sort_rows(rows).column("key").to_pylist() == sorted(some[start:])
