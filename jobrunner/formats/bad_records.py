@@ -1,6 +1,6 @@
-"""Bad records, which a job leaves out: those that cannot be read, and those for which the map function has failed.
+"""Tracking of skipped records: those that cannot be parsed, and those on which the map function raised.
 
-reader, map function ──► BadRecords ──► counters, log of the attempt, and `lines` if the job keeps them
+reader, map function ──► BadRecords ──► counters, attempt log, and `lines` if the job keeps them
 """
 
 import sys
@@ -20,8 +20,8 @@ from jobrunner.spec.plan_values import BadRecordPolicy, InputPlan
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.urls import shown_url
 
-_LOGGED_MAX = 10  # Bad records in the log of one attempt.
-_NUMBERED_BYTES_MAX = 1 << 32  # Finding a line number reads the file from its start. Later lines get no number.
+_LOGGED_MAX = 10  # Bad records logged per attempt.
+_NUMBERED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
 
 
 class _KeptRecord(msgspec.Struct, frozen=True):
@@ -32,7 +32,7 @@ class _KeptRecord(msgspec.Struct, frozen=True):
 
 
 class BadRecords:
-    """The bad records of one attempt. `plan` is the plan of the current file. Logs the first few, unless `quiet`."""
+    """The bad records of one attempt. `plan` applies to the current file. The first few are logged unless `quiet`."""
 
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
         self.plan = plan
@@ -42,11 +42,11 @@ class BadRecords:
         self._count = 0
 
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
-        """Add a record that cannot be read. Raises Fatal if there are too many bad records."""
+        """Add a record that cannot be parsed. Raises Fatal if there are too many bad records."""
         self._add(position, reason, text, self.plan.bad_records)
 
     def unmapped(self, position: RecordPosition | None, record: Any, reason: str) -> None:
-        """Add a record for which the map function has failed. Raises Fatal if there are too many bad records."""
+        """Add a record on which the map function raised. Raises Fatal if there are too many bad records."""
         self._add(position, reason, record, self.plan.on_error)
 
     def _add(self, position: RecordPosition | None, reason: str, record: Any, policy: BadRecordPolicy) -> None:
@@ -81,13 +81,13 @@ class BadRecords:
 
 
 def _as_json(entry: dict[str, Any]) -> str:
-    """Return a line of JSON. A record that JSON cannot hold is replaced by its repr."""
+    """Encode an entry as one line of JSON. A record that is not JSON-serializable is replaced by its repr."""
     record = entry["record"]
     try:
         text = msgspec.json.encode(entry, enc_hook=repr).decode()
         if len(text) <= SKIPPED_CHARS_MAX:
             return text
-    except (TypeError, ValueError, RecursionError):  # Lone surrogates are a ValueError.
+    except (TypeError, ValueError, RecursionError):  # Lone surrogates raise ValueError.
         pass
     shown = record if isinstance(record, str) else repr(record)
     cut = {"is_cut": True} if len(shown) > SKIPPED_CHARS_MAX else {}
@@ -95,9 +95,9 @@ def _as_json(entry: dict[str, Any]) -> str:
 
 
 def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator[int | None]:
-    """Yield the number, from 1, of the line that begins at each offset. None: the format has no lines, or too many.
+    """Yield the 1-based number of the line that starts at each offset. `offsets` must be ascending.
 
-    `offsets` must ascend.
+    Yields None if the format is not line-based or the offset is too large.
     """
     if not isinstance(plan.format, Text | Csv | JsonLines):
         yield from (None for _ in offsets)
@@ -113,15 +113,15 @@ def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator
                 data = data or read_exactly(text.file, BLOCK_BYTES)
                 some, data = data[: offset - position], data[offset - position :]
                 if not some:
-                    break  # The file has become shorter. Its reader will report this.
+                    break  # The file was truncated; its reader will report that.
                 line += _count_line_ends(some, plan.format, before)
                 position, before = position + len(some), some[-1:]
             yield line
 
 
 def _count_line_ends(data: bytes, shape: InputFormat, before: bytes) -> int:
-    """Count the line ends in these bytes. `before` is the byte before them."""
+    """Count the line terminators in `data`. `before` is the preceding byte."""
     count = data.count(b"\n")
-    if isinstance(shape, Csv):  # In CSV, \r ends a line too, and \r\n is one line end.
+    if isinstance(shape, Csv):  # In CSV, a lone \r also terminates a line, and \r\n counts once.
         count += data.count(b"\r") - data.count(b"\r\n") - (before == b"\r" and data.startswith(b"\n"))
     return count

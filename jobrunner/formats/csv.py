@@ -1,10 +1,10 @@
-"""Read the rows of CSV files, as dicts or record batches.
+"""CSV readers that produce dicts or record batches.
 
-A row ends at \\n, \\r\\n or \\r outside of quotes. It belongs to the piece in which it begins, and must end there too.
-So a file that is cut inside a quoted field raises an error. `Csv(multiline=True)` never cuts a file.
+A row ends at an unquoted \\n, \\r\\n or \\r. It belongs to the byte range in which it starts and must also end there,
+so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting.
 
-Python's `csv` defines what a row is. Arrow is much faster, but accepts any text after a closing quote, and a quote that
-stays open. So Arrow reads only data that both understand alike.
+Python's `csv` module defines the syntax. Arrow is much faster, but accepts text after a closing quote and unterminated
+quotes, so it is used only for data on which both parsers agree.
 """
 
 import csv
@@ -29,7 +29,7 @@ from jobrunner.ids import RecordPosition
 from jobrunner.spec.formats import Csv
 from jobrunner.storage.filesystem import open_input, read_exactly
 
-pa.enable_signal_handlers(False)  # Otherwise Arrow catches Ctrl-C while it reads CSV, which a slot does not need.
+pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV, which a slot does not need.
 csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
@@ -37,26 +37,26 @@ _CUT = "if a quoted field holds line ends, Csv(multiline=True) reads the file wi
 
 
 class _Progress(msgspec.Struct):
-    """The values that decoding a block of lines changes."""
+    """Parser state that changes while a block of lines is decoded."""
 
-    is_header_due: bool = False  # The row with the column names is still to come.
-    skipped: int = 0  # Rows of the block up to the row with the column names.
-    rest: int = 0  # Bytes at the end of the block that belong to an incomplete row.
+    is_header_due: bool = False  # The header row has not been read yet.
+    skipped: int = 0  # Rows of the block up to and including the header.
+    rest: int = 0  # Trailing bytes of the block that belong to an incomplete row.
 
 
 class _CsvReaderBase(LineReader):
-    """Common code of both CSV readers. Set `shape` first."""
+    """Base class of the CSV readers. Set `shape` before reading."""
 
     shape = Csv()
     _progress: _Progress
     _names: tuple[str, ...] = ()
     _named = ""  # The file that `_names` belongs to.
-    _started = 0  # Where the piece begins.
-    _is_last = False  # No more lines of the piece follow.
-    _has_torn_row = False  # A row of the piece was left out because of its quotes.
+    _started = 0  # Start offset of the byte range.
+    _is_last = False  # The current block is the last one of the byte range.
+    _has_torn_row = False  # A row in the byte range was skipped because of malformed quoting.
 
     def position(self, record: int) -> RecordPosition:
-        """Return the position of a row. This parses the block again, so it is only for reports."""
+        """Return the position of a row. This reparses the block, so use it only for error reports."""
         lines = _LINE.findall(self._data)
         rows = csv.reader(io.StringIO(self._text.keep(self._data)[0], newline=""), **self._dialect())
         keeps_blank, begins, left = len(self._columns()) == 1, 0, self._progress.skipped + record
@@ -67,12 +67,12 @@ class _CsvReaderBase(LineReader):
                 if left < 0:
                     break
                 begins = rows.line_num
-        except csv.Error:  # This is the row in question.
+        except csv.Error:  # The malformed row is the one requested.
             pass
         return RecordPosition(self.url, self._offset + sum(map(len, lines[:begins])))
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
-        """Yield whole lines. If the last row of a block is incomplete, yield its lines again with the next block."""
+        """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
         self._started, self._is_last, self._has_torn_row = start, False, False
         self._progress = _Progress(is_header_due=start == 0 and self.shape.has_header)
         held: list[bytes] = []
@@ -87,7 +87,7 @@ class _CsvReaderBase(LineReader):
             yield data
             held_bytes = self._progress.rest
             held = [data[-held_bytes:]] if held_bytes else []
-            wanted = 2 * held_bytes  # So that a long row is not parsed again for each of its blocks.
+            wanted = 2 * held_bytes  # Doubling avoids reparsing a long row once per block.
             self._offset -= held_bytes
             if held_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
@@ -98,7 +98,7 @@ class _CsvReaderBase(LineReader):
     def _columns(self) -> tuple[str, ...]:
         """Return the column names of the current file.
 
-        Raises BadInput if its first row names a column twice, or spells a column of `shape.types` differently.
+        Raises BadInput if the header has duplicate names, or spells a column of `shape.types` differently.
         """
         if self.shape.columns:
             return self.shape.columns
@@ -112,7 +112,7 @@ class _CsvReaderBase(LineReader):
         return self._names
 
     def _refuse_misspelt_types(self) -> None:
-        """A file may lack a column that other files have. But under another spelling, the column would stay text."""
+        """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
         untyped = {_letters(name): name for name in self._names if name not in self.shape.types}
         for name in self.shape.types:
             if name not in self._names and (found := untyped.get(_letters(name))):
@@ -120,7 +120,7 @@ class _CsvReaderBase(LineReader):
                 raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
 
     def _first_row(self) -> list[str]:
-        """Return the first row that is not blank. It may be longer than a block."""
+        """Return the first non-blank row, which may be longer than a block."""
         with open_input(self.url) as file:
             text = open_text(file, self.url, encoding=self._encoding)
             data = text.ahead
@@ -146,7 +146,7 @@ class _CsvReaderBase(LineReader):
         }
 
     def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
-        """Return rows with as many fields as there are column names. Raises BadInput."""
+        """Parse text into rows with one field per column. Raises BadInput."""
         shape, width, progress = self.shape, len(self._columns()), self._progress
         progress.skipped = 0
         if self._has_torn_row and not self._lines_are_rows():
@@ -169,14 +169,14 @@ class _CsvReaderBase(LineReader):
         return rows
 
     def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
-        """Fit a row with more or fewer fields than column names, if `shape.ragged` allows this."""
+        """Pad or trim a row to the number of columns, if `shape.ragged` allows it."""
         if self.shape.ragged == "fill" and not any(row[width:]):
             return [*row[:width], *[None] * (width - len(row))]
         help = f"; {_CUT}" if self._started else ""
         raise self._bad_row(number, f"{len(row)} fields, expected {width}{help}")
 
     def _split_quoted(self, text: str) -> list[list[str]]:
-        """Return the rows that `csv` finds, with [] for a blank line. Sets `rest` if the last row is incomplete."""
+        """Parse rows with `csv`, returning [] for a blank line. Sets `rest` if the last row is incomplete."""
         try:
             return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
         except csv.Error:
@@ -200,14 +200,14 @@ class _CsvReaderBase(LineReader):
         return rows
 
     def _count_records(self, rows: list[list[str]]) -> int:
-        """Count rows without the header and, unless there is only one column, without blank lines."""
+        """Count rows, excluding the header and (unless there is only one column) blank lines."""
         count = len(rows) if len(self._columns()) == 1 else sum(map(bool, rows))
         return count - 1 if self._progress.is_header_due and count else count
 
     def _lines_are_rows(self) -> bool:
-        """True if each line has an even number of quotes, and no line end is escaped.
+        """Return True if every line has an even number of quotes and no line terminator is escaped.
 
-        Then no row is longer than a line, and even a bad row ends with its line.
+        In that case no row spans lines, so even a malformed row ends with its line.
         """
         quote, escape, data = self.shape.quote.encode(), self.shape.escape.encode(), self._data
         if escape and escape in data:
@@ -231,14 +231,13 @@ class _CsvReaderBase(LineReader):
         return row_ends
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
-        if self._progress.is_header_due:  # Without this row, the next one would be taken for the header.
+        if self._progress.is_header_due:  # If the header were skipped, the next row would replace it.
             raise error.as_fatal() from error
         self._has_torn_row |= isinstance(error.__cause__, csv.Error)
         super()._skip_record(data, error)
 
     def _no_row(self, number: int, why: str) -> BadInput:
-        """Return the error for a row whose end is unknown. It ends the job, because the next rows may be parts of
-        it."""
+        """Return the error for a row whose end is unknown. It is fatal, because later lines may belong to the row."""
         return self._bad_row(number, why).as_fatal()
 
     def _bad_row(self, number: int, why: str) -> BadRecord:
@@ -247,7 +246,7 @@ class _CsvReaderBase(LineReader):
         return self._bad(number, why)
 
     def _typed(self, texts: Any, kind: str) -> Any:
-        """Convert a string column to numbers. Empty text becomes null. Raises ValueError."""
+        """Convert a string column to numbers. Empty strings become null. Raises ValueError."""
         trimmed = pc.ascii_trim_whitespace(texts)
         filled = pc.if_else(pc.equal(trimmed, ""), pa.scalar(None, pa.string()), trimmed)
         return filled.cast(pa.type_for_alias(kind))
@@ -258,7 +257,7 @@ class _CsvReaderBase(LineReader):
             return self._typed(texts, kind)
         except ValueError as error:
             first, end = 0, len(texts)
-            while end - first > 1:  # The first bad text is in this range.
+            while end - first > 1:  # Bisect to find the first invalid value.
                 middle = (first + end) // 2
                 try:
                     self._typed(texts[first:middle], kind)
@@ -270,7 +269,7 @@ class _CsvReaderBase(LineReader):
 
 
 class CsvReader(_CsvReaderBase):
-    """Yields lists of dicts. Values are text, or numbers for columns in `shape.types`."""
+    """A reader of lists of dicts. Values are strings, or numbers for the columns in `shape.types`."""
 
     def _decode(self, data: bytes) -> list[Any]:
         rows, names = self._rows(self._decode_text(data)), self._columns()
@@ -283,7 +282,7 @@ class CsvReader(_CsvReaderBase):
 
 
 class CsvBatchReader(_CsvReaderBase, BatchReader):
-    """Yields record batches. Columns are text, or numbers if they are in `shape.types`."""
+    """A reader of record batches. Columns are strings, or numbers if listed in `shape.types`."""
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data, names = self._valid(data), self._columns()
@@ -299,7 +298,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             yield pa.RecordBatch.from_arrays(typed, names=list(names))
 
     def _by_arrow(self, data: bytes, names: Sequence[str]) -> list[Any] | None:
-        """Return columns of text, or None if Arrow might see other rows than `csv`."""
+        """Parse string columns with Arrow. Return None if Arrow might disagree with `csv`."""
         shape, progress = self.shape, self._progress
         if self._has_torn_row or (shape.escape and shape.escape.encode() in data) or not _is_clean(data, shape):
             return None
@@ -322,7 +321,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         )
         try:
             table = pa.csv.read_csv(pa.BufferReader(data), read, parse, convert)
-        except pa.ArrowInvalid:  # A row has another number of fields. `_rows` decides what to do.
+        except pa.ArrowInvalid:  # A row has the wrong number of fields; `_rows` handles that.
             return None
         progress.skipped, progress.is_header_due = int(progress.is_header_due), False
         return [column.combine_chunks() for column in table.columns]
@@ -340,7 +339,7 @@ def _letters(name: str) -> str:
 
 
 def _is_clean(data: bytes, shape: Csv) -> bool:
-    """True if each quote begins or ends a field, or is doubled inside one, and no quote stays open."""
+    """Return True if all quotes are balanced, and each one delimits a field or is doubled inside one."""
     if not shape.quote or shape.quote.encode() not in data:
         return True
     codes = np.frombuffer(b"\n" + data + b"\n", np.uint8)

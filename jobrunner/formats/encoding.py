@@ -1,7 +1,7 @@
-"""Open text files of any compression and encoding, so that readers can cut their bytes at 0x0a.
+"""Decompression and decoding of text files, so that readers can split their bytes at 0x0a.
 
-In some encodings, such as UTF-16, this byte may be part of another character. Such a file is converted to UTF-8 while
-it is read. Undecodable bytes are kept: in a str they are lone surrogates, as with Python's `surrogateescape`.
+In some encodings, such as UTF-16, that byte can be part of another character. Such files are transcoded to UTF-8 on the
+fly. Undecodable bytes are preserved as lone surrogates, as with Python's `surrogateescape`.
 """
 
 import codecs
@@ -14,7 +14,7 @@ from jobrunner.formats.sniff import HEAD_BYTES, Content, is_cut_safely, recognis
 from jobrunner.storage.compression import DecompressedFile
 from jobrunner.storage.filesystem import read_exactly
 
-ENDLESS = 1 << 62  # Stands for an unknown size.
+ENDLESS = 1 << 62  # Sentinel for an unknown size.
 _BLOCK_BYTES = 1 << 20
 _SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -24,33 +24,33 @@ class TextFile(msgspec.Struct, frozen=True):
     """An open text file."""
 
     file: BinaryIO
-    ahead: bytes = b""  # Bytes of the text that were read already. `file` continues after them.
+    ahead: bytes = b""  # Text that was already read; `file` is positioned after it.
     encoding: str = "utf-8"
-    first: int = 0  # Position of the text in the file, after a byte order mark.
-    whole: bool = False  # The file can only be read from its start.
-    foreign: str = ""  # If the file is no text: its format, and how to read it.
-    recoded: bool = False  # `file` gives UTF-8 with lone surrogates, whatever the encoding was.
+    first: int = 0  # File offset of the text, after any byte order mark.
+    whole: bool = False  # The file is not splittable.
+    foreign: str = ""  # For a file that is not readable as text: its format and a hint.
+    recoded: bool = False  # `file` yields UTF-8 with lone surrogates, regardless of the original encoding.
 
     def decode(self, data: bytes) -> str:
-        """Decode whole lines. Raises UnicodeDecodeError for undecodable bytes."""
+        """Decode complete lines. Raises UnicodeDecodeError for undecodable bytes."""
         return data.decode(self.encoding)
 
     def keep(self, data: bytes) -> tuple[str, int]:
-        """Decode whole lines. Undecodable bytes become lone surrogates. Also return the number of lines with any."""
+        """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
         text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP)
         return text, len(_SURROGATE_LINE.findall(text))
 
     def replace(self, data: bytes) -> str:
-        """Decode whole lines. Undecodable bytes become U+FFFD."""
+        """Decode complete lines, replacing undecodable bytes with U+FFFD."""
         if self.recoded:
             return _SURROGATE.sub("\ufffd", data.decode(self.encoding, "surrogatepass"))
         return data.decode(self.encoding, "replace")
 
 
 def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int = HEAD_BYTES) -> TextFile:
-    """Open a text file. `encoding` is what the user says; "" means UTF-8, unless a byte order mark says otherwise.
+    """Open a text file. `encoding` is the user's setting ("" means UTF-8); a byte order mark overrides it.
 
-    Reads `ahead_bytes` at once to recognise the file. They must be at least HEAD_BYTES, or the size of a smaller file.
+    Reads `ahead_bytes` up front to detect the format. That must be at least HEAD_BYTES, or the size of a smaller file.
     Raises BadCompression.
     """
     head = read_exactly(file, ahead_bytes)
@@ -77,7 +77,7 @@ def _text_file(file: BinaryIO, head: bytes, content: Content, *, whole: bool) ->
 
 
 class _Recoded:
-    """Converts a file to UTF-8. Undecodable bytes become lone surrogates. `ahead` was read from the file before."""
+    """A stream that transcodes `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
 
     def __init__(self, ahead: bytes, file: BinaryIO, encoding: str) -> None:
         self._file = file
@@ -95,18 +95,18 @@ class _Recoded:
 
 
 def _keep(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Codec error handler that keeps undecodable bytes as lone surrogates, where this is possible."""
+    """Handle a decoding error by preserving the bytes as lone surrogates where possible."""
     if not isinstance(error, UnicodeDecodeError):
         raise error
     wide = error.encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32"))
     try:
         return codecs.lookup_error("surrogatepass" if wide else "surrogateescape")(error)
-    except UnicodeDecodeError:  # Cut off, or an ASCII byte, for which there is no surrogate.
+    except UnicodeDecodeError:  # Truncated input, or an ASCII byte, which has no surrogate.
         return "\ufffd", error.end
 
 
 def escape_surrogates(text: str) -> str:
-    """Replace lone surrogates by \\udNNN, because messages are UTF-8. File names and undecodable lines contain them."""
+    """Escape the lone surrogates of file names and undecodable lines as \\udNNN, because messages are UTF-8."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 

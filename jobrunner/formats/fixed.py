@@ -1,6 +1,6 @@
-"""Read records of a fixed length, as bytes or as (key, value) pairs of bytes. There is nothing between two records.
+"""Reader for fixed-length records without separators, as bytes or as (key, value) pairs of bytes.
 
-A record belongs to the piece in which it begins. If the size of a file is not a multiple of the length, it is damaged.
+A record belongs to the byte range in which it starts. A file whose size is not a multiple of the length is corrupt.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,8 +20,7 @@ BLOCK_BYTES = 1 << 22
 
 
 class RecordReader:
-    """Yields lists of records, or record batches. `position` and `url` refer to the list or batch that was yielded
-    last."""
+    """A source of record lists or batches. `position` and `url` refer to the most recently yielded one."""
 
     def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], shape: Records) -> None:
         self.url = ""
@@ -36,7 +35,7 @@ class RecordReader:
             yield [(record[:key], record[key:]) for record in records] if key else records
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Yield record batches, none of them empty. They have the columns `key` and `value`, or the column `record`."""
+        """Yield non-empty record batches with the columns `key` and `value`, or the single column `record`."""
         for data in self._blocks():
             cells = np.frombuffer(data, np.uint8).reshape(-1, self._length)
             if self._key:
@@ -74,7 +73,7 @@ class RecordReader:
 
 
 def _fixed(cells: Any) -> pa.Array:
-    """Convert rows of bytes to a column."""
+    """Convert a two-dimensional byte array to a binary column."""
     rows, width = cells.shape
     if width == 0:
         return pa.array([b""] * rows, pa.binary())

@@ -1,5 +1,4 @@
-"""Pick the reader for an input format. Readers give Python values to record functions, or batches to batch
-functions."""
+"""Reader selection by input format. Record functions receive Python values, batch functions record batches."""
 
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Protocol, cast
@@ -11,12 +10,12 @@ from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 
 
 class RecordSource(Protocol):
-    """Yields lists of records, in order. Iterating raises InputChanged, BadInput, OSError."""
+    """An ordered iterable of record lists. Iteration raises InputChanged, BadInput, OSError."""
 
     url: str  # The file being read.
 
     def position(self, record: int) -> RecordPosition | None:
-        """Return the position of a record, given its index in the last list or batch, or None if it is in no file."""
+        """Return the position of a record by its index in the last list or batch, or None if it has no source file."""
         ...
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -25,7 +24,7 @@ class RecordSource(Protocol):
 
 
 class BatchSource(Protocol):
-    """Yields record batches, in order, none of them empty. Raises the same errors."""
+    """An ordered source of non-empty record batches. Raises the same errors as RecordSource."""
 
     url: str
 
@@ -34,7 +33,7 @@ class BatchSource(Protocol):
 
 
 def preload(shape: InputFormat) -> None:
-    """Import the reader of a format. The fork server does this once, so that its slots need not."""
+    """Import a format's reader in the fork server, so that forked slots do not have to."""
     if isinstance(shape, Parquet):
         import jobrunner.formats.parquet
     elif isinstance(shape, SequenceFile):
@@ -52,7 +51,7 @@ def open_records(
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None = None,
 ) -> RecordSource:
-    """Open pieces of files for a record function. `skip_record` receives bad records, unless they end the job."""
+    """Open byte ranges for a record function. `skip_record` receives bad records unless the policy is "fail"."""
     kind: Any = LineReader
     if isinstance(plan.format, Csv):
         from jobrunner.formats.csv import CsvReader as kind
@@ -68,7 +67,7 @@ def open_batches(
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None = None,
 ) -> BatchSource:
-    """Open pieces of files for a batch function."""
+    """Open byte ranges for a batch function."""
     kind: Any = BatchReader
     if isinstance(plan.format, Csv):
         from jobrunner.formats.csv import CsvBatchReader as kind
@@ -85,7 +84,7 @@ def _open(
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None,
 ) -> Any:
-    """Return the reader of a format. `line_reader` is used if the format consists of lines."""
+    """Return the reader for the plan's format, using `line_reader` for line-based formats."""
     shape = plan.format
     if isinstance(shape, Records):
         from jobrunner.formats.fixed import RecordReader
@@ -96,7 +95,7 @@ def _open(
 
         return SequenceReader(inputs, pieces, line_bytes_max=plan.line_bytes_max)
     if isinstance(shape, Parquet):
-        from jobrunner.formats.parquet import ParquetReader  # This import is slow.
+        from jobrunner.formats.parquet import ParquetReader  # Slow to import.
 
         return _with_path_columns(ParquetReader(inputs, pieces, shape), inputs, pieces, shape.columns, {})
     reader = line_reader(

@@ -1,6 +1,7 @@
-"""Read JSON lines: as Python values, or objects as record batches that hold exactly these values.
+"""JSON Lines readers that produce Python values or, for objects, lossless record batches.
 
-Each value is one line, so any piece of a file can be read alone. Blank lines are skipped. Invalid JSON raises BadInput.
+Each value is one line, so any byte range can be read independently. Blank lines are skipped. Invalid JSON raises
+BadInput.
 """
 
 import json
@@ -17,12 +18,12 @@ from jobrunner.spec.formats import JsonLines
 from jobrunner.storage.partition_columns import file_columns
 
 _decode_json = msgspec.json.Decoder().decode
-_BLANK = " \t\r"  # The characters that JSON allows around a value in a line.
-_EXACT = 1 << 53  # A float holds every integer up to this one exactly.
+_BLANK = " \t\r"  # JSON whitespace, except newline.
+_EXACT = 1 << 53  # A float represents every integer up to this one exactly.
 
 
 class JsonReader(LineReader):
-    """Yields lists of JSON values. Set `shape` first."""
+    """A reader of lists of JSON values. Set `shape` before reading."""
 
     shape = JsonLines()
 
@@ -51,14 +52,14 @@ class JsonReader(LineReader):
         return [self._value(number, line) for number, line in enumerate(lines)]
 
     def _value(self, number: int, line: str) -> Any:
-        """Decode a line with Python's json, which accepts NaN and lone surrogates, as Python writes them."""
+        """Decode a line with the `json` module, which accepts the NaN and lone surrogates that it writes."""
         try:
             return json.loads(line)
         except (ValueError, RecursionError) as error:
             raise self._bad(number, str(error)) from error
 
     def _typed(self, value: Any, kind: str, number: int, name: str) -> Any:
-        """Convert all numbers in a value to one type. Raises BadInput for a number that this would change."""
+        """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
         if type(value) is list:
             return [self._typed(item, kind, number, name) for item in value]
         if type(value) is dict:
@@ -73,7 +74,7 @@ class JsonReader(LineReader):
 
 
 class JsonBatchReader(JsonReader, BatchReader):
-    """Yields record batches with a column for each field. A new batch begins where the type of a field changes."""
+    """A reader of record batches with one column per field. A new batch starts when a field's type changes."""
 
     _before = 0  # Records in the earlier batches of this block.
 

@@ -1,11 +1,11 @@
-"""Read the lines of input splits, in lists of about a megabyte.
+"""Line readers for input splits: lists of about a megabyte of lines, or record batches.
 
-A line ends at \\n or \\r\\n. The last line of a file may have no end. A line belongs to the piece in which it begins,
-so that pieces which cover a file give each line once. `encoding.py` handles compression, byte order marks and
-encodings.
+A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A line belongs to the byte range in which it
+starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
+and encodings.
 
-The same bytes and pieces always give the same lists, even if a store returns less than was asked for.
-A file that has changed since the job was planned raises InputChanged. This is checked before and after each piece.
+The same bytes and ranges always produce the same lists, even if the store returns short reads. A file that has changed
+since the job was planned raises InputChanged; this is checked before and after each range.
 """
 
 import re
@@ -34,26 +34,26 @@ _MUST_NOT = "inputs must not change while the job runs"
 
 
 class InputChanged(TaskError):
-    """An input file has changed since the job was planned, so the job fails. Field `url`."""
+    """An input file has changed since the job was planned, which fails the job. Has the field `url`."""
 
 
 class BadRecord(BadInput):
-    """A record that cannot be read, while the records around it can. Also has the field `reason`."""
+    """An unreadable record that does not affect the records around it. Adds the field `reason`."""
 
     def as_fatal(self) -> BadInput:
-        """Return an error that ends the job, for a record that cannot be left out."""
+        """Return an equivalent error that fails the job, for a record that cannot be skipped."""
         return BadInput(self.message, url=self.fields["url"], offset=self.fields["offset"])
 
 
-# Receives a bad record that is left out: its position, its text, and the reason.
+# Callback for a skipped record. Receives its position, its text and the reason.
 SkipRecord = Callable[[RecordPosition, str, str], None]
-SKIPPED_CHARS_MAX = 65_536  # So much of the text is kept. SkipRecord gets more, so that a longer text is recognised.
+SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
 
 
 class LineReader:
-    """Yields lists of lines, none of them empty. `position` and `url` refer to the list that was yielded last.
+    """A reader of non-empty lists of lines. `position` and `url` refer to the most recently yielded list.
 
-    Iterating raises InputChanged, BadInput, OSError. Subclasses override `_decode` to make other records of the lines.
+    Iteration raises InputChanged, BadInput, OSError. Subclasses override `_decode` to parse lines into other records.
     """
 
     def __init__(
@@ -66,38 +66,38 @@ class LineReader:
         counters: MutableMapping[str, int],
         encoding: str = "",
     ) -> None:
-        """`errors` is "replace", "strict" or "surrogateescape". `counters` receives the number of undecodable lines."""
+        """`errors` is "replace", "strict" or "surrogateescape". Undecodable lines are counted in `counters`."""
         self.url = ""  # The file being read.
         self._inputs, self._pieces = inputs, pieces
         self._errors, self._line_bytes_max, self._counters = errors, line_bytes_max, counters
         self._encoding = encoding
         self.file: InputFile  # The file at `url`.
         self._text: TextFile
-        self._data = b""  # Whole lines that are being decoded.
-        self._offset = 0  # Position of `_data` in the file.
-        self._progress: Any = None  # Everything that decoding changes in a subclass, as one value that can be copied.
-        self.skip_record: SkipRecord | None = None  # Receives bad records. If this is None, they raise BadRecord.
+        self._data = b""  # The block of complete lines being decoded.
+        self._offset = 0  # File offset of `_data`.
+        self._progress: Any = None  # A subclass's mutable parser state, as one copyable value.
+        self.skip_record: SkipRecord | None = None  # If None, bad records raise BadRecord.
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self._decode_blocks(lambda data: [self._decode(data)])
 
     def position(self, line: int) -> RecordPosition:
-        """Return the position of a line, given its index in the last list. This is slow, and only for reports."""
+        """Return the position of a line by its index in the last list. Slow; use it only for error reports."""
         at = 0
         for _ in range(line):
             at = self._data.index(b"\n", at) + 1
         return RecordPosition(self.url, self._offset + at)
 
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
-        """Apply `decode` to blocks of whole lines, and pass bad records to `skip_record` if it is set."""
+        """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
         if self.skip_record is None:
             return chain.from_iterable(map(decode, self._read_pieces()))
         return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_pieces())
 
     def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
-        """Decode whole lines without their bad records: halve the data until each bad record is alone.
+        """Decode a block, bisecting it to isolate and skip bad records.
 
-        `position` is right for everything that this yields.
+        `position` remains valid for everything yielded.
         """
         progress, counters = copy(self._progress), dict(self._counters)
         try:
@@ -133,7 +133,7 @@ class LineReader:
         self.skip_record(RecordPosition(self.url, self._offset), text, error.fields["reason"])
 
     def _record_ends(self, data: bytes) -> list[int]:
-        """Return the end of each record in whole lines."""
+        """Return the end offset of each record in a block of complete lines."""
         ends = [match.end() for match in re.finditer(b"\n", data)]
         return ends if data.endswith(b"\n") else [*ends, len(data)]
 
@@ -152,9 +152,9 @@ class LineReader:
             check_unchanged(planned)
 
     def _open(self, file: BinaryIO, planned: InputFile, piece: Piece) -> tuple[BinaryIO, int, int, int]:
-        """Return the text of a file, its size, and the range in which the lines of the piece begin. Raises BadInput."""
+        """Return the text stream, its size, and the offset range in which the piece's lines start. Raises BadInput."""
         end = piece.start + piece.length
-        if piece.start and not self._encoding:  # Without a given encoding, only UTF-8 files are cut into pieces.
+        if piece.start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
             self._text = TextFile(file)
             return file, planned.bytes, piece.start, end
         known = piece.start == 0 and planned.bytes != UNSIZED
@@ -172,12 +172,12 @@ class LineReader:
         return file, planned.bytes, piece.start, max(end, self._text.first + 1)
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
-        """Yield the lines that begin in [start, end), in blocks of whole lines. Sets `_offset` to the first of them."""
+        """Yield the lines that start in [start, end) in blocks, and set `_offset` to the first line's offset."""
         position, block = self._first_line(file, size, start, end)
         if position >= end:
             return
         self._offset = position
-        held: list[bytes] = []  # Beginning of a line whose end was not read yet.
+        held: list[bytes] = []  # The start of a line whose end has not been read yet.
         held_bytes = 0
         while True:
             block += self._read_block(file, size - position - len(block), have=len(block))
@@ -196,7 +196,7 @@ class LineReader:
                 held_bytes += len(block)
                 block = b""
                 continue
-            data = b"".join([*held, memoryview(block)[:cut]])  # The memoryview saves a copy.
+            data = b"".join([*held, memoryview(block)[:cut]])  # The memoryview avoids a copy.
             held, held_bytes = [block[cut:]], len(block) - cut
             if data:
                 self._check_lines(data)
@@ -206,9 +206,9 @@ class LineReader:
             block = b""
 
     def _first_line(self, file: BinaryIO, size: int, start: int, end: int) -> tuple[int, bytes]:
-        """Return the offset of the first line that begins in [start, end), and bytes that were read from there.
+        """Return the offset of the first line that starts in [start, end), and the bytes already read from there.
 
-        The offset is `end` if no line begins there.
+        The offset is `end` if no line starts in the range.
         """
         if start == 0:
             return self._text.first, self._text.ahead
@@ -229,9 +229,9 @@ class LineReader:
         return BLOCK_BYTES
 
     def _read_block(self, file: BinaryIO, left: int, *, have: int = 0) -> bytes:
-        """Complete a block that has `have` bytes, from a file with `left` more bytes.
+        """Read the rest of a block that already has `have` bytes, from a file with `left` bytes remaining.
 
-        Never asks for more than `left`, so that a small file needs no large buffer, and no further read to see its end.
+        Never requests more than `left`, so a small file needs neither a large buffer nor an extra read to detect EOF.
         """
         size = min(self._block_bytes() - have, left)
         return read_exactly(file, size) if size > 0 else b""
@@ -241,7 +241,7 @@ class LineReader:
             self._refuse_long_line(self._offset)
 
     def _check_lines(self, data: bytes) -> None:
-        """Raise BadInput for a line over the limit. There is none in a block that is smaller than the limit."""
+        """Raise BadInput if a line in the block exceeds the length limit."""
         if self._line_bytes_max >= len(data):
             return
         at = 0
@@ -258,11 +258,11 @@ class LineReader:
         )  # fmt: skip
 
     def _decode(self, data: bytes) -> list[Any]:
-        """Return the records in whole lines."""
+        """Parse a block of complete lines into records."""
         return self._lines(data)
 
     def _decode_text(self, data: bytes) -> str:
-        """Decode whole lines, and treat undecodable bytes as `input.errors` says. Raises BadInput."""
+        """Decode complete lines, handling undecodable bytes according to `input.errors`. Raises BadInput."""
         try:
             return self._text.decode(data)
         except UnicodeDecodeError as error:
@@ -274,7 +274,7 @@ class LineReader:
             text = text.replace("\r\n", "\n")
         lines = text.split("\n")
         if not lines[-1]:
-            lines.pop()  # The empty text after the last line end.
+            lines.pop()  # Drop the empty string after the last newline.
         return lines
 
     def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
@@ -292,7 +292,7 @@ class LineReader:
 
 
 def check_unchanged(planned: InputFile) -> None:
-    """Raise InputChanged if the file has changed. Values that the store does not have (-1, "") are not compared."""
+    """Raise InputChanged if the file has changed. Metadata that the store lacks (-1, "") is not compared."""
     try:
         now = stat_input(planned.url)
     except FileNotFoundError as error:
@@ -307,7 +307,7 @@ def check_unchanged(planned: InputFile) -> None:
 
 @contextmanager
 def open_planned(planned: InputFile) -> Iterator[BinaryIO]:
-    """Open an input file. Raises InputChanged if it has changed, and OSError, which names the file."""
+    """Open an input file. Raises InputChanged if it has changed, or OSError with the filename set."""
     check_unchanged(planned)
     try:
         opened = open_input(planned.url)
@@ -325,33 +325,31 @@ def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
     return InputChanged(f"{url}: {how}; {_MUST_NOT}", url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)
 
 
-# --- text batches ----------------------------------------------------------------------------------------------------
-# Read the lines of input splits as record batches with one column `line` (string), or as bytes.
-#
-# The lines are those of lines.py. The size of a batch suits the grouping of words: groups of a larger batch do not
-# fit into the processor's cache, and smaller batches have more groups in common, which are then merged again.
+# --- record batches ---
+# The batch size is tuned for grouping words: the groups of a larger batch do not fit in the CPU cache, and smaller
+# batches share more groups, which then have to be merged.
 
 BATCH_BYTES = 1 << 22
 
 
 class BatchReader(LineReader):
-    """Yields record batches by `batches`. `position` refers to the batch that was yielded last."""
+    """A reader of lines as record batches with one string column, `line`. `position` refers to the last batch."""
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Yield record batches, none of them empty. Raises the errors of LineReader."""
+        """Yield non-empty record batches. Raises the same errors as LineReader."""
         return filter(len, self._decode_blocks(self._batches))
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield whole lines as UTF-8 bytes, with the line ends of the file. Raises the errors of LineReader."""
+        """Yield complete lines as UTF-8 with their original terminators. Raises the same errors as LineReader."""
         return self._decode_blocks(lambda data: [self._valid(data)])
 
     def _block_bytes(self) -> int:
         return BATCH_BYTES
 
     def _valid(self, data: bytes) -> bytes:
-        """Return whole lines as UTF-8. Undecodable bytes that are kept become encoded lone surrogates.
+        """Return complete lines as UTF-8. Preserved undecodable bytes become encoded lone surrogates.
 
-        The shuffle encodes the texts of record functions in the same way.
+        The shuffle encodes strings from record functions the same way.
         """
         if self._text.encoding == "utf-8":
             try:
@@ -365,7 +363,7 @@ class BatchReader(LineReader):
         return text.encode("utf-8", "surrogatepass")
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        """Return the record batches of whole lines."""
+        """Convert a block of complete lines to record batches."""
         data = self._valid(data)
         if b"\r" in data:
             data = data.replace(b"\r\n", b"\n")
@@ -373,16 +371,16 @@ class BatchReader(LineReader):
 
 
 def lines_column(data: bytes) -> pa.Array:
-    """Return the lines of UTF-8 text as a string column. The text is not empty. Its last line may have no end."""
+    """Return the lines of non-empty UTF-8 text as a string column. The last line may be unterminated."""
     ends = np.flatnonzero(np.frombuffer(data, np.uint8) == 10)
     if not data.endswith(b"\n"):
         ends = np.append(ends, len(data))
-    cuts = np.empty(2 * len(ends) + 1, np.int32)  # Offsets of: line, line end, line, line end ...
+    cuts = np.empty(2 * len(ends) + 1, np.int32)  # Offsets of alternating lines and terminators.
     cuts[0], cuts[1::2], cuts[2::2] = 0, ends, np.minimum(ends + 1, len(data))
     parts = pa.Array.from_buffers(pa.string(), 2 * len(ends), [None, pa.py_buffer(cuts), pa.py_buffer(data)])
     return parts.take(number_column(np.arange(0, 2 * len(ends), 2)))
 
 
 def count_lines(data: bytes) -> int:
-    """Count the lines of text. The text is not empty. Its last line may have no end."""
+    """Count the lines of non-empty text. The last line may be unterminated."""
     return int(np.count_nonzero(np.frombuffer(data, np.uint8) == 10)) + (not data.endswith(b"\n"))

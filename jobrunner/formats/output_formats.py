@@ -1,4 +1,4 @@
-"""Pick the writer for an output format."""
+"""Writer selection by output format."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +13,7 @@ from jobrunner.storage.urls import compression_of
 
 
 class Described(Protocol):
-    """A file with a description of its content, such as `commit.attempt.OutputWriter`."""
+    """A file that carries metadata about its content, such as `commit.attempt.OutputWriter`."""
 
     records: int
     types: str
@@ -22,10 +22,9 @@ class Described(Protocol):
 
 @contextmanager
 def writing(plan: OutputPlan, file: BinaryIO, schema: str = "") -> "Iterator[TextWriter | PairWriter]":
-    """Open a writer to `file`, with compression if the extension says so. Leaving the context writes the end of the
-    file.
+    """Open a writer on `file`, compressing if the extension calls for it. Leaving the context finalizes the file.
 
-    `schema` is that of the parts that are already sealed, if the format is a table.
+    For table formats, `schema` is the schema of the parts sealed so far.
     """
     compression = compression_of(plan.extension)
     compressing = CompressingWriter(file, compression) if compression else None
@@ -37,7 +36,7 @@ def writing(plan: OutputPlan, file: BinaryIO, schema: str = "") -> "Iterator[Tex
 
 
 def describe(file: Described, writer: "TextWriter | PairWriter") -> None:
-    """Set the description of a file from its writer."""
+    """Copy the record count, types and schema from a writer to its file."""
     file.records, file.types, file.schema = writer.records, writer.types, writer.schema
 
 

@@ -1,4 +1,4 @@
-"""Read the pairs of an output's part, with the types that its writer noted."""
+"""Readers for output part files that restore pairs to the types recorded by the writer."""
 
 import csv
 import json
@@ -18,12 +18,12 @@ _FIELD_BYTES_MAX = 1 << 31
 
 
 def is_table(name: str) -> bool:
-    """True if a part of this name is a Parquet or Arrow file."""
+    """Return True if the name is that of a Parquet or Arrow file."""
     return name.endswith((".parquet", ".arrow"))
 
 
 def refuse_untyped(name: str, types: Sequence[ColumnType], where: str) -> None:
-    """Raise SpecError if the types of a part's pairs are not certain."""
+    """Raise SpecError if the types of a part's pairs are unknown or ambiguous."""
     if name.endswith(".bin"):
         raise SpecError(f"{where}: records of a fixed length do not say where a key ends; read them with open(part)")
     if not types and ".txt" not in name:
@@ -57,7 +57,7 @@ def _batches(name: str, file: BinaryIO) -> Iterator[Any]:
 
 
 def read_text(name: str, blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[Pair]:
-    """Return the (key, value) pairs of JSON lines, CSV or text. Pairs of text are str if there are no types."""
+    """Return the (key, value) pairs of JSON Lines, CSV or text. Text without recorded types yields strings."""
     data = decompressed_blocks(blocks, name)
     if ".csv" in name:
         return _csv_pairs(data, types)
@@ -68,7 +68,7 @@ def read_text(name: str, blocks: Iterable[bytes], types: Sequence[ColumnType]) -
 
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield lines without their ends. Only \\n ends a line."""
+    """Yield lines without their terminator. Only \\n terminates a line."""
     held = b""
     for data in blocks:
         *lines, held = (held + data).split(b"\n")
@@ -80,7 +80,7 @@ def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
 def _text_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[Pair]:
     make_key, make_value = (text_restorer(kind, unescape=unescaped) for kind in types)
     for line in lines:
-        # Gives back the bytes of the input that were not UTF-8.
+        # surrogateescape round-trips input bytes that were not valid UTF-8.
         key, _, value = line.decode("utf-8", "surrogateescape").partition("\t")
         yield make_key(key), make_value(value)
 
@@ -92,7 +92,7 @@ def _json_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator
 
 
 def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[Pair]:
-    """A row may have several lines. Its first fields are the key."""
+    """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
     make_key, width = _fields(types[0])
     make_value, _ = _fields(types[1])
     delimiter = types[2] if len(types) > 2 else ","
@@ -103,7 +103,7 @@ def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator
 
 
 def _fields(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
-    """Return a function that makes a key or value from its fields, and the number of these fields."""
+    """Return a function that rebuilds a key or value from its fields, and the number of fields it takes."""
     if isinstance(kind, list) and kind[0] in ("tuple of", "list of"):
         makes = list(map(text_restorer, kind[1:]))
         whole = tuple if kind[0] == "tuple of" else list

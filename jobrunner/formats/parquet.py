@@ -1,7 +1,8 @@
-"""Read Parquet files, as dicts or as record batches.
+"""Parquet reader that produces dicts or record batches.
 
-A row group belongs to the piece that contains its first byte. So a file with several row groups is read in parallel.
-Timestamps of Spark and Impala (INT96) are read as microseconds, because Arrow's nanoseconds only cover 1677 to 2262.
+A row group belongs to the byte range that contains its first byte, so a file with several row groups is read in
+parallel. Spark and Impala timestamps (INT96) are read as microseconds, because Arrow's nanoseconds cover only the years
+1677 to 2262.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,7 +24,7 @@ _HELP = "Parquet(nanoseconds='drop') cuts such times, Parquet(columns=...) leave
 
 
 class ParquetReader:
-    """Yields lists of dicts, or record batches. `position` returns the position of the current row group."""
+    """A reader of lists of dicts or record batches. `position` refers to the current row group."""
 
     def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], shape: Parquet) -> None:
         self.url = ""
@@ -37,7 +38,7 @@ class ParquetReader:
         return map(self._rows, self._read(BATCH_ROWS // 16))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Yield record batches, none of them empty. Raises InputChanged, BadInput, OSError."""
+        """Yield non-empty record batches. Raises InputChanged, BadInput, OSError."""
         return self._read(BATCH_ROWS)
 
     def position(self, record: int) -> RecordPosition:
@@ -81,11 +82,11 @@ class ParquetReader:
                     yield from map(self._dropped, filter(len, batches))
         except (pa.ArrowException, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise  # An error of the system. Arrow raises OSError without an errno for damaged data.
+                raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
             raise self._bad(f"not to be read as Parquet at byte {self._offset}: {error}") from error
 
     def _check_int96(self, file: Any, source: Any, number: int) -> None:
-        """Raise BadInput if INT96 columns of a row group have times that microseconds cannot hold."""
+        """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
         leaves = (source.schema.column(leaf) for leaf in range(len(source.schema)))
         names = [leaf.path for leaf in leaves if leaf.physical_type == "INT96" and self._wants(leaf.path)]
         for name in [] if self._drops else names:
@@ -96,7 +97,7 @@ class ParquetReader:
                     raise self._bad(f"column {name}: INT96 with times between two microseconds; {_HELP}")
 
     def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        """Cut times to microseconds, if the format asks for this."""
+        """Truncate times to microseconds if `nanoseconds="drop"` is set."""
         if not self._drops:
             return batch
         columns = [column.cast(in_microseconds(column.type), safe=False) for column in batch.columns]
@@ -109,7 +110,7 @@ class ParquetReader:
         return BadInput(f"{self.url}: {why}", url=self.url, offset=self._offset)
 
     def _columns_of(self, names: list[str]) -> list[str] | None:
-        """Return the columns to read from a file with these names. None: all. Raises BadInput for a missing column."""
+        """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column."""
         missing = [name for name in self._columns or () if name not in names and name not in file_columns(self.file)]
         if missing:
             raise BadInput(
@@ -119,7 +120,7 @@ class ParquetReader:
 
 
 def _repeated_name(fields: list[Any]) -> str:
-    """Return the quoted name that two fields share, at any depth, or ""."""
+    """Return the first duplicate field name at any depth, quoted, or ""."""
     names = set()
     for field in fields:
         if field.name in names:
@@ -131,7 +132,7 @@ def _repeated_name(fields: list[Any]) -> str:
 
 
 def _numbers(table: Any) -> Iterator[Any]:
-    """Yield the numbers in the one column of a table, at any depth."""
+    """Yield the leaf values of a table's only column as an int64 array."""
     column = table.column(0).combine_chunks()
     while pa.types.is_nested(column.type):
         column = column.flatten()[0] if pa.types.is_struct(column.type) else column.flatten()
@@ -139,7 +140,7 @@ def _numbers(table: Any) -> Iterator[Any]:
 
 
 def _first_byte(group: Any) -> int:
-    """Return the position of a row group's data."""
+    """Return the file offset of a row group's first page."""
     offsets = []
     for number in range(group.num_columns):
         column = group.column(number)

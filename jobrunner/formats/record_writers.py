@@ -1,6 +1,6 @@
-"""Write pairs as lines, records of a fixed length, CSV or JSON lines.
+"""Writers for lines, fixed-length records, CSV and JSON Lines.
 
-A writer takes pairs, and some writers also take columns. `records` is the number of pairs that were written.
+All writers accept pairs, and some also accept columns. `records` counts the pairs written.
 """
 
 import csv
@@ -21,11 +21,11 @@ from jobrunner.formats.values.types import MIXED, NO_TEXT, Notes
 
 _CHUNK = 4_096
 _CELLS_BYTES = 1 << 18
-_CRLF = "\r\n"  # With this line end, csv quotes fields that contain \r or \n, which both end lines for readers.
+_CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
 
 
 class PairWriter:
-    """Writes pairs to a binary file, in order. The caller closes the file."""
+    """Base class for writers of pairs to a binary file. The caller closes the file."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.records = 0
@@ -33,12 +33,12 @@ class PairWriter:
 
     @property
     def types(self) -> str:
-        """Types of keys and values as JSON, for readers. "" if the format does not tell keys from values."""
+        """The key and value types as JSON, for readers. "" if the format does not separate keys from values."""
         return ""
 
     @property
     def schema(self) -> str:
-        """Column types of a table, which all parts of an output share. "" for other formats."""
+        """The column types shared by all parts of a table output. "" for other formats."""
         return ""
 
     def write_pairs(self, pairs: Iterable[Any]) -> None:
@@ -49,17 +49,17 @@ class PairWriter:
             self.records += len(chunk)
 
     def write_columns(self, keys: Any, values: Any) -> bool:
-        """Write columns of keys and values (string, binary, int64, float64 or null).
+        """Write key and value columns (string, binary, int64, float64 or null).
 
-        Return False, and write nothing, if the caller must give pairs instead.
+        Return False without writing if the caller must fall back to pairs.
         """
         return False
 
     def close(self) -> None:
-        """Write the end of the file."""
+        """Write any buffered data and the footer."""
 
     def _form(self, key: Any, value: Any) -> Any:
-        """Convert a pair, whose value user code may change afterwards. Raises BadOutput."""
+        """Convert a pair immediately, since user code may later modify its value. Raises BadOutput."""
         raise NotImplementedError
 
     def _write_chunk(self, forms: list[Any]) -> None:
@@ -68,7 +68,7 @@ class PairWriter:
 
 
 class LinesWriter(PairWriter):
-    """Writes each pair as a line: the key and then the value, without a separator."""
+    """A writer of one line per pair: the key followed by the value, without a separator."""
 
     @property
     def types(self) -> str:
@@ -92,20 +92,20 @@ class LinesWriter(PairWriter):
         lines = pc.binary_join_element_wise(*[column.cast(pa.large_binary()) for column in columns], end, empty)
         data = memoryview(lines.buffers()[2])[: int(pc.sum(pc.binary_length(lines)).as_py())]
         if np.count_nonzero(np.frombuffer(data, np.uint8) == 10) != len(keys):
-            return False  # Some text contains a line end. Writing pairs finds and reports it.
+            return False  # A value contains a newline. The fallback to pairs reports which one.
         self._file.write(data)
         self.records += len(keys)
         return True
 
 
 class RecordsWriter(PairWriter):
-    """Writes each pair as a record of a fixed length: the bytes of the key and then those of the value."""
+    """A writer of one fixed-length record per pair: the key's bytes followed by the value's."""
 
     def __init__(self, file: BinaryIO, length: int) -> None:
         super().__init__(file)
         self._length = length
         self._rows_max = -(-_CELLS_BYTES // length)
-        self._cells = np.empty((self._rows_max, length), np.uint8)  # A buffer that fits into the processor's cache.
+        self._cells = np.empty((self._rows_max, length), np.uint8)  # Sized to fit in the CPU cache.
 
     def _form(self, key: Any, value: Any) -> bytes:
         record = _bytes(key) + _bytes(value)
@@ -122,7 +122,7 @@ class RecordsWriter(PairWriter):
         return all(part is not None for part in parts) and self.write_cells(*parts)
 
     def write_cells(self, keys: Any, values: Any) -> bool:
-        """Write keys and values that are rows of bytes (two-dimensional uint8). Return False to get pairs instead."""
+        """Write keys and values given as two-dimensional uint8 arrays. Return False to fall back to pairs."""
         width = keys.shape[1]
         if width + values.shape[1] != self._length:
             return False
@@ -136,7 +136,7 @@ class RecordsWriter(PairWriter):
 
 
 class NotingWriter(PairWriter):
-    """A writer that notes the types of keys and values, because the format loses them."""
+    """A writer that records key and value types, because its format loses them."""
 
     def __init__(self, file: BinaryIO, notes: Notes) -> None:
         super().__init__(file)
@@ -155,9 +155,9 @@ class NotingWriter(PairWriter):
 
 
 class CsvWriter(NotingWriter):
-    """Writes each pair as a row of CSV, without a header. A tuple, list or numpy vector has several fields.
+    """A writer of one CSV row per pair, without a header. A tuple, list or numpy vector spans several fields.
 
-    All rows must have the same number of fields, or readers would confuse the columns.
+    All rows must have the same number of fields, or readers would misalign the columns.
     """
 
     def __init__(self, file: BinaryIO, delimiter: str) -> None:
@@ -182,7 +182,7 @@ class CsvWriter(NotingWriter):
         self._file.write(encode_text("\n".join([*lines, ""])))
 
     def _field(self, text: str | None) -> str:
-        """Return a field as csv writes it, but with quotes around an empty text, to distinguish it from None."""
+        """Format a field as csv does, but quote an empty string to distinguish it from None."""
         if text is None:
             return ""
         is_plain = text and not any(special in text for special in (self._delimiter, '"', "\r", "\n"))
@@ -190,13 +190,13 @@ class CsvWriter(NotingWriter):
 
 
 class _Rows(list[str]):
-    """Collects the rows that csv writes."""
+    """A file-like list that collects the rows written by csv."""
 
     write = list.append
 
 
 class JsonWriter(NotingWriter):
-    """Writes each pair as a JSON object: {"key": ..., "value": ...}."""
+    """A writer of one JSON object per pair: {"key": ..., "value": ...}."""
 
     def __init__(self, file: BinaryIO) -> None:
         super().__init__(file, Notes(blank=False))
@@ -234,14 +234,14 @@ def _bytes(value: Any) -> bytes:
 
 
 def _as_binary(column: Any) -> Any:
-    """Convert a column of text or bytes to bytes. Return None for other columns."""
+    """Cast a string or binary column to binary. Return None for other columns."""
     if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
         return column.cast(pa.binary())
     return None
 
 
 def _cells(column: Any) -> Any:
-    """Convert a column of text or bytes of equal length to rows of bytes. Return None for other columns."""
+    """View equal-length strings or bytes as a two-dimensional uint8 array. Return None for other columns."""
     if pa.types.is_null(column.type):
         return np.empty((len(column), 0), np.uint8)
     column = _as_binary(column)

@@ -1,10 +1,10 @@
-"""Read the (key, value) pairs of Hadoop's SequenceFiles.
+"""Reader for the (key, value) pairs of Hadoop SequenceFiles.
 
-    header        classes of keys and values, codec, a mark of 16 random bytes
-    segments      records, or one compressed block of records; ff ff ff ff and the mark separate the segments
+    header        key and value classes, codec, a sync marker of 16 random bytes
+    segments      records, or one compressed block of records, separated by ff ff ff ff and the sync marker
 
-A segment belongs to the piece in which it begins, so several maps can read a large file.
-Source: Hadoop's SequenceFile.Reader, version 6 of the format.
+A segment belongs to the byte range in which it starts, so several map tasks can read one large file. Based on Hadoop's
+SequenceFile.Reader, format version 6.
 """
 
 import io
@@ -25,7 +25,7 @@ _INT = struct.Struct(">i")
 _ESCAPE = b"\xff\xff\xff\xff"
 _MARK_BYTES = 16
 _BUFFER_BYTES = 1 << 20
-_RECORDS = 4_096  # Records in a list. A compressed block gives one list, whatever its size.
+_RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
 _CODECS = {
     "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
     "SnappyCodec": "snappy", "Lz4Codec": "lz4_hadoop", "ZStandardCodec": "zstd",
@@ -33,18 +33,18 @@ _CODECS = {
 
 
 class SequenceHeader(msgspec.Struct, frozen=True):
-    """The header of a file. Classes and codec have no package names."""
+    """A SequenceFile header. Class and codec names omit the package."""
 
     key: str
     value: str
-    blocks: bool  # Records are compressed together, not each value alone.
-    codec: str  # "" if nothing is compressed.
+    blocks: bool  # Block compression rather than per-record compression.
+    codec: str  # "" if uncompressed.
     mark: bytes
-    end: int  # Position of the first record.
+    end: int  # Offset of the first record.
 
 
 class SequenceReader:
-    """Yields lists of pairs, or record batches. `position` returns the position of the current segment."""
+    """A reader of lists of pairs or record batches. `position` refers to the current segment."""
 
     def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], *, line_bytes_max: int) -> None:
         self.url = ""
@@ -55,7 +55,7 @@ class SequenceReader:
         return RecordPosition(self.url, self._segment)
 
     def __iter__(self) -> Iterator[list[Any]]:
-        """Raises InputChanged, BadInput, BadCompression, OSError."""
+        """Yield lists of pairs. Raises InputChanged, BadInput, BadCompression, OSError."""
         for piece in self._pieces:
             planned = self._inputs[piece.file]
             self.url, self._segment = planned.url, 0
@@ -71,7 +71,7 @@ class SequenceReader:
             check_unchanged(planned)
 
     def batches(self) -> Iterator[Any]:
-        """Yield record batches with the columns `key` and `value`, none of them empty."""
+        """Yield non-empty record batches with the columns `key` and `value`."""
         import pyarrow as pa
 
         from jobrunner.arrow import text_column
@@ -99,7 +99,7 @@ class SequenceReader:
             yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
 
     def _find_segment(self, file: io.BufferedReader, header: SequenceHeader, piece: Piece) -> bool:
-        """Go to the first segment that begins in the piece. Return False if there is none."""
+        """Seek to the first segment that starts in the byte range. Return False if there is none."""
         wanted, at, end = _ESCAPE + header.mark, max(piece.start, header.end), piece.start + piece.length
         file.seek(at)
         held = b""
@@ -133,7 +133,7 @@ class SequenceReader:
         return lambda data: DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
 
     def take(self, file: io.BufferedReader, size: int) -> bytes:
-        """Read the bytes of a record, or of a compressed block. Raises EOFError, ValueError, BadInput."""
+        """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
         if size < 0:
             raise ValueError(f"a length of {size}")
         if size > self._bytes_max:
@@ -157,7 +157,7 @@ _Segments = Iterator[tuple[list[bytes], list[bytes]]]
 def _records(
     file: io.BufferedReader, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
 ) -> _Segments:
-    """Yield keys and values up to the first segment that begins at `end` or later."""
+    """Yield keys and values up to the first segment that starts at or after `end`."""
     keys: list[bytes] = []
     values: list[bytes] = []
     while head := file.read(_INT.size):
@@ -185,7 +185,7 @@ def _records(
 def _blocks(
     file: io.BufferedReader, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
 ) -> _Segments:
-    """Do the same if each segment is a block: the number of records, then lengths and bytes of keys and of values."""
+    """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
     while head := file.read(_INT.size):
         segment = file.tell() - _INT.size
         if head != _ESCAPE:
@@ -217,7 +217,7 @@ def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
 
 
 def read_header(file: BinaryIO) -> SequenceHeader:
-    """Read the header. Raises EOFError, ValueError, struct.error if the file is no SequenceFile of version 6."""
+    """Read the header. Raises EOFError, ValueError or struct.error unless the file is a version 6 SequenceFile."""
     if file.read(len(MAGIC)) != MAGIC:
         raise ValueError("it does not begin as a SequenceFile of version 6 does")
     key, value = _last_name(file), _last_name(file)
@@ -232,7 +232,7 @@ def read_header(file: BinaryIO) -> SequenceHeader:
 
 
 def refusal(head: bytes) -> str:
-    """Return the reason why a file cannot be read, by its first bytes, or "" if its header allows it."""
+    """Return the reason why a file with these first bytes is unreadable, or "" if its header is supported."""
     try:
         header = read_header(io.BytesIO(head))
     except (EOFError, ValueError, struct.error) as error:
@@ -248,7 +248,7 @@ def _last_name(file: BinaryIO) -> str:
 
 
 def _read_vint(file: Any) -> int:
-    """Read a number in Hadoop's format: one byte, or the sign with a count of bytes, and then these bytes."""
+    """Read a Hadoop variable-length integer: one byte, or a sign and length byte followed by the value."""
     head = file.read(1)
     if not head:
         raise EOFError("it ends in a number")
@@ -261,7 +261,7 @@ def _read_vint(file: Any) -> int:
 
 
 def _text(data: bytes) -> str:
-    """Decode a text that begins with its length."""
+    """Decode a length-prefixed string."""
     first = data[0]
     start = 1 if first < 128 else 1 + 256 - 112 - first
     return data[start:].decode("utf-8", "surrogateescape")

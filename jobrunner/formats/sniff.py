@@ -1,7 +1,7 @@
-"""Recognise a file by its first bytes: how it is compressed, how its text is encoded, or that it is no text.
+"""Detection of a file's compression, text encoding or binary format from its first bytes.
 
-The client does this before the job starts. So files that can only be read from their start are not cut, and files that
-cannot be read are refused by name. A reader does it again for each file that it reads from its start.
+The client runs this before the job starts, so that unsplittable files are not split and unreadable files are rejected
+by name. Readers repeat it for every file that they read from the start.
 """
 
 import codecs
@@ -15,7 +15,7 @@ from jobrunner.storage.urls import compression_of
 
 HEAD_BYTES = 512
 
-# UTF-32's mark begins with that of UTF-16.
+# The UTF-32 LE byte order mark starts with the UTF-16 LE one, so it must come first.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -26,12 +26,12 @@ _MARKS = (
 _COMPRESSED = (
     (b"\x1f\x8b\x08", "gzip"),
     (b"\x28\xb5\x2f\xfd", "zstd"),
-    (b"\x50\x2a\x4d\x18", "zstd"),  # pzstd begins with a skippable frame.
+    (b"\x50\x2a\x4d\x18", "zstd"),  # pzstd output starts with a skippable frame.
     (b"\xfd7zXZ\x00", "xz"),
     (b"\x04\x22\x4d\x18", "lz4"),
 )
 _UNPACK = "unpack it"
-_FOREIGN = (  # No text begins like this.
+_FOREIGN = (  # Magic numbers of binary formats.
     (b"PK\x03\x04", "a ZIP archive, as those of spreadsheets are too", _UNPACK),
     (b"PK\x05\x06", "a ZIP archive", _UNPACK),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", _UNPACK),
@@ -50,19 +50,19 @@ _FOREIGN = (  # No text begins like this.
     (b"\xff\xd8\xff", "an image", "give text"),
     (b"\x7fELF", "a program", "give text"),
 )
-_TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Most text matches, and of all other formats only bzip2.
+_TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
 _NUL_HEADED = ((b"ORC", "an ORC file", "convert it to Parquet"), (b"%PDF-", "a PDF", "give text"))
 
 
 class Content(msgspec.Struct, frozen=True):
     compression: str = ""  # "" if the file is not compressed.
-    mark: int = 0  # Length of its byte order mark in bytes.
-    encoding: str = ""  # From the mark, or as the user says; "" means UTF-8.
-    foreign: str = ""  # If the file is no text: its format, and how to read it.
+    mark: int = 0  # Length of the byte order mark in bytes.
+    encoding: str = ""  # From the byte order mark or the user's setting; "" means UTF-8.
+    foreign: str = ""  # For a file that is not readable as text: its format and a hint.
 
     @property
     def whole(self) -> bool:
-        """True if the file can only be read from its start."""
+        """True if the file is not splittable."""
         return bool(self.compression) or not is_cut_safely(self.encoding or "utf-8")
 
 
@@ -70,7 +70,7 @@ _PLAIN = Content()
 
 
 def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
-    """Recognise a file by its first HEAD_BYTES. `encoding` is what the user says, or ""."""
+    """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
     if not encoding and _TEXT.fullmatch(head) and not compression_of(url) and not head.startswith(b"BZh"):
         return _PLAIN
     compression = _compression(head, url)
@@ -78,7 +78,7 @@ def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
 
 
 def recognise_text(head: bytes, *, encoding: str = "") -> Content:
-    """Recognise decompressed data. A byte order mark overrides the encoding that the user says."""
+    """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
     for magic, what, help in _FOREIGN:
         if head.startswith(magic):
             return Content(foreign=f"{what}: {help}")
@@ -97,18 +97,18 @@ def recognise_text(head: bytes, *, encoding: str = "") -> Content:
 
 
 def _compression(head: bytes, url: str) -> str:
-    """Return the compression by the first bytes, or else by the name. If the name is wrong, reading will fail."""
+    """Detect compression by magic number, falling back to the extension. A wrong extension fails at read time."""
     for magic, kind in _COMPRESSED:
         if head.startswith(magic):
             return kind
-    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The second one is for an empty file.
+    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The second marks an empty file.
         return "bz2"
     named = compression_of(url)
     return "lz4_hadoop" if named == "lz4" else named
 
 
 def _guess_utf16(head: bytes) -> str:
-    """Return "utf-16-le" or "utf-16-be" if this looks like Latin letters, each with a zero byte. Otherwise ""."""
+    """Return "utf-16-le" or "utf-16-be" if zero and non-zero bytes alternate, as in Latin text; otherwise ""."""
     even, odd = head[0:64:2], head[1:64:2]
     if len(odd) < 4:
         return ""
@@ -119,7 +119,7 @@ def _guess_utf16(head: bytes) -> str:
 
 @lru_cache(maxsize=64)
 def is_cut_safely(encoding: str) -> bool:
-    """True if each byte 0x0a ends a line, and the bytes before it do not change how the next ones are decoded."""
+    """Return True if text in this encoding can be split at any 0x0a byte and each part decoded independently."""
     name = codecs.lookup(encoding).name
     if name == "utf-8":
         return True

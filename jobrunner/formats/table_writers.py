@@ -1,8 +1,8 @@
-"""Write pairs as Parquet or Arrow files with the columns `key` and `value`.
+"""Parquet and Arrow writers for pairs, with the columns `key` and `value`.
 
-All parts of an output have one schema, although separate tasks write them. A writer begins with the schema of the parts
-that are already sealed, and widens it for its first pairs. When all parts are sealed, the masters run those tasks again
-whose schema is too narrow (`jobrunner.master.apply.transitions`).
+All part files of an output share one schema, although separate tasks write them. A writer starts from the schema of the
+sealed parts and widens it to fit its first pairs. Once all parts are sealed, the masters rerun the tasks whose schema
+is too narrow (`jobrunner.master.apply.transitions`).
 """
 
 import json
@@ -18,24 +18,24 @@ from jobrunner.formats.values.object_reuse import copy_if_mutable
 from jobrunner.formats.values.types import FROM_ARROW, NoColumn, arrow_type, restorer, to_column, type_of, type_of_arrow
 from jobrunner.spec.column_types import ColumnType, encode_schema, merge_types
 
-_ROWS = 1 << 16  # Size of a row group or record batch. So many rows also decide the column types.
-_HELD_BYTES = 1 << 25  # Largest size of the tables that wait until the types are decided.
-_TABLE_BYTES = 1 << 10  # Memory that even an empty table needs.
+_ROWS = 1 << 16  # Rows per row group or record batch, and the sample size for type inference.
+_HELD_BYTES = 1 << 25  # Maximum size of the tables buffered until the schema is fixed.
+_TABLE_BYTES = 1 << 10  # Memory overhead of an empty table.
 _NAMES = ("key", "value")
 
-Types = list[ColumnType]  # The types of keys and values.
+Types = list[ColumnType]  # The key type and the value type.
 
 
 class TableWriter(PairWriter):
-    """Collects pairs into tables and writes them. `schema` is that of the parts that are already sealed."""
+    """A writer that batches pairs into tables. `schema` is the schema of the parts sealed so far."""
 
     def __init__(self, file: BinaryIO, *, parquet: bool, schema: str = "") -> None:
         super().__init__(file)
         self._sink = _Sink(file)
         self._parquet = parquet
         self._pairs: tuple[list[Any], list[Any]] = [], []
-        self._array_bytes = 0  # Estimated size of the numpy arrays among these pairs.
-        self._first: list[tuple[Types, Any]] = []  # Tables that wait until the types are decided.
+        self._array_bytes = 0  # Estimated size of the numpy arrays in `_pairs`.
+        self._first: list[tuple[Types, Any]] = []  # Tables buffered until the schema is fixed.
         self._first_rows = self._first_bytes = 0
         self._types: Types = json.loads(schema) if schema else ["null", "null"]
         self._writer: Any = None
@@ -94,7 +94,7 @@ class TableWriter(PairWriter):
             self._open(self._types)
 
     def _open(self, types: Types) -> None:
-        """Decide the types, and write the tables that have waited. Raises BadOutput."""
+        """Fix the schema and write the buffered tables. Raises BadOutput."""
         self._types = types
         self._schema = pa.schema([(name, arrow_type(kind)) for name, kind in zip(_NAMES, types, strict=True)])
         if self._parquet:
@@ -113,7 +113,7 @@ class TableWriter(PairWriter):
             self._append(self._fitted(table_types, table.columns))
 
     def _merged(self, types: Types) -> Types:
-        """Return types that also hold values of these types. Raises BadOutput if there are none."""
+        """Return the current types widened to include `types`. Raises BadOutput if they are incompatible."""
         merged = [merge_types(pair) for pair in zip(self._types, types, strict=True)]
         if None in merged:
             self._refuse(types)
@@ -130,7 +130,7 @@ class TableWriter(PairWriter):
         )
 
     def _fitted(self, types: Types, columns: Sequence[Any]) -> list[Any]:
-        """Convert columns to the types of the file."""
+        """Convert columns to the file's schema."""
         fitted = []
         for column, column_type, kind, name in zip(columns, types, self._types, _NAMES, strict=True):
             if column_type != kind:
@@ -145,7 +145,7 @@ class TableWriter(PairWriter):
 
 
 class _Sink:
-    """A file for pyarrow, which may close it without closing the real file."""
+    """A file wrapper that pyarrow can close without closing the underlying file."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.closed = False
@@ -198,7 +198,7 @@ def _columns(pairs: Sequence[list[Any]], kinds: Types) -> list[Any]:
 
 
 def _column(values: list[Any], kind: ColumnType, name: str, keys: Any) -> Any:
-    """Return an Arrow array. `keys`, a list or an Arrow array, are the keys of the same pairs. Raises BadOutput."""
+    """Build an Arrow array. `keys` (a list or Arrow array) is used in error messages. Raises BadOutput."""
     try:
         return to_column(values, kind)
     except NoColumn as error:
@@ -208,7 +208,7 @@ def _column(values: list[Any], kind: ColumnType, name: str, keys: Any) -> Any:
 
 
 def _first_bad(values: list[Any], name: str, keys: Any, check: Callable[[Any], object]) -> str:
-    """Describe the first value for which `check` raises, with its key. Both are shortened."""
+    """Describe the first value that fails `check`, and its key, both truncated."""
     for row, value in enumerate(values):
         try:
             check(value)

@@ -1,14 +1,14 @@
-r"""Write pairs as text: `key<TAB>value` in UTF-8, one line for each pair.
+r"""Text writer: one UTF-8 line `key<TAB>value` per pair.
 
-    str      as it is, with \t \n \r \\ for tab, newline, CR and backslash
+    str      unchanged, except \t \n \r \\ for tab, newline, CR and backslash
     None     empty
     float    repr(value)
     bytes    ASCII, with \xNN for other bytes
     Decimal  as a number
-    numpy    as the equal Python value; an array as a list
+    numpy    as the equivalent Python value; an array as a list
     others   JSON, with dates as ISO 8601 strings
 
-Bytes of the input that were not UTF-8 are written as they were. Other lone surrogates, which UTF-8 cannot encode,
+Input bytes that were not valid UTF-8 are written back unchanged. Other lone surrogates, which UTF-8 cannot encode,
 become \udNNN.
 """
 
@@ -44,11 +44,11 @@ _PLAIN = {str, int}
 
 
 class BadOutput(TaskError):
-    """A pair that cannot be written. Field `value`: its repr, shortened."""
+    """A pair that cannot be written. The field `value` holds its truncated repr."""
 
 
 class TextWriter:
-    """Writes pairs to a binary file, which the caller closes. `records` and `bytes` count what was written."""
+    """A writer of pairs to a binary file, which the caller closes. `records` and `bytes` count the output."""
 
     schema = ""
 
@@ -60,7 +60,7 @@ class TextWriter:
 
     @property
     def types(self) -> str:
-        """Types of keys and values as JSON, for readers."""
+        """The key and value types as JSON, for readers."""
         return self._notes.encoded()
 
     def write_pairs(self, pairs: Iterable[Any]) -> None:
@@ -71,7 +71,7 @@ class TextWriter:
             self._notes.add(*zip(*chunk, strict=True))
             if not is_immutable_pair(chunk[-1]):
                 break
-        # From here on, each pair is converted before the next one is taken, because its value may change then.
+        # Values may be mutable from here on, so format each pair before advancing the iterator.
         while some := [(_line(pair), copy_containers(pair)) for pair in islice(source, _CHUNK)]:
             self._write("".join([line for line, _ in some]), len(some))
             self._notes.add(*zip(*[pair for _, pair in some], strict=True))
@@ -83,7 +83,7 @@ class TextWriter:
         self.bytes += len(data)
 
     def write_columns(self, keys: Any, values: Any) -> bool:
-        """Write columns of keys and values. Return False, and write nothing, if the caller must give pairs instead."""
+        """Write key and value columns. Return False without writing if the caller must fall back to pairs."""
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
             return False
         nothing, tab, end = (text_scalar(text) for text in ("", "\t", "\n"))
@@ -103,7 +103,7 @@ class TextWriter:
 
 
 def _fast(pairs: list[Any]) -> str | None:
-    """Return the lines of pairs that are str and int and need no escapes. Return None for other pairs."""
+    """Format str and int pairs that need no escaping. Return None for any other pairs."""
     try:
         if not set(map(type, pairs)) <= {tuple, list} or set(map(len, pairs)) != {2}:
             return None
@@ -124,7 +124,7 @@ def _line(pair: Any) -> str:
 
 
 def as_pair(pair: Any) -> tuple[Any, Any]:
-    """Return key and value. Raises BadOutput for an item that is not a pair."""
+    """Return the key and value. Raises BadOutput for an item that is not a pair."""
     if not isinstance(pair, tuple | list) or len(pair) != 2:
         raise BadOutput(describe_non_pair(pair), value=f"{pair!r:.200}")
     return pair[0], pair[1]
@@ -167,7 +167,7 @@ def format_text(value: Any) -> str:
 
 
 def without_numpy(value: Any) -> Any:
-    """Convert a numpy scalar or array to a Python value, and leave other values as they are. Raises BadOutput."""
+    """Convert a numpy scalar or array to a Python value; return other values unchanged. Raises BadOutput."""
     try:
         return from_numpy(value) if isinstance(value, NUMPY) else value
     except NoPythonValue as error:
@@ -187,7 +187,7 @@ def unescaped(text: str) -> str:
 def _decimal_text(value: int) -> str:
     try:
         return int.__repr__(value)
-    except ValueError:  # Python refuses numbers of thousands of digits by default.
+    except ValueError:  # By default, Python limits conversion to a few thousand digits.
         limit = sys.get_int_max_str_digits()
         sys.set_int_max_str_digits(0)
         try:
@@ -211,6 +211,6 @@ def json_default(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, bytes):
         return "".join([_BYTES[byte] for byte in value])
-    if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or a scalar of numpy or a similar library.
+    if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
         return plain_value(value)
     raise TypeError(f"{type(value).__name__} is not JSON")

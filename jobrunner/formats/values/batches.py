@@ -1,8 +1,8 @@
-"""Make record batches of Python values, without changing any value.
+"""Lossless conversion of Python values to record batches.
 
-Arrow's own conversion changes values to fit their neighbours: beside 1.5, a 1 becomes 1.0. The result would then depend
-on the size of splits. Here a batch ends where no Arrow type holds the next value exactly. To get whole batches of mixed
-numbers, users declare a type (`JsonLines(types=...)`).
+Arrow's own conversion coerces values to a common type: next to 1.5, a 1 becomes 1.0. Results would then depend on the
+split size. Here, a new batch starts whenever the current type cannot represent the next value exactly. To get full
+batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,14 +30,14 @@ _DIGITS = 38
 
 
 class NoColumns(TaskError):
-    """Records that no Arrow columns can hold exactly."""
+    """The records cannot be represented exactly as Arrow columns."""
 
 
 def batches_of(records: Sequence[Any]) -> Iterator[Any]:
-    """Yield record batches of the records, in order, none of them empty. Raises NoColumns.
+    """Yield the records as non-empty record batches, in order. Raises NoColumns.
 
-    Dicts give a column for each key, with null where a key is missing. (key, value) pairs give the columns `key` and
-    `value`, lines the column `line`, and bytes the column `record`.
+    Dicts produce one column per key, with null for missing keys. (key, value) pairs produce the columns `key` and
+    `value`, strings the column `line`, and bytes the column `record`.
     """
     kinds = set(map(type, records))
     if kinds <= {dict}:
@@ -53,7 +53,7 @@ def batches_of(records: Sequence[Any]) -> Iterator[Any]:
 
 
 def columns_batches(columns: Mapping[str, Sequence[Any]], rows: int) -> Iterator[Any]:
-    """Yield record batches of columns with `rows` values each, in order, none of them empty. Raises NoColumns."""
+    """Yield non-empty record batches, in order, from columns of `rows` values each. Raises NoColumns."""
     if not columns and rows:
         yield pa.RecordBatch.from_struct_array(pa.array([{}] * rows, pa.struct([])))
         return
@@ -85,7 +85,7 @@ def _columns_of_dicts(records: Sequence[dict[str, Any]]) -> dict[str, Sequence[A
 
 
 def _runs(values: Sequence[Any]) -> list[tuple[int, Any]]:
-    """Return the types that hold the values exactly. Each comes with the index where its values end."""
+    """Split values into runs of one Arrow type. Return (end index, type) for each run."""
     kinds = set(map(type, values)) - {type(None)}
     if len(kinds) == 1:
         (kind,) = kinds
@@ -106,7 +106,7 @@ def _runs(values: Sequence[Any]) -> list[tuple[int, Any]]:
 
 
 def _int_type(values: Sequence[int | None]) -> Any:
-    """Return a type that holds all of these integers, or None."""
+    """Return an Arrow type that fits all the integers, or None."""
     numbers = [value for value in values if value is not None]
     low, high = min(numbers), max(numbers)
     if low >= -(1 << 63) and high < 1 << 63:
@@ -115,7 +115,7 @@ def _int_type(values: Sequence[int | None]) -> Any:
 
 
 def type_of(value: Any) -> Any:
-    """Return the Arrow type that holds a value exactly. Raises NoColumns."""
+    """Return the Arrow type that represents a value exactly. Raises NoColumns."""
     kind = type(value)
     if kind in _PLAIN and not (kind is time and value.tzinfo):
         return _PLAIN[kind]
@@ -160,7 +160,7 @@ def _moment(zone: Any) -> Any:
 
 
 def _decimal_type(value: Decimal) -> Any:
-    """Return a type with the decimal places of this value, or None if Arrow would change the value."""
+    """Return a decimal type with the value's scale, or None if Arrow would alter the value."""
     sign, digits, exponent = value.as_tuple()
     if not isinstance(exponent, int) or exponent > 0 or (sign and not value):
         return None
@@ -170,7 +170,7 @@ def _decimal_type(value: Decimal) -> Any:
 
 
 def _merge(one: Any, other: Any) -> Any:
-    """Return a type that holds the values of both types exactly, or None. Missing fields are null."""
+    """Return a lossless common type, or None. Missing struct fields become null."""
     if one == other or other == _NULL:
         return one
     if one == _NULL:
@@ -190,7 +190,7 @@ def _array(values: Sequence[Any], kind: Any, name: str) -> Any:
     if pa.types.is_string(kind):
         return text_column(values)
     if kind in _NUMBERS and None not in values:
-        return number_column(np.array(values, _NUMBERS[kind]))  # pa.array of a list would import pandas.
+        return number_column(np.array(values, _NUMBERS[kind]))  # pa.array() on a list would import pandas.
     try:
         return pa.array(values, kind)
     except UnicodeEncodeError:
@@ -200,7 +200,7 @@ def _array(values: Sequence[Any], kind: Any, name: str) -> Any:
 
 
 def _nested(values: Sequence[Any], kind: Any, name: str) -> Any:
-    """Convert lists or dicts that contain text with lone surrogates, which pa.array refuses."""
+    """Convert lists or dicts containing strings with lone surrogates, which pa.array() rejects."""
     nulls = pa.array([value is None for value in values], pa.bool_())
     if pa.types.is_struct(kind):
         rows = [value or {} for value in values]

@@ -4,8 +4,8 @@
         record["tag"] = tag
         yield record["id"], record
 
-This yields one dict again and again. So code that collects pairs must process or copy such a value before it asks for
-the next pair.
+This yields the same dict repeatedly. Code that buffers pairs must therefore process or copy a mutable value before it
+advances the iterator.
 """
 
 import copy
@@ -23,24 +23,22 @@ import numpy as np
 
 from jobrunner.errors import TaskError
 
-SIZE_CHECK_PAIRS = 100  # Pairs between two checks of their size.
+SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
 
-_IMMUTABLE = frozenset(
-    {type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal}
-)  # Types whose values never change.
+_IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
 _CONTAINERS = (list, dict, np.ndarray)
 _LARGE_BYTES = 65_536
 
 
 class RefilledList(TaskError):
-    """A map or reduce function has yielded one list, with new content, for several pairs."""
+    """A map or reduce function yielded the same list object, with new contents, as several pairs."""
 
 
 def take_until_mutable(source: Iterator[Any], count: int) -> list[Any]:
-    """Take up to `count` pairs from user code. Stop after the first pair with a mutable value, and after large pairs.
+    """Take up to `count` pairs from user code, stopping early after a mutable value or large pairs.
 
-    Also stops after an item that is not a pair; the caller must report it. Raises RefilledList, and errors of the
-    source.
+    Also stops after an item that is not a pair; the caller must report it. Raises RefilledList, and propagates errors
+    from `source`.
     """
     some: list[Any] = []
     take = some.append
@@ -55,13 +53,13 @@ def take_until_mutable(source: Iterator[Any], count: int) -> list[Any]:
                 break
     except (TypeError, ValueError):
         if not some or _is_pair(some[-1]):
-            raise  # The source has raised it.
+            raise  # The error came from `source`.
     check_lists(some)
     return some
 
 
 def check_lists(pairs: list[Any]) -> None:
-    """Raise RefilledList if one list stands for several pairs. This is fast for tuples, which nearly all pairs are."""
+    """Raise RefilledList if the same list occurs as several pairs. Cheap in the common case of tuples."""
     if pairs and type(pairs[-1]) is list and len(set(map(id, pairs))) < len(pairs):
         raise RefilledList(
             "one list was given as several pairs, and has lost what it was: yield a tuple, or a new list"
@@ -69,7 +67,7 @@ def check_lists(pairs: list[Any]) -> None:
 
 
 def describe_non_pair(item: Any) -> str:
-    """Return the error text for an item that is not a pair."""
+    """Return the error message for an item that is not a pair."""
     shown = f"{item!r:.200} of type {type(item).__name__}"
     return f"expected (key, value) pairs, got {shown}: write `yield key, value` (a key alone is for reduce=Count())"
 
@@ -79,41 +77,41 @@ def _is_pair(item: Any) -> bool:
 
 
 def is_immutable_pair(pair: Any) -> bool:
-    """True for a pair whose value cannot change."""
+    """Return True for a pair with an immutable value."""
     return _is_pair(pair) and is_immutable(pair[1])
 
 
 def is_immutable(value: Any) -> bool:
-    """True if a value cannot change after it was yielded. A tuple must have only such elements."""
+    """Return True if a value is immutable. Tuples are checked recursively."""
     if type(value) is tuple:
         return _IMMUTABLE.issuperset(map(type, value)) or all(map(is_immutable, value))
-    return type(value) in _IMMUTABLE or isinstance(value, Number)  # For numbers of numpy, fractions and the like.
+    return type(value) in _IMMUTABLE or isinstance(value, Number)  # Covers numpy scalars, fractions and so on.
 
 
 def copy_containers(pair: Any) -> tuple[Any, Any]:
-    """Return a pair with a shallow copy of a list, dict or array, which is enough to find its types later."""
+    """Return the pair with a shallow copy of a list, dict or array value, which suffices for type inference."""
     key, value = pair
     return key, value.copy() if type(value) in _CONTAINERS else value
 
 
 def copy_if_mutable(value: Any) -> Any:
-    """Return a copy of a mutable value. Return the value itself if it cannot change, or cannot be copied."""
+    """Return a deep copy of a mutable value, or the value itself if it is immutable or cannot be copied."""
     if is_immutable(value):
         return value
     with suppress(Exception):
-        return pickle.loads(pickle.dumps(value, 5))  # Several times as fast as deepcopy.
+        return pickle.loads(pickle.dumps(value, 5))  # Several times faster than deepcopy.
     with suppress(Exception):
         return copy.deepcopy(value)
     return value
 
 
 def copy_pair_if_mutable(pair: Any) -> Any:
-    """Return a pair, or an item that is not a pair, that its function cannot change any more."""
+    """Return a pair (or any other yielded item), copied if user code could still modify it."""
     return pair if is_immutable_pair(pair) else copy_if_mutable(pair)
 
 
 def is_large(item: Any) -> bool:
-    """True if an item, or the key or value of a pair, is so large that a chunk of them would take many megabytes."""
+    """Return True if an item, or a pair's key or value, is so large that a chunk of them would take many megabytes."""
     if type(item) is tuple and len(item) == 2:
         return getsizeof(item[0]) > _LARGE_BYTES or getsizeof(item[1]) > _LARGE_BYTES
     return getsizeof(item) > _LARGE_BYTES

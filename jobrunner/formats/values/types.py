@@ -1,9 +1,10 @@
-"""Find the column type of Python values, and convert them to an Arrow column. `spec.column_types` defines the types.
+"""Column types of Python values: inference, conversion to Arrow, and restoration when output is read back.
 
     values ──► type_of ──► (merged with the types of other parts) ──► to_column ──► Parquet, Arrow
+    pairs ──► Notes ──► types in the manifest ──► restorer ──► pairs
 
-This does not use Arrow's own conversion, which turns datetimes into dates, takes naive times for UTC, and has no type
-for a tuple of text and number.
+`spec.column_types` defines the types. Arrow's own inference is not used: it truncates datetimes to dates, treats naive
+times as UTC, and has no type for a tuple of a string and a number.
 """
 
 import json
@@ -26,8 +27,8 @@ NO_TEXT = (
     "input (input.encoding), or replace them (input.errors = replace)"
 )
 
-_NAMES_MAX = 1_000  # Different keys of dicts in a column. The masters keep the types of every part.
-_DIGITS = 38  # All readers know decimals of this size, but no larger ones.
+_NAMES_MAX = 1_000  # Maximum distinct dict keys per column, because the masters store the types of every part.
+_DIGITS = 38  # The highest decimal precision that all readers support.
 _NONE = type(None)
 _KINDS: dict[type, str] = {
     _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", date: "date", time: "time",
@@ -38,7 +39,7 @@ _ARROW: dict[str, Any] = {
     "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
     "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"),
 }  # fmt: skip
-_VECTOR_ITEMS = {  # By the name of numpy's dtype.
+_VECTOR_ITEMS = {  # Keyed by numpy dtype name.
     **dict.fromkeys(("float16", "float32", "float64"), "float"),
     **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
 }
@@ -46,11 +47,11 @@ _TYPES = {kind: name for name, kind in _ARROW.items()}
 
 
 class NoColumn(ValueError):
-    """Values that no column can hold."""
+    """The values cannot be stored in a column."""
 
 
 def type_of(values: Sequence[Any]) -> ColumnType | None:
-    """Return the narrowest column type that holds all values, or None. Raises NoColumn for a value without any type."""
+    """Return the narrowest column type for all values, or None. Raises NoColumn for an unsupported value."""
     kinds = set(map(type, values)) - {_NONE}
     if len(kinds) < 2:
         return _type_of_kind(kinds.pop(), values) if kinds else "null"
@@ -59,8 +60,7 @@ def type_of(values: Sequence[Any]) -> ColumnType | None:
 
 
 def arrow_type(kind: ColumnType) -> Any:
-    """Return the Arrow type of a column type. A tuple is a list if all items have one type, or else a struct of f0, f1
-    ..."""
+    """Return the Arrow type of a column type. Homogeneous tuples map to lists, others to structs (f0, f1, ...)."""
     if isinstance(kind, dict):
         return pa.struct([(name, arrow_type(item)) for name, item in kind.items()])
     if isinstance(kind, list):
@@ -75,17 +75,17 @@ def arrow_type(kind: ColumnType) -> Any:
 
 
 def type_of_arrow(kind: Any) -> ColumnType | None:
-    """Return the column type of an Arrow type for text, bytes, numbers or nulls. Return None for other types."""
+    """Return the column type of a scalar Arrow type, or None if it has no direct equivalent."""
     return _TYPES.get(kind)
 
 
 def is_list(kind: list[ColumnType]) -> bool:
-    """True if a list or tuple type is a list in Arrow."""
+    """Return True if a list or tuple type maps to an Arrow list."""
     return kind[0] == "list" or (len(kind) > 1 and all(item == kind[1] for item in kind[1:]))
 
 
 def to_column(values: Sequence[Any], kind: ColumnType) -> Any:
-    """Return an Arrow array of a column type. Raises NoColumn if it cannot hold a value exactly."""
+    """Build an Arrow array of the given column type. Raises NoColumn if a value cannot be represented exactly."""
     try:
         return _to_column(values, kind)
     except UnicodeError as error:
@@ -112,7 +112,7 @@ def _to_column(values: Sequence[Any], kind: ColumnType) -> Any:
 
 
 def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
-    """Return the column type of values that all have one class, or None."""
+    """Return the column type of values that are all instances of `kind`, or None."""
     if kind is time and any(value is not None and value.tzinfo for value in values):
         raise NoColumn("a time of day with a zone has no column type; give a datetime")
     if kind in _KINDS:
@@ -166,7 +166,7 @@ def _int_type(values: Sequence[Any]) -> str:
 
 
 def _decimal_type(values: Sequence[Decimal]) -> str:
-    """Return the type with the usual scale, or with the nearest one that holds all values."""
+    """Return the decimal type with the default scale, or with the nearest scale that fits all values."""
     try:
         pa.array(values, pa.decimal128(_DIGITS, SCALE))
         return f"decimal {SCALE}"
@@ -178,10 +178,10 @@ def _decimal_type(values: Sequence[Decimal]) -> str:
 
 
 def _zoned(zone: Any) -> str:
-    """Return the type of datetimes in a zone. If it has no name, use UTC, because not all readers know such zones."""
+    """Return the datetime type for a time zone. Unnamed zones map to UTC, because not all readers support them."""
     if zone is None:
         return "datetime"
-    name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # For zoneinfo and pytz.
+    name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, then pytz.
     return f"datetime {name}" if name else "datetime UTC"
 
 
@@ -193,7 +193,7 @@ _PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
 
 
 def plain_value(value: Any) -> Any:
-    """Convert an instance of a subclass, a scalar or an array of any library to a Python value. Raises NoColumn."""
+    """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises NoColumn."""
     if type(value) in _PLAIN:
         return value
     if getattr(value, "nanosecond", 0):
@@ -215,9 +215,9 @@ def plain_value(value: Any) -> Any:
 
 
 def _vector_items(values: Sequence[Any]) -> str | None:
-    """Return the type of the items if all values are None or numpy vectors of one dtype of numbers.
+    """Return the item type if all non-null values are numpy vectors with the same numeric dtype.
 
-    Such vectors become a column without a Python object for each number.
+    Such vectors are converted without creating a Python object per element.
     """
     vectors = [value for value in values if value is not None]
     if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
@@ -250,26 +250,23 @@ _BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 )  # fmt: skip
 
 
-# --- typed values ----------------------------------------------------------------------------------------------------
-# Give readers of an output the values that the job wrote, although most formats lose their types.
-#
-#     pairs ──► Notes ──► types in the manifest ──► restorer ──► pairs
-#
-# A writer notes the column types of its pairs. If a text could stand for two different values, the type is "mixed", and
-# readers refuse to guess.
+# --- recording and restoring types ---
+# Most formats lose types, so a writer records the column types of its pairs and readers use them to restore the
+# original values. If the same text could represent two different values, the type is "mixed" and readers refuse to
+# guess.
 
-_TYPE_BYTES_MAX = 4_096  # The masters keep the types of every part.
+_TYPE_BYTES_MAX = 4_096  # The masters store the types of every part.
 MIXED, JSON = "mixed", "json"
 _NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
-_OFTEN = {str: "str", int: "int"}  # Shortcuts. The size of an int does not matter in text.
+_OFTEN = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
 _SEQUENCES = (tuple, list)
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
 
 class Notes:
-    """Collects the column types of pairs that are written as text.
+    """The column types of pairs that are written as text.
 
-    `blank`: the format writes None as an empty text. `cells`: it writes each item of a tuple or list as a field.
+    `blank`: the format writes None as an empty string. `cells`: it writes each item of a tuple or list as a field.
     """
 
     def __init__(self, *, blank: bool = True, cells: bool = False, delimiter: str = ",") -> None:
@@ -282,12 +279,12 @@ class Notes:
             column.add(some)
 
     def add_types(self, key: ColumnType, value: ColumnType, *, has_blank: bool) -> None:
-        """Add types that the caller knows. `has_blank`: some keys were empty."""
+        """Record types already known to the caller. `has_blank`: some keys were empty."""
         self.columns[0].add_type(key, has_blank=has_blank)
         self.columns[1].add_type(value)
 
     def encoded(self) -> str:
-        """Return the types of keys and values as JSON, with the delimiter unless it is a comma."""
+        """Return the key and value types as JSON, followed by the delimiter unless it is a comma."""
         types = [column.type() for column in self.columns]
         return json.dumps([kind if len(json.dumps(kind)) < _TYPE_BYTES_MAX else MIXED for kind in types] + self._more)
 
@@ -306,7 +303,7 @@ class _Column:
         self.add_type(kind, has_none=type(None) in kinds, has_blank=has_blank)
 
     def add_type(self, kind: ColumnType, *, has_none: bool = False, has_blank: bool = False) -> None:
-        """`has_none`: some values were None. `has_blank`: some text or bytes were empty."""
+        """Record a type. `has_none`: some values were None. `has_blank`: some strings or bytes were empty."""
         if kind not in self.types:
             self.types.append(kind)
         self._has_none |= has_none
@@ -358,7 +355,7 @@ class _Cells(_Column):
 
 
 def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
-    """Return the values as the writer has converted them, and their classes."""
+    """Return the values with numpy objects converted as the writer converts them, and the set of their classes."""
     kinds = set(map(type, values))
     if not any(issubclass(kind, NUMPY) for kind in kinds):
         return values, kinds
@@ -378,7 +375,7 @@ def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
 
 
 def _is_native(values: Iterable[Any]) -> bool:
-    """True if JSON preserves the types of all values, at any depth."""
+    """Return True if JSON preserves the types of all values, at any depth."""
     while values:
         nested = [value for value in values if type(value) not in _NATIVE]
         if not set(map(type, nested)) <= {list, dict}:
@@ -392,9 +389,9 @@ def _is_native(values: Iterable[Any]) -> bool:
 
 
 def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Callable[[Any], Any] | None:
-    """Return a function that converts what a format returns to the original value. None: they are equal.
+    """Return a function that restores a parsed value to its original type, or None if no conversion is needed.
 
-    `leaves` converts the scalars that the format has no type for.
+    `leaves` holds converters for the scalar types that the format lacks.
     """
     if isinstance(kind, dict):
         fields = {name: make for name, item in kind.items() if (make := restorer(item, leaves))}
@@ -423,7 +420,7 @@ def _unless_none(make: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 def unescaped_bytes(text: str) -> bytes:
-    r"""Undo the escapes \xNN and \\ of bytes in text."""
+    r"""Decode bytes that were escaped with \xNN and \\."""
     return _ESCAPED.sub(_byte, text.encode("ascii"))
 
 
@@ -442,9 +439,9 @@ _FROM_TEXT: dict[str, Callable[[str], Any]] = {
 
 
 def text_restorer(kind: ColumnType, *, unescape: Callable[[str], str] | None = None) -> Callable[[str], Any]:
-    """Return a function that converts a field of text to the original value.
+    """Return a function that parses a text field into the original value.
 
-    `unescape` is for text output, which escapes some characters, and quotes dates as JSON does.
+    Pass `unescape` for text output, which escapes some characters and quotes dates as JSON does.
     """
     make: Callable[[str], Any]
     if isinstance(kind, list | dict):
