@@ -1,15 +1,16 @@
-"""Guards: locks outside the cluster, which other tools respect, for the outputs of jobs.
+"""External locks on job outputs, held in ZooKeeper, etcd or Consul so that other tools can respect them.
 
-    output.guard ─► ExternalLockTable (replicated) ─► the leader's keeper asks the guard ─► RecordExternalLock ─► the
-    job may go on
+    output.guard ─► ExternalLockTable (replicated) ─► the leader's LockHolder ─► lock service
+                                            the job proceeds ◄─ RecordExternalLock ◄─┘
 
-A guard is a service of ZooKeeper, etcd or Consul. The order matters: only after the log says that the job has its lock,
-its output is set up or published. The session at the guard is in the log too, so a new leader goes on with it.
+A job's output is set up or published only after the log records that the job holds its lock. The session with the lock
+service is also in the log, so a new leader can resume it.
 
-    address.py      the URL of a guard, and the name of an output's lock
-    table.py        which job holds or wants which lock; part of the masters' state
-    holder.py       a thread that holds the locks at one guard
-    zookeeper.py, etcd.py, consul.py     a session at each kind of guard, by the recipe of the tool's own clients
+    address.py      lock service URLs and lock names
+    table.py        which job holds or awaits which lock; part of the replicated state
+    holder.py       a thread that holds the locks at one lock service
+    session.py      the session interface and its errors
+    zookeeper.py, etcd.py, consul.py     sessions that follow each service's standard lock recipe
 
-A guard never waits on the masters' loop. Nothing here but the table is imported before a job has a guard.
+Lock service calls never block the master's event loop. Only the table is imported until a job uses an external lock.
 """

@@ -1,6 +1,6 @@
-"""The URL of a guard, as people write it in `output.guard`.
+"""Parsing and validation of the lock service URL in `output.guard`.
 
-zookeeper://zk1:2181,zk2:2181/jobs?auth=/etc/jobrunner/zookeeper
+Example: zookeeper://zk1:2181,zk2:2181/jobs?auth=/etc/jobrunner/zookeeper
 """
 
 import re
@@ -17,11 +17,11 @@ _RECIPES = ("kazoo", "curator")
 _ALLOWED = "zookeeper://HOST:PORT/PATH, etcd://... or consul://..."
 _URL = re.compile(r"(?P<kind>[a-z]+)://(?P<hosts>[^/?#]+)(?P<path>/[^?#]*)?(\?(?P<options>[^#]*))?")
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[\w.-]+)(:(?P<port>\d{1,5}))?")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper refuses these in names.
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper rejects these in names.
 
 
 class ExternalLockAddress(msgspec.Struct, frozen=True):
-    """`shown` is the URL without path and options. `hosts` are alike: any of them may answer."""
+    """A parsed lock service URL. `shown` omits the path and options. `hosts` are interchangeable."""
 
     kind: str
     shown: str
@@ -30,16 +30,16 @@ class ExternalLockAddress(msgspec.Struct, frozen=True):
     options: dict[str, str]
 
     def lock_name(self, output: str) -> str:
-        """Return the name of an output's lock, as the guard's own tools take it.
+        """Return the name of an output's lock, in the form that the service's own tools accept.
 
-        It has no `/` after the path of the guard: in etcd, whoever locks `a` would also wait for `a/b`.
+        The part after the URL's path contains no `/`, because in etcd a lock on `a` would also wait for `a/b`.
         """
         name = f"{self.path}/{output.replace('/', ':')}"
         return name.removeprefix("/") if self.kind == "consul" else name
 
 
 def parse_external_lock(url: str) -> ExternalLockAddress:
-    """Raises SpecError. No error shows what may be a password."""
+    """Parse a lock service URL. Raises SpecError, never including a possible password in the message."""
     match = _URL.fullmatch(url)
     if "@" in url.partition("?")[0]:
         raise SpecError(
@@ -82,7 +82,7 @@ def _options(kind: str, text: str) -> dict[str, str]:
 
 
 def check_external_lock(url: str, output: str) -> None:
-    """Check that this process can ask the guard for the lock of `output`. Raises SpecError."""
+    """Check that this process is able to request the external lock for `output`. Raises SpecError."""
     address = parse_external_lock(url)
     if _CONTROL.search(output):
         raise SpecError(f"output.guard: found the output {output!r}, allowed: names without control characters")

@@ -1,8 +1,8 @@
-"""A session at Consul, by the recipe of `consul lock`.
+"""A Consul session that follows the `consul lock` recipe.
 
-    PREFIX/.lock     a key that the session has acquired, with flags that say what it is
+    PREFIX/.lock     a key acquired by the session, with flags that mark it as a lock
 
-`consul lock -n` makes a semaphore of the same key. It lets several in at once, so a job never shares it.
+`consul lock -n` uses the same key as a semaphore. That admits several holders, so a job never joins it.
 """
 
 import contextlib
@@ -55,7 +55,7 @@ class ConsulSession:
         return value or (f"{session['Name']} at {session['Node']}" if session else f"session {holder[:8]}")
 
     def release(self, lock: str, job: JobId) -> None:
-        """Release the lock, and delete its key if nobody wants it."""
+        """Release the lock, and delete its key unless another session has acquired it."""
         key = f"{lock}/.lock"
         with _errors():
             _, found = self._client.kv.get(key, consistency="consistent")

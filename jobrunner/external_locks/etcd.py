@@ -1,6 +1,6 @@
-"""A session at etcd, by the recipe of `etcdctl lock`: that of the package `concurrency` of etcd's own client.
+"""An etcd session that follows the recipe of `etcdctl lock` and the Go client's `concurrency` package.
 
-NAME/326963a02758b407     a key with the lease's id in hex: the one that was created first has the lock
+Each contender creates a key such as NAME/326963a02758b407, with its lease id in hex. The oldest key holds the lock.
 """
 
 import contextlib
@@ -52,7 +52,7 @@ class EtcdSession:
         return "" if holder == own else line.get(holder) or f"lease {holder.rpartition('/')[2]}"
 
     def _line(self, lock: str) -> dict[str, str]:
-        """Return the keys that have or want the lock, in their order, and what their owners say of themselves."""
+        """Return the keys of the holder and the waiters in queue order, mapped to their owners' descriptions."""
         found = self._client.get_prefix(f"{lock}/", sort_order="ascend", sort_target="create")
         return {one["key"].decode(errors="replace"): value.decode(errors="replace").strip() for value, one in found}
 
@@ -74,13 +74,13 @@ class EtcdSession:
 
 @contextlib.contextmanager
 def _errors() -> Any:
-    """Tell errors that time may mend from others. etcd3gw has one class for most of them."""
+    """Classify errors as transient or permanent. etcd3gw uses one exception class for most of them."""
     try:
         yield
     except Etcd3Exception as error:
         try:
             text = json.loads(error.detail_text or "")["message"]
-        except (ValueError, KeyError, TypeError):  # No answer, or none of etcd.
+        except (ValueError, KeyError, TypeError):  # No response, or not one from etcd.
             raise error from None
         if "lease not found" in text:
             raise ExternalSessionEnded from None

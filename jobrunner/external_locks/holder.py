@@ -1,8 +1,8 @@
-"""Holds the locks of jobs at one guard, in a thread of its own.
+"""A background thread that holds the jobs' locks at one lock service.
 
-    wishes and session, from the log ─► every second: take each lock ─► answers, which the leader compares with the log
+    desired locks and session (from the log) ─► every second: acquire each lock ─► report ─► leader updates the log
 
-The thread has no part in decisions. It says what the guard says, again and again, until the log agrees.
+The thread makes no decisions. It keeps reporting the lock service's state, and the leader reconciles the log with it.
 """
 
 import logging
@@ -22,11 +22,11 @@ from jobrunner.ids import JobId
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 1.0
-_CHARS_MAX = 200  # Of what a guard says, such as the name of a lock's holder.
+_CHARS_MAX = 200  # Limit on text from the lock service, such as a holder's name.
 
 
 def open_session(address: ExternalLockAddress, id: str) -> ExternalSession:
-    """Go on with a session. "": begin a new one."""
+    """Resume the session `id`, or create a new one if `id` is ""."""
     if address.kind == "zookeeper":
         from jobrunner.external_locks.zookeeper import ZooKeeperSession
 
@@ -41,14 +41,14 @@ def open_session(address: ExternalLockAddress, id: str) -> ExternalSession:
 
 
 class ExternalLockReport(msgspec.Struct, frozen=True):
-    """The session that holds the locks, and what the guard says about each of them."""
+    """The session that holds the locks, and the state of each lock according to the lock service."""
 
     session: str
     answers: list[ExternalLockResponse] = []
 
 
 class LockHolder:
-    """Begins with the first call of `want`. `report` is called in the thread after every look."""
+    """A polling thread, started by the first call to `want`. It calls `report` after every poll."""
 
     def __init__(
         self,
@@ -66,14 +66,14 @@ class LockHolder:
         self._thread = threading.Thread(target=self._run, name=f"guard {self._address.shown}", daemon=True)
 
     def want(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
-        """Hold these locks in this session from now on. `locks` must not change later."""
+        """Set the session and the locks to hold. `locks` must not be mutated afterwards."""
         self._wanted = session, locks
         self._changed.set()
-        if not self._thread.ident:  # Not before: it would begin another session.
+        if not self._thread.ident:  # Starting earlier would create a second session.
             self._thread.start()
 
     def stop(self) -> None:
-        """Let go of the session soon, without ending it. Do not wait for the thread."""
+        """Signal the thread to disconnect without ending the session. Does not wait for the thread."""
         self._stopped = True
         self._changed.set()
 
@@ -87,13 +87,13 @@ class LockHolder:
         self._leave()
 
     def look(self, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
-        """Ask the guard once for each lock."""
+        """Poll the lock service once for each lock."""
         try:
             if self._session is None or (id and self._session.id != id):
                 self._leave()
                 self._session = self._open(self._address, id)
             if self._session.id != id:
-                return ExternalLockReport(self._session.id)  # The log must know a session before it holds a lock.
+                return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
             self._session.renew()
             report = self._take_all(self._session, locks)
             self._problem, self._answered_at = "", time.monotonic()
@@ -101,7 +101,7 @@ class LockHolder:
         except ExternalSessionEnded:
             self._leave()
             return ExternalLockReport("")
-        except Exception as error:  # Each library has its own errors. A later look may succeed.
+        except Exception as error:  # Each library has its own exceptions. A later poll may succeed.
             self._leave()
             return self._failed(error, id, locks)
 
@@ -113,7 +113,7 @@ class LockHolder:
         before = self._problem
         if isinstance(error, ExternalLockError):
             self._problem = f"which refuses: {error}"
-        elif not before:  # Otherwise the log would grow while hosts fail in different ways.
+        elif not before:  # Keep the first reason, or hosts that fail in different ways would grow the log.
             self._problem = self._explain(error)
         if self._problem != before:
             logger.warning("%s: %s", self._address.shown, self._problem)
@@ -123,7 +123,7 @@ class LockHolder:
         )
 
     def _explain(self, error: Exception) -> str:
-        """Say why the guard does not answer. What libraries say may be long, or hold a secret."""
+        """Describe a lock service failure. Library messages are not used, since they may be long or contain secrets."""
         try:
             socket.create_connection(self._address.hosts[0], CALL_S).close()
         except OSError as reason:
@@ -132,12 +132,12 @@ class LockHolder:
 
     def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         answers, users = [], dict[str, JobId]()
-        for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # First those to release.
+        for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
             if lock.is_over:
                 session.release(name, job)
                 answers.append(ExternalLockResponse(job, None))
-            elif name in users:  # Outputs whose names differ only in `/` and `:`. A session has one place in line.
+            elif name in users:  # Outputs that differ only in `/` and `:` share a lock, and a session queues only once.
                 answers.append(
                     ExternalLockResponse(job, ExternalLockState.WAITING, f"held by jobrunner job {users[name]}")
                 )

@@ -1,6 +1,7 @@
-"""What keepers need of every kind of guard: a session that holds locks, and dies with its owner.
+"""The session interface that every lock service implements.
 
-Locks belong to a session. Whoever knows the session can go on with it, and so can a new leader.
+Locks belong to a session, which expires unless it is renewed. Any process that knows the session id, such as a new
+leader, can resume it.
 """
 
 from typing import Protocol
@@ -8,12 +9,12 @@ from typing import Protocol
 from jobrunner.external_locks.address import ExternalLockAddress
 from jobrunner.ids import JobId
 
-TTL_S = 30  # A guard gives the locks away after this time without a sign of life.
-CALL_S = 5.0  # Longest wait for one answer.
+TTL_S = 30  # The lock service releases the locks after this long without a heartbeat.
+CALL_S = 5.0  # Timeout for one call.
 
 
 class ExternalLockError(Exception):
-    """The guard did not do what was asked. The message is for people. It may do so later, unless `is_final`."""
+    """The lock service rejected a request. The message is user-facing. A retry may succeed unless `is_final` is set."""
 
     def __init__(self, message: str, *, is_final: bool = False) -> None:
         super().__init__(message)
@@ -21,13 +22,13 @@ class ExternalLockError(Exception):
 
 
 class ExternalSessionEnded(Exception):
-    """The guard does not know the session any more. All its locks are free."""
+    """The session has expired or was closed, and all its locks are released."""
 
 
 class ExternalSession(Protocol):
-    """A session at a guard. Calls block, for CALL_S or so.
+    """A session with a lock service. Calls block for up to about CALL_S.
 
-    All of them raise ExternalSessionEnded, ExternalLockError, and errors of the library for all that time may mend.
+    Every method may raise ExternalSessionEnded, ExternalLockError, or a library exception for transient failures.
     """
 
     id: str  # A secret.
@@ -37,27 +38,27 @@ class ExternalSession(Protocol):
         ...
 
     def take(self, lock: str, job: JobId) -> str:
-        """Take the lock, or wait for it in line. Return "" if the session has it, or else who has it.
+        """Acquire the lock or join its queue. Return "" if this session holds it, or else a description of the holder.
 
-        Call this again and again: it also finds out whether the lock was lost.
+        Call this periodically: it also detects a lost lock.
         """
         ...
 
     def release(self, lock: str, job: JobId) -> None:
-        """Release the lock, or leave its line. Do nothing if the session has neither."""
+        """Release the lock or leave its queue. Idempotent."""
         ...
 
     def end(self) -> None:
-        """End the session, so that all its locks are free."""
+        """End the session, releasing all its locks."""
         ...
 
     def leave(self) -> None:
-        """Close all connections. The session lives on, until somebody else goes on with it or its time is over."""
+        """Close all connections. The session stays alive and can be resumed until it expires."""
         ...
 
 
 def read_secret(address: ExternalLockAddress) -> str:
-    """Return what the file of the option `auth` holds, or "". Read it each time, so that it can be changed."""
+    """Return the contents of the `auth` file, or "". It is reread on every call to allow secret rotation."""
     path = address.options.get("auth")
     if not path:
         return ""

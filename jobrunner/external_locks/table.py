@@ -1,10 +1,10 @@
-"""Which jobs hold or want a lock at a guard: a part of the replicated state.
+"""The replicated table of external locks that jobs hold or are waiting for.
 
-    WAITING ──► HELD ◄──► IN_DOUBT: the guard does not answer, or a new leader has not asked it yet
+    WAITING ──► HELD ◄──► IN_DOUBT: the lock service is unreachable, or a new leader has not queried it yet
        ▲         │           │
-       └─────────┴───────────┘ the session has ended, or somebody else has the lock
+       └─────────┴───────────┘ the session ended, or another client holds the lock
 
-Only while the lock is HELD, work on the output's path may begin.
+Work on the output path may start only while the lock is HELD.
 """
 
 from enum import StrEnum
@@ -17,21 +17,21 @@ from jobrunner.ids import JobId
 class ExternalLockState(StrEnum):
     WAITING = "waiting"
     HELD = "held"
-    IN_DOUBT = "in doubt"  # It was held when the guard last answered this leader, or the one before.
+    IN_DOUBT = "in doubt"  # Held as of the last response to this leader or its predecessor.
 
 
 class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
-    """The lock of a job's output."""
+    """The external lock on a job's output."""
 
-    guard: str  # URL.
+    guard: str  # URL of the lock service.
     output: str
-    since_ms: int  # Since when the job has the lock, or lacks it.
+    since_ms: int  # When the job acquired the lock or started waiting for it.
     state: ExternalLockState = ExternalLockState.WAITING
-    detail: str = ""  # "held by host-7", or why nobody knows: "which cannot be reached".
-    is_over: bool = False  # The job is cleaned up: the lock can be released.
+    detail: str = ""  # Such as "held by host-7" or "which cannot be reached".
+    is_over: bool = False  # The job has been cleaned up, so the lock can be released.
 
     def after(self, state: ExternalLockState, detail: str, at_ms: int) -> "ExternalLock":
-        """Return the lock after an answer of the guard."""
+        """Return a copy updated with a response from the lock service."""
         if state == ExternalLockState.IN_DOUBT and self.state == ExternalLockState.WAITING:
             state = self.state
         is_same = (state == ExternalLockState.HELD) == (self.state == ExternalLockState.HELD)
@@ -40,18 +40,18 @@ class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ExternalLockResponse(msgspec.Struct, frozen=True, array_like=True):
-    """What a guard says about the lock of a job. `state` None: it is released."""
+    """The state of a job's lock according to the lock service. `state` is None once the lock is released."""
 
     job: JobId
     state: ExternalLockState | None
     detail: str = ""
-    is_final: bool = False  # The guard refuses, and will do so again: a wrong password, for example.
+    is_final: bool = False  # A permanent error, such as a wrong password.
 
 
 class ExternalLockTable(msgspec.Struct, array_like=True):
-    sessions: dict[str, str] = {}  # By guard. A session is a secret: whoever has it can release the locks.
-    locks: dict[JobId, ExternalLock] = {}  # In the order of submission.
-    version: int = 0  # Changes with every change.
+    sessions: dict[str, str] = {}  # By lock service URL. Secret: a session id is enough to release the locks.
+    locks: dict[JobId, ExternalLock] = {}  # In submission order.
+    version: int = 0  # Incremented on every change.
 
     def of(self, guard: str) -> dict[JobId, ExternalLock]:
         return {job: lock for job, lock in self.locks.items() if lock.guard == guard}
@@ -61,7 +61,7 @@ class ExternalLockTable(msgspec.Struct, array_like=True):
         self.version += 1
 
     def finish(self, job: JobId) -> None:
-        """Let the leader release the lock of a job, if it has one."""
+        """Mark a job's lock, if any, for release by the leader."""
         if job in self.locks:
             self.put(job, msgspec.structs.replace(self.locks[job], is_over=True))
 
@@ -70,14 +70,14 @@ class ExternalLockTable(msgspec.Struct, array_like=True):
         self.version += 1
 
     def begin_session(self, guard: str, session: str) -> None:
-        """Use this session from now on. "": there is none."""
+        """Set the session for a lock service, or clear it if `session` is ""."""
         self.sessions.pop(guard, None)
         if session:
             self.sessions[guard] = session
         self.version += 1
 
     def is_news(self, answer: ExternalLockResponse) -> bool:
-        """Return whether the table does not say so yet."""
+        """Return whether recording this response would change the table."""
         lock = self.locks.get(answer.job)
         if lock is None or answer.state is None:
             return lock is not None

@@ -1,8 +1,8 @@
-"""A session at ZooKeeper, by the recipe of kazoo's `Lock`, or with `recipe=curator` of Curator's `InterProcessMutex`.
+"""A ZooKeeper session that follows kazoo's `Lock` recipe, or Curator's `InterProcessMutex` with `recipe=curator`.
 
-    PATH/j-...__lock__0000000007     ephemeral and sequential: the lowest number has the lock
+    PATH/j-...__lock__0000000007     ephemeral and sequential: the lowest number holds the lock
 
-The two recipes do not see each other's nodes. We wait for the nodes of both, and of kazoo's read locks.
+The two recipes ignore each other's nodes. This implementation waits for both kinds, and for kazoo's read locks.
 """
 
 import logging
@@ -22,11 +22,11 @@ _NODES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
 _IN_LINE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
 
 logger = logging.getLogger(__name__)
-logger.setLevel(logging.ERROR)  # Below, kazoo tells of each lost connection, and on its lowest level of passwords.
+logger.setLevel(logging.ERROR)  # At lower levels, kazoo logs every disconnect and even passwords.
 
 
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
-    """Can cut the connection for good. Without this, the client could only end the session, which frees all locks."""
+    """A handler that can disconnect permanently. kazoo itself can only close the session, which releases all locks."""
 
     _is_cut = False
     _socket: socket.socket | None = None
@@ -42,7 +42,7 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
         if self._socket is not None:
             try:
                 self._socket.shutdown(socket.SHUT_RDWR)
-            except OSError:  # It is closed already.
+            except OSError:  # Already closed.
                 pass
 
 
@@ -69,14 +69,14 @@ class ZooKeeperSession:
             raise ExternalSessionEnded
 
     def _current(self) -> str:
-        """Return the session that the client has now. When one ends, kazoo begins another without a word."""
+        """Return the client's current session id. kazoo silently replaces an expired session."""
         if self._client.client_id is None:
             raise ConnectionError
         number, password = self._client.client_id
         return f"{number}:{password.hex()}"
 
     def _ask(self, call: str, *args: Any, **options: Any) -> Any:
-        """Call a method of the client, and wait for its answer no longer than CALL_S."""
+        """Call a client method with a timeout of CALL_S."""
         if self._current() != self.id:
             raise ExternalSessionEnded
         try:
@@ -85,7 +85,7 @@ class ZooKeeperSession:
             raise ExternalLockError("ZooKeeper does not allow it: see the option auth", is_final=True) from None
 
     def renew(self) -> None:
-        """The client sends signs of life by itself. Make sure that the server has heard of all that others did."""
+        """Sync the server with the ZooKeeper leader. kazoo sends the heartbeats itself."""
         self._ask("sync", "/")
 
     def take(self, lock: str, job: JobId) -> str:
@@ -95,7 +95,7 @@ class ZooKeeperSession:
             try:
                 self._ask("create", f"{lock}/{self._node.format(job)}", f"jobrunner job {job}".encode(), ephemeral=True,
                           sequence=True, makepath=True)  # fmt: skip
-            except NodeExistsError:  # Somebody else has made the path meanwhile.
+            except NodeExistsError:  # Another client created the path concurrently.
                 pass
             line = self._line(lock)
             own = self._own(line, job)
@@ -105,7 +105,7 @@ class ZooKeeperSession:
         return next((node for node in line if node.startswith(self._node.format(job))), None)
 
     def _line(self, lock: str) -> list[str]:
-        """Return the nodes that have or want the lock, in their order."""
+        """Return the nodes of the holder and the waiters in queue order."""
         try:
             found = [(match[1], node) for node in self._ask("get_children", lock) if (match := _IN_LINE.search(node))]
         except NoNodeError:
@@ -120,7 +120,7 @@ class ZooKeeperSession:
         return data.decode(errors="replace").strip() or f"session {status.owner_session_id:#x}"
 
     def release(self, lock: str, job: JobId) -> None:
-        """Leave the path: others may be about to use it."""
+        """Delete this job's node. The parent path is kept because other clients may be about to use it."""
         own = self._own(self._line(lock), job)
         if own is not None:
             try:

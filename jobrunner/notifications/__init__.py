@@ -1,14 +1,13 @@
-"""Notices: tell programs outside the cluster that a job runs or has ended.
+"""Notifications to external systems when a job starts or finishes.
 
-    job changes ─► NotificationOutbox (replicated) ─► the leader sends ─► sink answers 2xx ─► RecordNotification ─►
-    taken
+    job event ─► NotificationOutbox (replicated) ─► leader POSTs ─► sink returns 2xx ─► RecordNotification
 
-The order matters: only after the sink has answered does the log say so. If the leader is lost between the two, the next
-one sends again. So a sink gets each notice at least once, and knows repeats by their id.
+Delivery is logged only after the sink has responded. If the leader fails in between, the next leader resends. Delivery
+is therefore at least once, and sinks can deduplicate by id.
 
-    outbox.py       which notices are not taken yet; part of the masters' state
-    webhook.py, openlineage.py, traces.py     what a notice looks like; no I/O
-    sender.py       sends, waits, and tries again
+    outbox.py       undelivered notifications; part of the replicated state
+    webhook.py, openlineage.py, traces.py     payload formats; no I/O
+    sender.py       delivery and retries
 
-A notice never waits on the masters' loop, and never gets the cluster's secret.
+Delivery never blocks the master's event loop, and notifications never contain the cluster secret.
 """

@@ -1,6 +1,6 @@
-"""A notice as an OpenLineage run event, so that catalogs know which data a job has read and written.
+"""OpenLineage run events, which report a job's inputs and outputs to data catalogs.
 
-Source: OpenLineage 2-0-2 (openlineage.io/spec). Fields have the names of the specification, in its order.
+Source: OpenLineage 2-0-2 (openlineage.io/spec). Field names and order follow the specification.
 """
 
 import uuid
@@ -17,11 +17,11 @@ from jobrunner.storage.urls import is_local
 _SPEC = "https://openlineage.io/spec"
 PRODUCER = f"urn:jobrunner:{jobrunner.__version__}"
 _TYPES = {"running": "START", "committed": "COMPLETE", "failed": "FAIL", "killed": "ABORT"}
-_STORES = {"s3": "s3", "gs": "gs", "abfs": "abfss"}  # Our schemes of object stores, and those of the specification.
+_STORES = {"s3": "s3", "gs": "gs", "abfs": "abfss"}  # Maps our object store schemes to those of the specification.
 
 
 class Facet(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True, kw_only=True):
-    """One kind of information. Each has a schema of its own."""
+    """Base class of OpenLineage facets. Each facet has its own schema."""
 
     schema_url: str = msgspec.field(name="_schemaURL")
     producer: str = msgspec.field(name="_producer")
@@ -50,7 +50,7 @@ class OutputStatisticsFacet(Facet, frozen=True, kw_only=True):
 
 
 class LineageDataset(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """`output_facets` belongs only to outputs."""
+    """An input or output dataset. `output_facets` is set only for outputs."""
 
     namespace: str
     name: str
@@ -80,7 +80,7 @@ class RunEvent(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def run_event(notice: Notification, status: JobStatus, namespace: str) -> RunEvent:
-    """Describe a job that begins to run or has ended. A job that has not committed has written nothing."""
+    """Build the event for a job that has started or finished. Only committed jobs report output statistics."""
     run: dict[str, Facet] = {}
     if notice.event == "failed" and status.error is not None:
         run["errorMessage"] = ErrorMessageFacet(
@@ -112,11 +112,11 @@ def _output(notice: Notification, status: JobStatus) -> LineageDataset:
 
 
 def dataset(url: str) -> LineageDataset:
-    """Name a dataset as the specification does, so that other tools have the same name for it. `url` is canonical."""
+    """Convert a canonical URL to a dataset, following the naming conventions that other tools use."""
     if is_local(url):
         return LineageDataset("file", url)
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     if scheme not in _STORES:
-        path = slash + path  # In a file system the path of a file begins with a slash.
+        path = slash + path  # File system paths start with a slash.
     return LineageDataset(f"{_STORES.get(scheme, scheme)}://{host}", path or "/")

@@ -1,4 +1,4 @@
-"""Notices that no sink has taken yet: a part of the replicated state.
+"""The replicated outbox of undelivered notifications.
 
 Source: the transactional outbox. Richardson, Microservices Patterns, section 3.3.7.
 """
@@ -12,44 +12,44 @@ TRIES_MAX = 8
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True):
-    """An event of a job for one sink."""
+    """A job event addressed to one sink."""
 
     sink: str
     job: JobId
     event: NotificationEvent
-    at_ms: int  # When it happened.
-    tries: int = 0  # How often it was sent in vain.
+    at_ms: int  # Time of the event.
+    tries: int = 0  # Failed delivery attempts.
 
 
 class NotificationOutbox(msgspec.Struct, array_like=True):
-    """`wanted` has the events that each sink is told, as the leader's settings say.
+    """Pending notifications. `wanted` holds each sink's subscribed events, from the leader's settings.
 
-    A notice leaves if its sink has taken it, after TRIES_MAX tries, and when its job is forgotten.
+    A notification is removed on delivery, after TRIES_MAX failed attempts, or when its job is purged.
     """
 
     wanted: dict[str, tuple[NotificationEvent, ...]] = {}
-    pending: dict[JobId, list[Notification]] = {}  # The notices of a job in their order.
-    given_up: dict[str, int] = {}  # Number of notices by sink.
+    pending: dict[JobId, list[Notification]] = {}  # In event order.
+    given_up: dict[str, int] = {}  # Number of dropped notifications by sink.
 
     def set_wanted(self, wanted: dict[str, tuple[NotificationEvent, ...]]) -> None:
-        """Use these sinks from now on. Drop the notices that none of them wants."""
+        """Replace the subscriptions, and drop pending notifications that no longer match."""
         self.wanted = wanted
         for job, notices in list(self.pending.items()):
             self._keep(job, [one for one in notices if one.event in wanted.get(one.sink, ())])
 
     def add(self, job: JobId, event: str, at_ms: int) -> None:
-        """Add a notice for each sink that wants to know."""
+        """Add a notification for each sink that subscribes to `event`."""
         for sink, events in self.wanted.items():
             for wanted in events:
                 if wanted == event:
                     self.pending.setdefault(job, []).append(Notification(sink, job, wanted, at_ms))
 
     def record(self, job: JobId, sink: str, event: NotificationEvent, problem: str) -> bool:
-        """Take in the answer to a try: "" or a problem. Return True if the notice is given up."""
+        """Record a delivery attempt (`problem` is "" on success). Return True if retries are now exhausted."""
         notices = self.pending.get(job, [])
         found = [one for one in notices if (one.sink, one.event) == (sink, event)]
         if not found:
-            return False  # An earlier leader has recorded it.
+            return False  # Already recorded by an earlier leader.
         one, failed = found[0], bool(problem)
         if failed and one.tries + 1 < TRIES_MAX:
             notices[notices.index(one)] = msgspec.structs.replace(one, tries=one.tries + 1)
@@ -60,7 +60,7 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
         return failed
 
     def forget(self, job: JobId) -> None:
-        """Give up the notices of a job that is forgotten: nothing is left to tell about it."""
+        """Drop the notifications of a purged job, whose status is no longer available."""
         for notice in self.pending.pop(job, []):
             self._count_given_up(notice.sink)
 

@@ -1,9 +1,9 @@
-"""Sends the notices that no sink has taken yet, on the leader.
+"""Delivery of pending notifications, run by the leader.
 
-    outbox ─► due? ─► ask the master about the job ─► POST ─► 2xx: taken; all else: a problem ─► RecordNotification
+    outbox ─► due? ─► query the job's status ─► POST ─► 2xx: delivered, otherwise failed ─► RecordNotification
 
-A sink gets the notices of one job in their order. Secrets are read from their files at each try, so that they can be
-changed. Nothing that a sink answers is kept or logged but the status.
+Each sink receives a job's notifications in order. Secret files are reread for every attempt to allow rotation. Only the
+status code of a sink's response is stored or logged.
 """
 
 import asyncio
@@ -38,20 +38,20 @@ from jobrunner.spec.settings import SinkSection
 
 logger = logging.getLogger(__name__)
 
-PAUSES_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Before each try: together about an hour.
+PAUSES_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Delay before each attempt, about an hour in total.
 _POLL_S = 0.1
-_AT_ONCE_MAX = 4  # Requests to one sink. So a sink that hangs holds up no other one.
+_AT_ONCE_MAX = 4  # Concurrent requests per sink, so that a hung sink cannot block the others.
 _POST_S = 10.0
-_RECORD_S = 1.0  # Between tries to record an answer.
+_RECORD_S = 1.0  # Retry interval for recording a result.
 assert len(PAUSES_S) == TRIES_MAX
 
-Key = tuple[JobId, str, str]  # Job, sink and event of a notice.
+Key = tuple[JobId, str, str]  # (job, sink, event) of a notification.
 
 
 class NotificationSender:
-    """Sends notices until `run` is cancelled or `leads` is false.
+    """Delivery loop that runs until `run` is cancelled or `leads` returns False.
 
-    `ask` answers requests of clients. `record` takes a notice and its problem to the log, and raises NotLeader.
+    `ask` executes a client request on the master. `record` writes a delivery result to the log and may raise NotLeader.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class NotificationSender:
 
     async def run(self) -> None:
         uses_tls = any(sink.url.startswith("https:") for sink in self._sinks.values())
-        context = await asyncio.to_thread(ssl.create_default_context) if uses_tls else True  # It reads many files.
+        context = await asyncio.to_thread(ssl.create_default_context) if uses_tls else True  # Reads many files.
         async with aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=context), cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=_POST_S), headers={"User-Agent": f"jobrunner/{jobrunner.__version__}"},
@@ -86,7 +86,7 @@ class NotificationSender:
                 await asyncio.gather(*self._sending.values(), return_exceptions=True)
 
     def _begin(self, session: aiohttp.ClientSession) -> None:
-        """Start to send what is due."""
+        """Start sending the notifications that are due."""
         pending, now = self._outbox().pending, self._now()
         busy = Counter(sink for _, sink in self._sending)
         if self._due:
@@ -95,9 +95,9 @@ class NotificationSender:
             sinks: set[str] = set()
             for notice in notices:
                 if busy[notice.sink] >= _AT_ONCE_MAX or notice.sink in sinks or (job, notice.sink) in self._sending:
-                    continue  # The last two: an earlier notice of the job comes first.
+                    continue  # The last two conditions keep a job's notifications in order.
                 sinks.add(notice.sink)
-                pause_s = PAUSES_S[notice.tries]  # Also for a new leader, which does not know when the last try was.
+                pause_s = PAUSES_S[notice.tries]  # A new leader restarts the delay: attempt times are not logged.
                 if notice.sink in self._sinks and now >= self._due.setdefault(_key(notice), now + pause_s):
                     task = asyncio.create_task(self._send(session, notice))
                     self._sending[job, notice.sink] = task
@@ -114,7 +114,7 @@ class NotificationSender:
                     break
                 except NotLeader:
                     return
-                except JobrunnerError as error:  # The log is busy. To send again would be a repeat without need.
+                except JobrunnerError as error:  # The log is busy. Retry the write to avoid a duplicate delivery.
                     logger.info("notice for %s: %s", notice.sink, error)
                     await asyncio.sleep(_RECORD_S)
             if problem:
@@ -124,7 +124,7 @@ class NotificationSender:
             del self._sending[notice.job, notice.sink]
 
     async def _post(self, session: aiohttp.ClientSession, notice: Notification) -> str:
-        """Try once. Return "" if the sink has taken the notice, or else why not, without any secret."""
+        """Make one delivery attempt. Return "" on success, or an error description that contains no secrets."""
         sink = self._sinks[notice.sink]
         try:
             secret = await asyncio.to_thread(Path(sink.secret_file).read_text) if sink.secret_file else ""
@@ -139,16 +139,16 @@ class NotificationSender:
             return f"no answer within {_POST_S:g} s"
         except aiohttp.ClientConnectorError as error:
             return f"cannot connect: {error.strerror or type(error).__name__}"
-        except aiohttp.ClientError as error:  # Its text may have the address.
+        except aiohttp.ClientError as error:  # Its message may contain the URL.
             return type(error).__name__
         except (OSError, UnicodeDecodeError) as error:
             return f"secret_file: {getattr(error, 'strerror', None) or type(error).__name__}"
-        except Exception as error:  # A bug. As a problem it counts as a try, so the notice is not sent for ever.
+        except Exception as error:  # A bug. Count it as a failed attempt so that retries stay bounded.
             logger.exception("notice %s of %s for %s", notice.event, notice.job, notice.sink)
             return type(error).__name__
 
     async def _content(self, notice: Notification, sink: SinkSection, secret: str) -> tuple[bytes, dict[str, str]]:
-        """Return body and headers of a request."""
+        """Return the request body and headers."""
         status = await self._ask(GetJob(notice.job, stale=True))
         assert isinstance(status, JobStatus)
         headers = {"Content-Type": "application/json"}

@@ -1,11 +1,10 @@
-"""The trace of a job that has ended, for OpenTelemetry: one span for the job, one for each stage, and some attempts.
+"""The OpenTelemetry trace of a finished job, with spans for the job, each stage and selected attempts.
 
-    job ─┬─ map ───┬─ attempts that failed
-         └─ reduce ┴─ the slowest that succeeded
+    job ─┬─ map ───┬─ failed attempts
+         └─ reduce ┴─ the slowest successful attempts
 
-The id of the trace is the job's number, so spans of user code join it: see `ids.traceparent`.
-
-The form is OTLP 1 as JSON. There is no convention for batch jobs yet, so attributes begin with `jobrunner.`.
+The trace id is the job number, so spans from user code join the same trace (see `ids.traceparent`). The format is
+OTLP/JSON 1. There are no semantic conventions for batch jobs yet, so attributes are prefixed with `jobrunner.`.
 """
 
 import sys
@@ -19,9 +18,9 @@ import jobrunner
 from jobrunner.ids import AttemptId, StageName, job_number, stage_span
 from jobrunner.protocol.client import AttemptInfo, JobStatus, TaskColumns
 
-SLOWEST = 100  # Successful attempts of a trace.
+SLOWEST = 100  # Successful attempts per trace.
 _TEXT_MAX = 1_000
-_INTERNAL, _ERROR = 1, 2  # Numbers of OTLP: a span's kind, and the status of what failed.
+_INTERNAL, _ERROR = 1, 2  # OTLP values of SPAN_KIND_INTERNAL and STATUS_CODE_ERROR.
 _JOB_SPAN, _DONE_SPAN = 1 << 63, 1 << 61
 _DONE = 2  # As in TaskColumns.
 
@@ -46,7 +45,7 @@ class Span(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class _Run(msgspec.Struct, frozen=True, order=True):
-    """A successful attempt. `began_ms` counts from the submission."""
+    """A successful attempt. `began_ms` is relative to job submission."""
 
     ran_ms: int
     began_ms: int
@@ -56,7 +55,7 @@ class _Run(msgspec.Struct, frozen=True, order=True):
 
 
 class TraceBuilder:
-    """Takes in the columns of a job piece by piece, so that a million tasks never take long at once."""
+    """Incremental trace builder. It consumes task columns in pages, so each step is short even for a million tasks."""
 
     def __init__(self) -> None:
         self._slowest: list[_Run] = []
@@ -102,7 +101,7 @@ class TraceBuilder:
             for stage in status.stages
             if stage.name in self._times or any(one.attempt.stage == stage.name for one in failed)
         ]
-        names = {stage.name for stage in status.stages}  # Commit tasks have no span of a stage.
+        names = {stage.name for stage in status.stages}  # Commit tasks have no stage span.
         spans += [_failed_span(trace, one) for one in failed if one.began_ms and one.attempt.stage in names]
         spans += [_done_span(trace, status, one, begun_ms) for one in self._slowest]
         resource = {"attributes": [_attribute("service.name", "jobrunner")]}

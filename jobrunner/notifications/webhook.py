@@ -1,4 +1,4 @@
-"""A notice as a webhook, after Standard Webhooks 1.0.0 (standardwebhooks.com)."""
+"""Webhook payloads and signatures, following Standard Webhooks 1.0.0 (standardwebhooks.com)."""
 
 import base64
 import binascii
@@ -13,13 +13,13 @@ from jobrunner.notifications.outbox import Notification
 from jobrunner.protocol.client import JobError, JobStatus
 from jobrunner.protocol.views import JobView, job_view
 
-BYTES_MAX = 20_000  # The standard asks for smaller payloads.
+BYTES_MAX = 20_000  # The payload limit that the standard recommends.
 _PREFIX = "whsec_"
 _TEXT_MAX, _TRACEBACK_MAX = 1_000, 4_000  # Characters.
 
 
 class Webhook(msgspec.Struct, frozen=True):
-    """The payload. `text` is one sentence, which chats show. `url` is the job's page, if its address is known."""
+    """The payload. `text` is a one-line summary for chat tools. `url` links to the job in the web UI, if known."""
 
     type: str
     timestamp: str
@@ -29,12 +29,12 @@ class Webhook(msgspec.Struct, frozen=True):
 
 
 def webhook_id(notice: Notification) -> str:
-    """Return the id of a notice. All tries have the same, so that the receiver knows repeats."""
+    """Return the notification's id. It is stable across retries so that receivers can deduplicate."""
     return f"{notice.job}-{notice.event}"
 
 
 def webhook_body(notice: Notification, status: JobStatus, page: str) -> bytes:
-    """Return the payload as JSON. `page` is the address of the cluster's pages, or ""."""
+    """Return the JSON payload. `page` is the base URL of the web UI, or ""."""
     url = f"{page.rstrip('/')}/?job={notice.job}" if page else None
     view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
     webhook = Webhook(f"job.{notice.event}", rfc3339(notice.at_ms), sentence(notice, status), url, view)
@@ -48,21 +48,21 @@ def webhook_body(notice: Notification, status: JobStatus, page: str) -> bytes:
 def _short(error: JobError | None) -> JobError | None:
     if error is None:
         return None
-    traceback = (error.traceback or "")[-_TRACEBACK_MAX:] or None  # The end has the cause.
+    traceback = (error.traceback or "")[-_TRACEBACK_MAX:] or None  # Keep the end, which shows the cause.
     return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
 
 
 def sentence(notice: Notification, status: JobStatus) -> str:
-    """Say in one sentence what has happened."""
+    """Summarize the event in one sentence."""
     seconds = max(0, notice.at_ms - status.submitted_ms) / 1000
     text = f"{status.name} {'runs' if notice.event == 'running' else notice.event} after {seconds:.1f} s"
     return f"{text}: {status.error.message[:_TEXT_MAX]}" if status.error is not None else text
 
 
 def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:
-    """Return the value of webhook-signature. `secret` is "whsec_" and base64, as the receiver has it.
+    """Return the value of the webhook-signature header. `secret` is "whsec_" followed by the base64-encoded key.
 
-    Raises SpecError without naming the secret.
+    Raises SpecError without revealing the secret.
     """
     try:
         key = base64.b64decode(secret.strip().removeprefix(_PREFIX), validate=True)

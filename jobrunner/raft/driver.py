@@ -1,23 +1,23 @@
-"""Runs one Raft member: connects the engine to the log on disk, the network and the clock.
+"""The Raft driver, which connects the engine to the disk, the network and the clock and tracks pending requests.
 
-At most one cycle runs per turn of the event loop, however much has arrived. A cycle appends the waiting proposals,
-sends messages, applies committed entries and starts one save. Proposals that arrive during a save share the next one.
+At most one cycle runs per event loop iteration. A cycle appends queued proposals, sends messages, applies committed
+entries and starts one save. Proposals that arrive during a save share the next one.
 
-Applying need not wait for the save: a committed entry is durable on a majority, whatever this member's disk holds.
-So each cycle first does the part that somebody waits for:
+Applying need not wait for the save, because a committed entry is durable on a majority regardless of the local disk.
+Each cycle therefore starts with the step on the critical path:
 
-    this member                    who waits for what                                  order of the cycle
-    leader with open proposals     clients, for the results of committed entries       apply, answer, save
-    follower, or idle leader       the leader, for this member's acknowledgement       save, acknowledge, apply
+    this member                     critical path                         order of the cycle
+    leader with pending proposals   clients await committed entries       apply, respond, save
+    follower, or idle leader        the leader awaits an acknowledgement  save, acknowledge, apply
 
-If the disk is slow, a thread does the save (`storage/log_writer.py`), and the cycle goes on without waiting for it.
+If the disk is slow, the save runs in a thread (`storage/log_writer.py`) and the cycle continues without it.
 
-Messages that have arrived count before a deadline does. When the timer fires, the loop first gets a few turns to read
-them. If the process was stopped, or the loop was blocked, for more than about half an election timeout, then this gap
-counts toward no deadline.
+Received messages take precedence over deadlines: when the timer fires, the loop first gets a few iterations to read
+them. If the process was suspended or the loop was blocked for more than about half an election timeout, that gap counts
+toward no deadline.
 
-All methods belong to the loop's thread. `on_fatal` is called once, for a failed disk or damaged data. After that,
-nothing is sent, applied or answered.
+All methods must be called on the loop's thread. `on_fatal` is called once, on a disk failure or corrupt data. After
+that, the member sends, applies and serves nothing.
 """
 
 import asyncio
@@ -40,14 +40,13 @@ from jobrunner.raft.storage.log_writer import DurableSave, LogWriter
 from jobrunner.raft.storage.snapshot_store import StoredSnapshot
 from jobrunner.raft.storage.store import Store
 
-# --- pending ---------------------------------------------------------------------------------------------------------
-# Requests to one member that are not answered yet: proposals, reads and transfers of leadership.
+# --- pending proposals, reads and leadership transfers ---------------------------------------------------------------
 
-OnResult = Callable[[object], None]  # Takes the result of a proposal, or its error.
+OnResult = Callable[[object], None]  # Receives a proposal's result or error.
 
 
 def complete_future(future: "asyncio.Future[object]") -> OnResult:
-    """Return a callback that gives its result to `future`, unless the future was cancelled."""
+    """Return a callback that resolves `future`, unless it was cancelled."""
 
     def done(result: object) -> None:
         if future.done():
@@ -61,16 +60,16 @@ def complete_future(future: "asyncio.Future[object]") -> OnResult:
 
 
 class PendingProposals:
-    """Proposals of one member, with the callback that takes each result."""
+    """The pending proposals of one member, each with its result callback."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.queued: list[tuple[bytes, OnResult]] = []  # Not yet in the log.
-        self.in_log: dict[int, OnResult] = {}  # By log index. This member proposed all of them as leader of `_term`.
+        self.in_log: dict[int, OnResult] = {}  # By log index. All were proposed as the leader of `_term`.
         self._term = 0
 
     def append_all(self) -> None:
-        """Append the queued proposals to the log, or answer with the reason if the engine refuses them."""
+        """Append the queued proposals to the log, failing those that the engine rejects."""
         queued, self.queued = self.queued, []
         for data, on_result in queued:
             try:
@@ -82,14 +81,14 @@ class PendingProposals:
                 self._term = proposal.term
 
     def expect(self, proposal: ProposalId, on_result: OnResult) -> None:
-        """Wait for an entry that is already in the log."""
+        """Register a callback for an entry that is already in the log."""
         self.in_log[proposal.index] = on_result
         self._term = proposal.term
 
     def check_leadership(self) -> None:
-        """After a lost leadership, answer Unknown: another leader may still commit these entries.
+        """Fail proposals with Unknown if leadership was lost, since another leader may still commit them.
 
-        Entries that are already committed keep waiting, because this member applies them next.
+        Committed entries stay pending, because this member is about to apply them.
         """
         engine = self._engine
         if isinstance(engine.role, Leader) and self._term == engine.term:
@@ -99,7 +98,7 @@ class PendingProposals:
                 self._answer_unknown(index, "leadership was lost")
 
     def fail_all(self, reason: JobrunnerError) -> None:
-        """Answer every proposal with an error, because this member stops."""
+        """Fail all proposals on shutdown."""
         queued, self.queued = self.queued, []
         for _, on_result in queued:
             on_result(reason)
@@ -111,15 +110,15 @@ class PendingProposals:
 
 
 class PendingReads:
-    """Reads that wait for a quorum, and then for the state machine. Queued reads share one request to the engine."""
+    """Reads waiting for a quorum and then for the state machine. Queued reads share one engine request."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._queued: list[asyncio.Future[None]] = []  # Not yet passed to the engine.
-        # By the engine's number. All belong to the leadership of `_term`.
+        # By the engine's read number. All were requested as the leader of `_term`.
         self._by_number: dict[int, list[asyncio.Future[None]]] = {}
         self._term = 0
-        self._confirmed: list[ReadReady] = []  # Wait until their index is applied.
+        self._confirmed: list[ReadReady] = []  # Waiting for their index to be applied.
 
     def add(self, future: "asyncio.Future[None]") -> None:
         self._queued.append(future)
@@ -148,13 +147,13 @@ class PendingReads:
                     future.set_result(None)
 
     def check_leadership(self) -> None:
-        """Refuse the reads of a leadership that is over: nobody will confirm them."""
+        """Fail the reads if leadership was lost, since they can no longer be confirmed."""
         engine = self._engine
         if self._by_number and not (isinstance(engine.role, Leader) and self._term == engine.term):
             self.fail_all(NotLeader("this master no longer leads", leader=engine.leader_address()))
 
     def fail_all(self, reason: JobrunnerError) -> None:
-        """Answer every read with `reason`. A read changes nothing, so its caller may ask another member."""
+        """Fail all reads with `reason`. Reads have no side effects, so callers may retry on another member."""
         _fail([*self._queued, *(future for group in self._by_number.values() for future in group)], reason)
         self._queued.clear()
         self._by_number.clear()
@@ -162,14 +161,14 @@ class PendingReads:
 
 
 class PendingTransfers:
-    """Callers that wait until another member leads."""
+    """Callers waiting for a leadership transfer to complete."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.targets: dict[asyncio.Future[MemberId], MemberId] = {}
 
     async def wait(self, target: MemberId, *, timeout_s: float) -> MemberId:
-        """Wait until another member leads, and return it. Raises Unavailable."""
+        """Wait until another member is the leader, and return it. Raises Unavailable."""
         future: asyncio.Future[MemberId] = asyncio.get_running_loop().create_future()
         self.targets[future] = target
         try:
@@ -181,7 +180,7 @@ class PendingTransfers:
             del self.targets[future]
 
     def check_leadership(self) -> None:
-        """Answer when the transfer is over and the leader is known."""
+        """Resolve the waiters once the transfer has ended and the leader is known."""
         leader = self._engine.leader
         if leader is None or self._engine.transferring is not None:
             return
@@ -194,7 +193,7 @@ class PendingTransfers:
                 future.set_exception(Unavailable("the other master did not take over in time; this one leads on"))
 
     def fail_target(self, member: MemberId) -> None:
-        """`member` is gone."""
+        """Fail the transfers to `member`, which has disconnected."""
         lost = [future for future, target in self.targets.items() if target == member]
         _fail(lost, Unavailable(f"{member} is gone: it cannot take over"))
 
@@ -212,14 +211,14 @@ def _fail(futures: "Iterable[asyncio.Future[Any]]", reason: JobrunnerError) -> N
 
 logger = logging.getLogger(__name__)
 
-APPLY_SECONDS_MAX = 0.002  # Then the event loop gets its turn.
+APPLY_SECONDS_MAX = 0.002  # Yield to the event loop after applying for this long.
 APPLY_BYTES_MAX = 262_144
-TURNS_BEFORE_TICK = 3  # Turns of the event loop from a readable socket to a processed message, and one more.
+TURNS_BEFORE_TICK = 3  # Loop iterations from a readable socket to a processed message, plus one.
 STOP_SECONDS_MAX = 5.0
 
 
 class Driver:
-    """A running member. `store` is open, and `stop` closes it."""
+    """A running Raft member. It takes ownership of the open `store` and closes it in `stop`."""
 
     def __init__(
         self,
@@ -234,12 +233,14 @@ class Driver:
         on_members: Callable[[Members], None] | None = None,
         on_answered: Callable[[], None] | None = None,
     ) -> None:
-        """`on_members` gets the group at the start, whenever a change of it is appended, withdrawn or committed, and
-        when a snapshot brings another one. The call comes before any message to a new member. Its receiver connects to
-        all of `reachable`, and accepts connections from other members too: one of them may lead, and this log may not
-        name it yet.
+        """Create the engine and restore the machine from the latest snapshot.
 
-        `on_answered` is called after a cycle that answered proposals, so that the answers can leave together.
+        `on_members` receives the membership at startup, whenever a change is appended, rolled back or committed, and
+        when a snapshot replaces it. It is called before any message is sent to a new member. The callback must connect
+        to all of `reachable`, and must also accept connections from other members, since the leader may not be in the
+        local log yet.
+
+        `on_answered` is called after a cycle that completed proposals, so that the responses can be flushed together.
         """
         self.member = store.identity.member
         newest = store.snapshot
@@ -256,11 +257,11 @@ class Driver:
         self._on_fatal = on_fatal
         self._on_members = on_members
         self._on_answered = on_answered
-        # As `on_members` last got it.
+        # The last value reported to `on_members`.
         self._reported_members: tuple[Membership, bool, tuple[MemberId, ...]] | None = None
         self._running = False
         self._cycle_due = False
-        self._counted_until = 0.0  # Clock time up to which all time was counted or skipped.
+        self._counted_until = 0.0  # Clock time up to which the engine has been advanced.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._proposals = PendingProposals(self._engine)
@@ -272,10 +273,10 @@ class Driver:
         self._snapshotting: asyncio.Future[StoredSnapshot] | None = None
         self._writer: LogWriter | None = None  # Set by `start`.
 
-    # --- for the process that runs this member ---
+    # --- public interface ---
 
     async def start(self, campaign: bool = False) -> None:
-        """Begin to listen and to count time. `campaign`: ask for votes at once, as a new group's first master does."""
+        """Start the member. With `campaign`, start an election immediately, as a new group's first master does."""
         self._loop = asyncio.get_running_loop()
         self._counted_until = self._clock.now()
         self._running = True
@@ -285,7 +286,7 @@ class Driver:
         self._cycle()
 
     async def stop(self) -> None:
-        """Stop without a message to the other members. Close the store when its last write is done."""
+        """Stop without notifying the other members. Close the store after its last write completes."""
         self._halt(Unavailable("this master is stopping"))
         if self._snapshotting is not None:
             await asyncio.wait([self._snapshotting], timeout=STOP_SECONDS_MAX)
@@ -293,20 +294,20 @@ class Driver:
             self._store.close()
 
     async def propose(self, data: bytes) -> object:
-        """Replicate `data`, apply it, and return the machine's result.
+        """Replicate and apply `data`, and return the machine's result.
 
-        Raises NotLeader, Refused or Unavailable if `data` will never be carried out. Raises Unknown if it may be, or
-        may have been. If the machine returns an exception, raises that exception.
+        Raises NotLeader, Refused or Unavailable if `data` will never be applied, and Unknown if the outcome is unknown.
+        An exception returned by the machine is raised.
         """
         future: asyncio.Future[object] = self._loop.create_future()
         self.submit(data, complete_future(future))
         return await future
 
     def submit(self, data: bytes, on_result: OnResult) -> None:
-        """Do the same as `propose`, without a waiting task.
+        """Propose `data` with a callback instead of a waiting task.
 
-        `on_result` is called once, with the result or the error, and must not raise. The cycle that applied the entry
-        calls it, so many answers can leave together.
+        `on_result` is called once with the result or error, and must not raise. It runs in the cycle that applies the
+        entry, so responses can be batched.
         """
         if self._running:
             self._proposals.queued.append((data, on_result))
@@ -315,10 +316,10 @@ class Driver:
             on_result(Unavailable("this master is stopping"))
 
     async def read_barrier(self) -> None:
-        """Wait until this member has confirmed that it leads, and has applied everything committed before the call.
+        """Wait until leadership is confirmed and everything committed before this call is applied.
 
-        A read of the machine after that is linearizable. All callers that wait share one round of heartbeats. Raises
-        NotLeader, Unavailable.
+        A subsequent read of the machine is linearizable. Concurrent callers share one heartbeat round. Raises NotLeader
+        or Unavailable.
         """
         if not self._running:
             raise Unavailable("this master is stopping")
@@ -330,11 +331,10 @@ class Driver:
         await future
 
     async def transfer(self, target: MemberId | None = None) -> MemberId:
-        """Hand leadership to `target`, or to the voter with the most complete log. Return the new leader when it is
-        known to lead.
+        """Transfer leadership to `target`, by default the voter with the most complete log. Return the new leader.
 
-        Raises NotLeader or Refused. Raises Unavailable if the target is gone or did not take over in time. This member
-        may then still lead.
+        Raises NotLeader or Refused. Raises Unavailable if the target disconnects or does not take over in time, in
+        which case this member may still be the leader.
         """
         if not self._running:
             raise Unavailable("this master is stopping")
@@ -345,28 +345,28 @@ class Driver:
         return await self._transfers.wait(target, timeout_s=3 * self._settings.election_ms / 1000)
 
     async def add_learner(self, member: Member) -> Members:
-        """Begin to replicate to a new member. See `change_members`.
+        """Add a learner. See `change_members`.
 
-        `init_store` made the member's directory, without members and under a uuid that no other directory ever had.
+        Its directory must have been created by `init_store`, without members and with a fresh UUID.
         """
         return await self.change_members(AddLearner(member))
 
     async def promote(self, member: MemberId) -> Members:
-        """Make a learner a voter. Raises MemberBehind until the learner has caught up. See `change_members`."""
+        """Promote a learner to voter. Raises MemberBehind until it has caught up. See `change_members`."""
         return await self.change_members(Promote(member))
 
     async def remove(self, member: MemberId) -> Members:
-        """End a membership for ever. A leader that removes itself hands over leadership. See `change_members`."""
+        """Remove a member permanently. A leader that removes itself transfers leadership. See `change_members`."""
         return await self.change_members(Remove(member))
 
     async def change_members(self, change: Change, *, expected: int | None = None) -> Members:
-        """Change the group by one member. Return the new group when it is committed.
+        """Apply a single-member change and return the new membership once it is committed.
 
-        `expected` is the `Members.index` that the change was decided on. If the group has changed since, the change is
-        refused.
-        Raises ChangePending or Unavailable: try again. Raises NotLeader, MemberRefused, MemberBehind or QuorumAtRisk:
-        nothing was done. Raises Unknown: the change may be or may have been carried out, and the next leader's
-        `status().members` tells. A change that no majority acknowledges waits until this member loses its leadership.
+        `expected` is the `Members.index` that the change is based on; the change is rejected if that is stale.
+
+        ChangePending and Unavailable are retryable. NotLeader, MemberRefused, MemberBehind and QuorumAtRisk mean that
+        nothing changed. After Unknown, check the next leader's `status().members` for the outcome. Without a majority,
+        the call blocks until this member loses leadership.
         """
         if not self._running:
             raise Unavailable("this master is stopping")
@@ -379,23 +379,23 @@ class Driver:
         return members_of(self._engine)
 
     def receive(self, sender: MemberId, message: bytes) -> None:
-        """Process a message of another member. Raises Refused if it is not a valid Raft message."""
+        """Process a message from another member. Raises Refused if it is not a valid Raft message."""
         decoded = decode_message(message)
         commit = self._engine.commit_index
         self._handle(lambda: self._engine.step(sender, decoded), lambda: self._is_due(sender, decoded, commit))
 
     def peer_disconnected(self, member: MemberId) -> None:
-        """The connection to `member` closed. If `member` leads, it has probably died, so an election starts soon."""
+        """Handle a closed connection to `member`. If it is the leader, an election starts soon."""
         self._transfers.fail_target(member)
         self._handle(lambda: self._engine.peer_disconnected(member))
 
     def peer_connected(self, member: MemberId) -> None:
-        """A connection to `member` opened: send again what it may have missed."""
+        """Handle a new connection to `member` by resending what it may have missed."""
         self._handle(lambda: self._engine.peer_connected(member))
 
     def report_unreachable(self, member: MemberId) -> None:
-        """A message to `member` was dropped."""
-        # The transport calls this inside `send`, so a cycle is running already.
+        """Report that a message to `member` was dropped."""
+        # The transport calls this inside `send`, so a cycle is already running.
         self._engine.report_unreachable(member)
 
     def usage(self) -> RaftUsage:
@@ -412,7 +412,7 @@ class Driver:
     # --- the cycle ---
 
     def _handle(self, event: Callable[[], None], is_due: Callable[[], bool] = lambda: True) -> None:
-        """Count the time, then run `event`. Schedule a cycle if `is_due` says that there is work for it."""
+        """Advance the clock and run `event`. Schedule a cycle if `is_due` returns True."""
         if not self._running:
             return
         try:
@@ -424,9 +424,9 @@ class Driver:
             self._fatal(error)
 
     def _is_due(self, sender: MemberId, message: Message, commit: int) -> bool:
-        """Return whether a message may have given a cycle something to do.
+        """Return whether a message may have created work for a cycle.
 
-        The most frequent message has not: the last follower's acknowledgement of entries that a majority had already.
+        The most frequent message does not: the last follower's acknowledgement of entries that are already committed.
         """
         engine, role = self._engine, self._engine.role
         if not isinstance(message, AppendReply) or message.rejected or not isinstance(role, Leader):
@@ -460,26 +460,26 @@ class Driver:
             self._fatal(error)
 
     def _apply_then_save(self, ready: Ready) -> None:
-        """Clients wait for results: answer them before the disk takes its time."""
+        """Respond to waiting clients first, then save."""
         answered = self._apply()
         if answered and self._on_answered is not None:
             self._on_answered()
         if ready.save is None:
             return
-        if answered:  # In the next turn of the loop, when the answers have left.
+        if answered:  # Save in the next loop iteration, after the responses are sent.
             self._loop.call_soon(self._save, ready.save, ready.after_persist)
         else:
             self._save(ready.save, ready.after_persist)
 
     def _save_then_apply(self, ready: Ready) -> None:
-        """No client waits for this member, but the leader waits for its save."""
+        """Save first, because the leader is waiting for the save and no client is waiting for this member."""
         if ready.save is not None:
             self._save(ready.save, ready.after_persist, apply_follows=True)
         if self._running:  # The save may have failed.
             self._apply()
 
     def _apply(self) -> bool:
-        """Apply some committed entries, and do what depends on them. Return whether a proposal was answered."""
+        """Apply a batch of committed entries and run the dependent work. Return whether a proposal completed."""
         answered = self._apply_page()
         self._reads.serve()
         self._begin_snapshot()
@@ -491,12 +491,12 @@ class Driver:
         message: Message | None = None
         data = b""
         for send in sends:
-            if send.message != message:  # Followers with equal logs get the same message: encode it once.
+            if send.message != message:  # Up-to-date followers get the same message, so encode it once.
                 message, data = send.message, encode_message(send.message)
             self._transport.send(send.to, data, send.bulk)
 
     def _apply_page(self) -> bool:
-        """Apply committed entries for a short time. Return whether a proposal was answered."""
+        """Apply committed entries for one time slice. Return whether a proposal completed."""
         engine, waiting, answered = self._engine, self._proposals.in_log, False
         first = engine.applied_index + 1
         if first > engine.commit_index or engine.installing:
@@ -522,9 +522,9 @@ class Driver:
     # --- snapshots ---
 
     def _begin_snapshot(self) -> None:
-        """If a snapshot is due, copy the machine's state and write it in another thread, beside the log."""
+        """Take a snapshot if one is due, and write it in a background thread."""
         engine, settings, last = self._engine, self._settings, self._engine.snapshot
-        bytes_min = max(settings.snapshot_bytes, last.size // 2 if last else 0)  # Write a large state less often.
+        bytes_min = max(settings.snapshot_bytes, last.size // 2 if last else 0)  # Snapshot a large state less often.
         if self._applied_bytes < bytes_min and self._applied_entries < settings.snapshot_entries:
             return
         if self._snapshotting is not None or engine.installing or engine.applied_index > engine.log.durable_index:
@@ -554,7 +554,7 @@ class Driver:
             self._writer.drop_prefix(self._engine.log.first_index - 1)
 
     def _report_role(self) -> None:
-        """Tell the machine who leads. Answer whoever waits for a leadership that is over."""
+        """Notify the machine of leader changes, and resolve requests that depend on lost leadership."""
         engine = self._engine
         if self._transfers.targets:
             self._transfers.check_leadership()
@@ -587,7 +587,7 @@ class Driver:
     # --- time ---
 
     def _advance(self) -> None:
-        """Count the time since the last call. Skip it if this process cannot have listened."""
+        """Advance the engine's clock by the elapsed time, or skip it if the process was paused."""
         elapsed_ms = int((self._clock.now() - self._counted_until) * 1000)
         if elapsed_ms > self._settings.heartbeat_ms + self._settings.election_ms // 2:
             self._counted_until = self._clock.now()
@@ -598,7 +598,7 @@ class Driver:
             self._engine.advance(elapsed_ms)
 
     def _arm_timer(self) -> None:
-        """Let the timer fire at the next deadline, and at least once per heartbeat, so that gaps are noticed."""
+        """Set the timer for the next deadline, but at most one heartbeat interval ahead so that pauses are detected."""
         wait = min(max(self._engine.wait_ms(), 1), self._settings.heartbeat_ms) / 1000
         due = self._clock.now() + wait
         if self._timer is not None:
@@ -616,10 +616,10 @@ class Driver:
         if self._running:
             self._handle(self._engine.tick)
 
-    # --- the disk ---
+    # --- storage ---
 
     def _save(self, save: Save, after: tuple[Send, ...], *, apply_follows: bool = False) -> None:
-        """Make `save` durable, then send `after`. `apply_follows`: the caller applies committed entries right after."""
+        """Make `save` durable, then send `after`. Set `apply_follows` if the caller applies committed entries next."""
         engine, role, writer = self._engine, self._engine.role, self._writer
         assert writer is not None
 
@@ -627,7 +627,7 @@ class Driver:
             if (done := writer.save(save, after)) is not None:
                 self._saved(done)
 
-        def is_due() -> bool:  # A needless cycle after every save would cost as much as the save.
+        def is_due() -> bool:  # A redundant cycle after every save would cost as much as the save.
             behind = engine.applied_index < engine.commit_index and not apply_follows
             return behind or engine.role is not role or engine.log.has_unsaved
 
@@ -645,7 +645,7 @@ class Driver:
         else:
             self._engine.saved()
 
-    # --- the end ---
+    # --- shutdown ---
 
     def _fatal(self, error: BaseException) -> None:
         if self._running:

@@ -1,17 +1,17 @@
-"""Connections between processes: one TCP port per process, with requests, replies and pushed messages.
+"""RPC between processes: requests, replies and one-way messages over one TCP port per process.
 
-      caller                                                              answerer
+      client                                                                server
     MasterClient.call ─► Connection ─► Channel ─► WebSocket /rpc ─► Channel ─► Connection ─► Handler.on_request
-                          (the I/O)     (pure)     frames <= 1 MiB   (pure)     (the I/O)      (the server's owner)
-    PeerLinks.send: two connections to every other master, for messages without a reply
+                           (I/O)        (pure)     frames <= 1 MiB   (pure)      (I/O)
 
-- Use `MasterClient` to call the masters: it finds the leader and tries again.
-- Use `RpcServer` to answer requests, with a `Handler`.
-- Use `PeerLinks` to send messages between masters.
+- `client.MasterClient` calls the masters, with leader discovery and retries.
+- `server.RpcServer` passes incoming requests to a `Handler`.
+- `peers.PeerLinks` carries one-way messages between masters, over two connections per peer.
+- `dialing` and `listener` open and accept connections; `tls` and `address` support them.
 
-aiohttp serves the port and upgrades connections. After that, `websocket.py` reads and writes the frames. A frame is a
-msgpack array of envelopes (`channel.py`). The body of an envelope is one msgpack value, which its owner decodes.
+aiohttp serves the port and upgrades connections. A frame is a msgpack array of envelopes (`channel.py`). An envelope's
+body is one msgpack value, which the handler decodes.
 
-This package must not know what is said: no jobs, no workers, nothing of Raft. Only a connection's own writer task waits
-for a slow peer. The queue of a connection is limited in bytes, and a full queue refuses messages.
+This package must not depend on message contents such as jobs, workers or Raft. Only a connection's own writer task
+blocks on a slow peer. Each connection's queue has a byte limit and rejects messages when full.
 """

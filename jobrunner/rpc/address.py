@@ -1,4 +1,4 @@
-"""Network addresses as text: "host:port", with brackets around an IPv6 host."""
+"""Parsing and formatting of "host:port" addresses. IPv6 hosts are enclosed in brackets."""
 
 import ipaddress
 import re
@@ -15,7 +15,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """Return (host, port) from "host:port". The port is 0 if there is none. The host is in its canonical form."""
+    """Split "host:port" into (canonical host, port). The port is 0 if it is missing."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         port = rest.removeprefix(":")
@@ -25,13 +25,13 @@ def split_address(text: str) -> tuple[str, int]:
 
 
 def canonical_host(host: str) -> str:
-    """Return the one spelling of a host by which hosts are compared: lower case, IPv6 compressed, no brackets."""
+    """Normalize a host for comparison: lower case, compressed IPv6, no brackets."""
     host = host.strip("[]").lower()
     return str(ip_of(host) or host) if ":" in host else host
 
 
 def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return the IP address that `host` spells, or None for a name."""
+    """Parse `host` as an IP address. Return None if it is a host name."""
     try:
         return ipaddress.ip_address(host.strip("[]"))
     except ValueError:
@@ -39,7 +39,7 @@ def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 
 def parse_host_port(text: str, option: str) -> tuple[str, int]:
-    """Return (host, port) from a user's HOST or HOST:PORT, and ("", 0) for "". Raises SpecError naming `option`."""
+    """Parse a user-supplied HOST or HOST:PORT. Return ("", 0) for "". Raises SpecError naming `option`."""
     if not text or ip_of(text):
         return canonical_host(text), 0
     if match := _WITH_PORT.fullmatch(text):

@@ -1,8 +1,8 @@
-"""State of one connection without its socket: request ids, deadlines, limits, and the coding of frames.
+"""The wire protocol, and the I/O-free state of a connection: request ids, deadlines, limits and frame encoding.
 
-Both ends of a connection have a channel. Envelopes wait in a queue that is limited in bytes. `next_frame` packs many of
-them into one frame, so that a burst costs one write. A call counts as sent as soon as its frame is taken. If the
-connection is lost before, the call was not carried out. If it is lost later, nobody can know.
+Each end of a connection has a channel. Outgoing envelopes wait in a queue with a byte limit. `next_frame` coalesces
+them into one frame, so a burst costs a single write. A call counts as sent once its frame is dequeued. If the
+connection is lost before that, the call was not executed; after that, its outcome is unknown.
 """
 
 import heapq
@@ -15,35 +15,35 @@ import msgspec
 from jobrunner.big_integers import BigIntegerEncoder
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable, error_from_wire
 
-# --- envelope --------------------------------------------------------------------------------------------------------
-# Envelopes on a connection: handshake, requests, replies, pushes. The body of an envelope belongs to other packages.
+# --- envelopes -------------------------------------------------------------------------------------------------------
+# Envelope bodies are opaque here; other packages define them.
 #
-# After the HTTP upgrade, whose headers carry the cluster's token, the caller sends `Hello`. The server answers
-# `Welcome`, or `Turned` and closes the connection. Then both sides send frames, which are msgpack arrays of envelopes.
+# After the HTTP upgrade, whose headers carry the cluster token, the caller sends `Hello`. The server responds with
+# `Welcome`, or with `Rejection` and closes the connection. Both sides then exchange msgpack arrays of envelopes.
 
-PROTOCOL = 1  # Raise it when a peer with the older number can no longer understand this version.
+PROTOCOL = 1  # Increment on changes that older peers cannot understand.
 
 Role = Literal["master", "bulk", "worker", "client"]
 ROLES: frozenset[str] = frozenset(("master", "bulk", "worker", "client"))
 
-DEADLINE_MS_MAX = 86_400_000  # One day. To wait longer, send the request again.
+DEADLINE_MS_MAX = 86_400_000  # One day. To wait longer, resend the request.
 ID_MAX = (1 << 63) - 1
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
-    """Introduces the caller. Unknown fields are ignored, so that a caller with a later protocol gets a clear answer."""
+    """The caller's handshake. Unknown fields are ignored so that callers with a newer protocol get a clear error."""
 
     protocol: int
     cluster_id: str
-    role: str  # One of ROLES. "bulk" is a master's second connection, for long messages.
-    identity: str  # Uuid of the master's or worker's directory, 32 hex digits. "" for a client.
-    name: str  # For people, such as "worker-2".
-    expects: str = ""  # The identity that the caller expects to reach, "" for any.
-    address: str = ""  # Where a calling master listens, for servers that do not know it yet.
+    role: str  # One of ROLES. "bulk" is a master's second connection, for large messages.
+    identity: str  # UUID of the master's or worker's directory (32 hex digits), or "" for a client.
+    name: str  # Display name, such as "worker-2".
+    expects: str = ""  # The expected server identity, or "" for any.
+    address: str = ""  # A calling master's listen address, for servers that do not know it yet.
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
-    """Accepts the caller and introduces the server."""
+    """Handshake response that accepts the caller and identifies the server."""
 
     protocol: int
     cluster_id: str
@@ -52,15 +52,15 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
     name: str
 
 
-class Turned(msgspec.Struct, frozen=True, tag="turned", tag_field="type"):
-    """Refuses the caller. The same caller will be refused again, unless the refusal is only `for_now`."""
+class Rejection(msgspec.Struct, frozen=True, tag="turned", tag_field="type"):
+    """Handshake response that rejects the caller. The rejection is permanent unless `for_now` is set."""
 
     reason: str
     for_now: bool = False
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, tag=0, forbid_unknown_fields=True):
-    """Asks for a reply. `id` is unique on this connection. After `deadline_ms`, nobody waits for the reply."""
+    """A request. `id` is unique per connection. The caller stops waiting after `deadline_ms`."""
 
     id: Annotated[int, msgspec.Meta(ge=1, le=ID_MAX)]
     deadline_ms: Annotated[int, msgspec.Meta(ge=0, le=DEADLINE_MS_MAX)]
@@ -73,7 +73,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
-    """An error from errors.py as the answer to a request. `kind` is the name of its class."""
+    """An error response. `kind` is the name of a class in errors.py."""
 
     id: int
     kind: str
@@ -82,7 +82,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknow
 
 
 class Push(msgspec.Struct, frozen=True, array_like=True, tag=3, forbid_unknown_fields=True):
-    """A message without a reply. It may be lost."""
+    """A one-way message with best-effort delivery."""
 
     body: msgspec.Raw
 
@@ -92,34 +92,34 @@ Envelope = Request | Reply | Failure | Push
 
 # --- channel ---------------------------------------------------------------------------------------------------------
 
-# A frame with several envelopes is not longer than this, because a longer one would delay its first envelope.
+# Size limit for frames with several envelopes. A larger frame would delay its first envelope.
 _COALESCE_BYTES = 65_536
 _COALESCE_COUNT = 65_535  # The largest array with a two-byte msgpack header.
-_ENVELOPE_BYTES = 32  # More than the bytes of a frame and an envelope around a body.
+_ENVELOPE_BYTES = 32  # Upper bound on the frame and envelope overhead of a body.
 _RESERVED = frozenset(("self", "message", "args", "fields", "with_traceback", "add_note", "exit_status"))
-_FAILURE_TEXT_MAX = 8_192  # Characters of the error text, if the whole error is too long for a frame.
+_FAILURE_TEXT_MAX = 8_192  # Characters of the message to keep if an error does not fit in a frame.
 
 
 class BadFrame(Exception):
-    """The peer violates the protocol, so the connection must be closed."""
+    """A protocol violation by the peer. The connection must be closed."""
 
 
 class Expired(NamedTuple):
-    """Calls and requests whose deadline has passed. `calls` says for each of ours whether it was sent."""
+    """Calls and requests past their deadline. `calls` maps each outgoing call to whether it was sent."""
 
     calls: dict[int, bool]
     requests: list[int]
 
 
 class _QueuedEnvelope(NamedTuple):
-    """An encoded envelope. `call` is the id of a request, otherwise 0."""
+    """An encoded envelope. `call` is the request id, or 0 for other envelopes."""
 
     call: int
     data: bytes
 
 
 class RequestTimeouts:
-    """Ids with deadlines. The heap keeps removed ids until most of it is removed; then it is rebuilt."""
+    """A deadline heap with lazy deletion. It is rebuilt once most of its entries are stale."""
 
     def __init__(self) -> None:
         self.by_id: dict[int, float] = {}
@@ -143,7 +143,7 @@ class RequestTimeouts:
         return self._heap[0][0] if self._heap else inf
 
     def pop_expired(self, now: float) -> list[int]:
-        """Remove and return the ids whose deadline is not after `now`."""
+        """Remove and return the ids whose deadline is at or before `now`."""
         gone: list[int] = []
         while self.first() <= now:
             key = heapq.heappop(self._heap)[1]
@@ -153,29 +153,29 @@ class RequestTimeouts:
 
 
 class Channel:
-    """Open calls and requests of one connection. `now` is in monotonic seconds."""
+    """The outstanding calls and requests of one connection. `now` is in monotonic seconds."""
 
     def __init__(self, *, frame_bytes_max: int, queue_bytes_max: int, calls_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.queue_bytes_max = queue_bytes_max
         self.calls_max = calls_max
         self.queue_bytes = 0
-        self.earliest = inf  # No deadline is earlier. `expire` makes the value exact.
+        self.earliest = inf  # Lower bound on the next deadline. `expire` makes it exact.
         self._queue: deque[_QueuedEnvelope] = deque()
-        self._calls = RequestTimeouts()  # Our calls without an answer.
+        self._calls = RequestTimeouts()  # Outgoing calls awaiting a response.
         self._unsent: set[int] = set()  # Calls that are still in the queue.
-        self._requests = RequestTimeouts()  # The peer's requests without an answer.
+        self._requests = RequestTimeouts()  # Incoming requests awaiting a response.
         self._last_id = 0
         self._encoder = BigIntegerEncoder()
         self._failure_encoder = msgspec.msgpack.Encoder(enc_hook=str)
         self._decoder = msgspec.msgpack.Decoder(list[Envelope])
 
-    # --- what we send ---
+    # --- sending ---
 
     def call(self, message: msgspec.Struct | bytes, *, now: float, timeout_s: float) -> int:
         """Queue a request and return its id.
 
-        Raises SpecError if it is too long for a frame. Raises Unavailable if too many calls are open or the queue is
+        Raises SpecError if it does not fit in a frame, or Unavailable if too many calls are outstanding or the queue is
         full.
         """
         if len(self._calls.by_id) >= self.calls_max:
@@ -190,27 +190,27 @@ class Channel:
         return call
 
     def forget(self, call: int) -> bool:
-        """Stop waiting for a call. If it is still queued, it is not sent. Return whether it was sent."""
+        """Abandon a call, dropping it if it is still queued. Return True if it was already sent."""
         self._calls.remove(call)
         sent = call not in self._unsent
         self._unsent.discard(call)
         return sent
 
     def push(self, message: msgspec.Struct | bytes) -> bool:
-        """Queue a message without a reply. Return False if the queue is full. Raises SpecError if it is too long."""
+        """Queue a one-way message. Return False if the queue is full. Raises SpecError if it is too large."""
         return self._enqueue(self._encoder.encode(Push(self._body(message))))
 
     def answer(self, request: int, message: msgspec.Struct | bytes) -> bool:
-        """Queue the reply to a request. Return False if the queue is full. Raises SpecError if it is too long."""
+        """Queue the reply to a request. Return False if the queue is full. Raises SpecError if it is too large."""
         data = self._encoder.encode(Reply(request, self._body(message)))
         return not self._requests.remove(request) or self._enqueue(data)
 
     def fail(self, request: int, error: JobrunnerError) -> bool:
-        """Queue an error as the reply, shortened if it is too long for a frame. Return False if the queue is full."""
+        """Queue an error response, truncated to fit in a frame. Return False if the queue is full."""
         return not self._requests.remove(request) or self._fail(request, error)
 
     def next_frame(self) -> bytes | None:
-        """Return the next frame to write, or None. The calls in it count as sent from now on."""
+        """Return the next frame to write, or None. Its calls now count as sent."""
         pieces: list[bytes] = []
         size = 0
         while self._queue and len(pieces) < _COALESCE_COUNT:
@@ -227,12 +227,12 @@ class Channel:
             size += len(data)
         return _array_header(len(pieces)) + b"".join(pieces) if pieces else None
 
-    # --- what we receive ---
+    # --- receiving ---
 
     def receive(self, frame: bytes, *, now: float) -> list[Envelope]:
-        """Decode a frame. Return requests to carry out, answers to open calls, and pushes, in the order of sending.
+        """Decode a frame and return its requests, responses and pushes in order.
 
-        Answers that nobody waits for are left out. Requests over the limit are refused here. Raises BadFrame.
+        Responses to abandoned calls are dropped, and requests over the limit are rejected. Raises BadFrame.
         """
         if len(frame) > self.frame_bytes_max:
             raise BadFrame(f"a frame of {len(frame)} bytes (limits.frame_bytes_max is {self.frame_bytes_max})")
@@ -257,10 +257,10 @@ class Channel:
         self._set_deadline(self._requests, envelope.id, now + envelope.deadline_ms / 1000)
         return True
 
-    # --- time and the end ---
+    # --- deadlines and shutdown ---
 
     def expire(self, now: float) -> Expired:
-        """Remove everything whose deadline has passed. An expired call that is still queued is never sent."""
+        """Remove expired calls and requests. An expired call that is still queued is never sent."""
         expired = Expired(
             {call: self.forget(call) for call in self._calls.pop_expired(now)}, self._requests.pop_expired(now)
         )
@@ -268,7 +268,7 @@ class Channel:
         return expired
 
     def close(self) -> dict[int, bool]:
-        """Remove everything. Return our open calls, each with whether it was sent."""
+        """Clear all state. Return the outstanding calls, each mapped to whether it was sent."""
         calls = {call: call not in self._unsent for call in self._calls.by_id}
         self._queue.clear()
         self.queue_bytes = 0
@@ -315,7 +315,7 @@ def _array_header(count: int) -> bytes:
 
 
 def remote_error(failure: Failure) -> JobrunnerError:
-    """Rebuild the error that the peer raised. Fields that cannot be attributes are left out."""
+    """Reconstruct the error that the peer raised, omitting fields that are not valid attribute names."""
     fields = {
         name: value
         for name, value in failure.fields.items()

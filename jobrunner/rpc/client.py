@@ -1,20 +1,20 @@
-"""Calls to the masters. A client keeps a connection to each master, and sends every call to the leader.
+"""RPC client for the masters. It keeps a connection to each master and routes every call to the leader.
 
-A call searches for the leader until it has an answer or its deadline has passed:
+A call is retried until it gets a response or its deadline passes:
 
-    no connection ──a master connects──► asking a master ──answer──► done
+    not connected ──a master connects──► call a master ──response──► done
                                            │        ▲
-        it does not lead, is unavailable   │        │ at once for the first tries,
-        or silent, or another one leads    ▼        │ then after longer and longer pauses
-                                         choosing the next master:
-                                         the one it named, else the known leader, else the others in turn
+        not the leader, unavailable,       │        │ immediately for the first attempts,
+        unresponsive, or leader changed    ▼        │ then with exponential backoff
+                                         choose the next master:
+                                         the hinted one, else the known leader, else round robin
 
-    deadline passed ──► Unavailable if no try was sent, Unknown if one may have been carried out
+    deadline passed ──► Unavailable if nothing was sent, Unknown if an attempt may have been executed
 
-Every try sends the same message with the same ids, so the masters recognise a repetition.
+Every attempt sends the same message with the same ids, so the masters can detect duplicates.
 
-A master is silent if no frame came during several intervals of `session.beacon_ms`. The client counts intervals, not
-seconds: a process that was stopped has missed only one.
+A master is unresponsive if no frame has arrived for several `session.beacon_ms` intervals. The client counts intervals
+rather than seconds, so suspending its process counts as only one missed interval.
 """
 
 import asyncio
@@ -42,18 +42,18 @@ from jobrunner.rpc.dialing import (
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 
-_BEACONS_MISSED = 3  # A master is silent after this many intervals without a frame.
+_BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
 _LAST_TRY_S = 0.25
-_QUICK_TRIES = 3  # Tries without a pause: a hint, a newer hint, and a wrong one.
+_QUICK_TRIES = 3  # Attempts without backoff: one hint, a newer hint, and a wrong one.
 _PAUSE_START_S = 0.005
 _PAUSE_MAX_S = 0.2
 _REDIAL_START_S = 0.02
 _REDIAL_MAX_S = 1.0
-_NAMED_MAX = 16  # Addresses that are dialled only because a master named them.
+_NAMED_MAX = 16  # Limit on addresses learned only from leader hints.
 
 
 class _TryAbandoned(Exception):
-    """The client gave up a try, and another one follows."""
+    """The client abandoned an attempt in order to retry."""
 
 
 class _Try(NamedTuple):
@@ -62,24 +62,24 @@ class _Try(NamedTuple):
 
 
 class _LeaderSearch:
-    """State of one call while it searches for the leader."""
+    """The retry state of one call."""
 
     def __init__(self, deadline: float, rng: random.Random) -> None:
         self.deadline = deadline
-        self.hint = ""  # The leader's address, as the last answer named it.
-        self.last = ""  # Address of the master that was asked last.
+        self.hint = ""  # The leader's address according to the last response.
+        self.last = ""  # Address of the master that was called last.
         self.tries = 0
-        self.sent = False  # A try was sent and not refused, so it may be carried out.
+        self.sent = False  # An attempt was sent and not rejected, so it may have been executed.
         self.failure: Exception | None = None
         self.backoff = Backoff(_PAUSE_START_S, _PAUSE_MAX_S, rng)
 
 
 class MasterClient:
-    """Connections to all masters of a cluster. Create it inside a running event loop.
+    """Connections to all masters of a cluster. Must be created inside a running event loop.
 
-    `on_push(connection, message)` gets every pushed message. It must pass announcements of the leader to `set_leader`,
-    and those of the group to `set_masters`. `on_connected(connection)` is called before anything is received on a new
-    connection. `on_request(message)` answers the requests of masters.
+    `on_push(connection, message)` receives every pushed message. It must forward leader announcements to `set_leader`
+    and membership announcements to `set_masters`. `on_connected(connection)` is called before anything is received on a
+    new connection. `on_request(message)` handles requests from masters.
     """
 
     def __init__(
@@ -121,8 +121,8 @@ class MasterClient:
         self._changed: asyncio.Future[None] = self._loop.create_future()
         self._tries: dict[asyncio.Future[msgspec.Struct], _Try] = {}
         self._tick = 0
-        self._frames: dict[str, int] = {}  # By address: frames received until the last tick,
-        self._silent_ticks: dict[str, int] = {}  # and ticks since the last frame.
+        self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
+        self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
         self._dialers: dict[str, Dialer] = {}
         self._dropping: set[asyncio.Task[None]] = set()
         self._masters_index = 0
@@ -142,9 +142,9 @@ class MasterClient:
     ) -> msgspec.Struct:
         """Send `message` to the leader and return the reply.
 
-        `timeout_s` limits one try (default limits.call_timeout_ms), and `deadline_s` all of them
-        (limits.reach_timeout_ms). After Unavailable, the client tries again. With `idempotent` False, it raises Unknown
-        instead of sending a second time.
+        `timeout_s` limits each attempt (default: limits.call_timeout_ms) and `deadline_s` the whole call (default:
+        limits.reach_timeout_ms). Unavailable is retried. If `idempotent` is False, Unknown is raised instead of
+        resending a request that may have been executed.
 
         Raises Unavailable, Unknown, SpecError, Denied (by every master), or the error that the leader raised.
         """
@@ -156,7 +156,7 @@ class MasterClient:
             if self._closed:
                 search.failure = Unavailable("closed here")
                 break
-            # A retry that has no time for its answer would turn a definite failure into an unknown outcome.
+            # A retry too close to the deadline would turn a definite failure into an unknown outcome.
             is_too_late = search.tries > 0 and left_s < min(_LAST_TRY_S, deadline_s / 4)
             connection = None if is_too_late else self._choose_master(search)
             if connection is None:
@@ -188,10 +188,10 @@ class MasterClient:
             raise
         finally:
             del self._tries[future]
-            search.sent |= connection.forget(call)  # True if a try was abandoned after it was sent.
+            search.sent |= connection.forget(call)  # True if an attempt was abandoned after it was sent.
 
     def _choose_master(self, search: _LeaderSearch) -> Connection | None:
-        """Return the master that was named, else the leader unless it is silent, else the next of the others."""
+        """Return the hinted master, else the leader if it is responsive, else the next master in round-robin order."""
         open_ = {address: dialer.connection for address, dialer in self._dialers.items() if dialer.connection}
         hinted, search.hint = open_.get(search.hint), ""
         if hinted is not None:
@@ -206,7 +206,7 @@ class MasterClient:
         return open_[others[after % len(others)]]
 
     async def _pause(self, search: _LeaderSearch, asked: Connection) -> None:
-        """Wait before the next try. The first tries need no pause if they go to another master."""
+        """Back off before the next attempt. The first few retries are immediate if they go to another master."""
         search.last = asked.address
         search.tries += 1
         if search.tries <= _QUICK_TRIES and (search.hint or self.leader_address != asked.address):
@@ -231,12 +231,13 @@ class MasterClient:
         if failures and all(isinstance(failure, Denied) for failure in failures):
             raise Denied("; ".join(str(failure) for failure in failures))
 
-    # --- who leads ---
+    # --- leader discovery ---
 
     def set_leader(self, epoch: int, address: str, *, said_by: Connection) -> None:
-        """A master announced the leader of `epoch`. The highest epoch counts. "" means that it knows none.
+        """Record a master's announcement of the leader of `epoch` ("" if unknown). The highest epoch wins.
 
-        A master that has lost its link to the leader knows none either, so only the leader itself can end its epoch.
+        A master that is cut off from the leader also announces "", so within an epoch only the leader itself can clear
+        the address.
         """
         if epoch < self.leader_epoch:
             return
@@ -252,10 +253,9 @@ class MasterClient:
         self._notify()
 
     def set_masters(self, index: int, addresses: Sequence[str]) -> None:
-        """A master announced the group as of log entry `index`: connect to new masters, and disconnect from removed
-        ones.
+        """Connect to added masters and disconnect from removed ones, given the membership at log `index`.
 
-        The addresses given at the start stay connected, because they may be other addresses of the same masters.
+        The seed addresses stay connected because they may be aliases of current masters.
         """
         if index < self._masters_index or not addresses:
             return
@@ -270,18 +270,17 @@ class MasterClient:
             task.add_done_callback(self._dropping.discard)
 
     async def _drop(self, address: str) -> None:
-        """Close the connection to a removed master. Calls that wait for its answer go to another one."""
+        """Close the connection to a removed master. Its outstanding calls are retried on another master."""
         if address == self.leader_address:
             self.leader_address = ""
         await self._dialers.pop(address).stop()
         self._notify()
 
     def _take_hint(self, refused_by: Connection, hint: str, epoch: int) -> str:
-        """Return the leader that a refusal names, or "".
+        """Process the leader hint of a NotLeader error. Return the address to try next, or "".
 
-        A hint has no epoch. So it replaces the known leader only if there is none, or if this one refused. `epoch` is
-        the one that was known when the call was sent. If a leader was announced since then, the announcement is newer
-        than the refusal.
+        A hint carries no epoch, so it replaces the known leader only if there is none or if that leader rejected the
+        call. `epoch` is the epoch known when the call was sent. A leader announced since then takes precedence.
         """
         if self.leader_address == refused_by.address:
             if self.leader_epoch > epoch:
@@ -324,12 +323,12 @@ class MasterClient:
         return [address for address, dialer in self._dialers.items() if dialer.connection]
 
     def connection(self, address: str) -> Connection | None:
-        """Return the open connection to one master, for requests that any master can answer."""
+        """Return the open connection to a master, for requests that do not need the leader."""
         dialer = self._dialers.get(address)
         return dialer.connection if dialer else None
 
     async def wait_connected(self, timeout_s: float) -> bool:
-        """Wait until a master is connected. Return False after `timeout_s`. Raises Denied if every master refuses."""
+        """Wait until a master is connected. Return False on timeout. Raises Denied if all masters deny access."""
         deadline = self._clock.now() + timeout_s
         while not self.connected and (left_s := deadline - self._clock.now()) > 0 and not self._closed:
             self._raise_if_denied()
@@ -337,10 +336,9 @@ class MasterClient:
         return bool(self.connected)
 
     async def fetch(self, path: str, *, bytes_max: int, timeout_s: float | None = None) -> bytes:
-        """GET `path` from the leader, or from another connected master. All masters hold every blob, some a little
-        later.
+        """GET `path` from the leader, falling back to other connected masters.
 
-        Raises the Unavailable, Refused or Denied of the last master.
+        Every master eventually stores every blob. Raises the last master's Unavailable, Refused or Denied error.
         """
         timeout_s = self._settings.limits.call_timeout_ms / 1000 if timeout_s is None else timeout_s
         await self.wait_connected(timeout_s)
@@ -353,7 +351,7 @@ class MasterClient:
         raise failure
 
     async def close(self) -> None:
-        """Close all connections. Waiting calls fail. May be called again."""
+        """Close all connections and fail outstanding calls. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -400,7 +398,7 @@ class MasterClient:
 
     def _connection_lost(self, connection: Connection) -> None:
         if self.leader_address == connection.address:
-            self.leader_address = ""  # If it still leads, it will announce that again.
+            self.leader_address = ""  # If it is still the leader, it will announce that on reconnect.
         self._notify()
         if self._on_disconnected:
             self._on_disconnected(connection)
@@ -410,5 +408,5 @@ class MasterClient:
         self._changed = self._loop.create_future()
 
     async def _wait_for_change(self, timeout_s: float) -> None:
-        """Wait until a connection or the leader changes, at most for `timeout_s`."""
+        """Wait up to `timeout_s` for a connection or the leader to change."""
         await asyncio.wait((self._changed,), timeout=timeout_s)

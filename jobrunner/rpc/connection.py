@@ -1,10 +1,9 @@
-"""One end of a connection: a WebSocket, its channel, and the code that moves bytes between them.
+"""One end of a connection: a WebSocket, its channel, and the I/O between them.
 
-Received frames are processed at once, in the event loop's call that read them. Replies complete calls, pushes go to the
-handler in order, and each request gets a task. Sending only queues a message, and a writer task waits for the peer to
-read.
+Frames are processed as soon as they are read. Replies complete calls, pushes go to the handler in order, and each
+request runs in its own task. Sending only queues a message; a writer task absorbs backpressure from the peer.
 
-When the queue is full, a push is dropped and a call raises Unavailable. A peer that does not read its replies, or reads
+When the queue is full, pushes are dropped and calls raise Unavailable. A peer that does not read its replies, or reads
 nothing for session.ttl_ms, is disconnected.
 """
 
@@ -30,30 +29,30 @@ from jobrunner.spec.settings import Settings
 logger = logging.getLogger(__name__)
 
 _AT_ONCE_BYTES = 16_384  # Less than the high-water mark of any transport.
-_FLUSH_S = 0.2  # How long `close` waits for the queue. A peer that reads needs only a millisecond.
-# After this many session.ttl_ms without an acknowledgement from the host, the kernel ends the connection.
+_FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
+# The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
 
 
 class Handler(Protocol):
-    """The owner's side of a connection. All methods but `on_request` must return at once."""
+    """Application callbacks for a connection. All methods except `on_request` must return immediately."""
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        """Decode a message of a peer in this role. Any exception closes the connection."""
+        """Decode a message from a peer with the given role. Any exception closes the connection."""
         ...
 
     async def on_request(self, peer: "Connection", message: msgspec.Struct) -> msgspec.Struct:
-        """Return the reply, or raise a JobrunnerError for the caller. Cancelled after the caller's deadline."""
+        """Return the reply, or raise a JobrunnerError for the caller. Cancelled at the caller's deadline."""
         ...
 
     def on_push(self, peer: "Connection", message: msgspec.Struct) -> None:
-        """Process a pushed message. Raise Refused if no correct peer sends it: this closes the connection."""
+        """Handle a pushed message. Raise Refused on a protocol violation to close the connection."""
         ...
 
     def on_open(self, peer: "Connection") -> None: ...
 
     def on_close(self, peer: "Connection") -> None:
-        """Called once for every `on_open`, some time after the end."""
+        """Handle a closed connection. Called asynchronously, once for every `on_open`."""
         ...
 
 
@@ -62,22 +61,22 @@ FastPath = Callable[["Connection", msgspec.Struct, Answer], bool]
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """The other end, as the handshake introduced it. `address` is the one dialled, or the one dialled from."""
+    """The remote end, as identified by the handshake. `address` is the remote address of the connection."""
 
     role: str
     identity: str
     name: str
     address: str
-    reached_at: str = ""  # Where a master says that it listens.
+    reached_at: str = ""  # A master's advertised listen address.
 
     def __str__(self) -> str:
         return f"{self.name or self.role} at {self.address}"
 
 
 class Outbox:
-    """Connections whose answers wait for the end of this turn of the event loop, so that they leave as one frame.
+    """Connections with responses deferred to the end of the event loop iteration, to coalesce them into one frame.
 
-    Call `flush` to send them earlier, when no more answers will follow soon.
+    Call `flush` to send them earlier when no more responses are expected.
     """
 
     def __init__(self) -> None:
@@ -100,7 +99,7 @@ class Outbox:
 
 
 class Connection:
-    """An open connection to `peer`. `closed` is set when it ends. `frames_received` shows that the peer is alive."""
+    """An open connection to `peer`. `closed` is set on disconnect. `frames_received` serves as a liveness signal."""
 
     def __init__(
         self,
@@ -113,9 +112,12 @@ class Connection:
         fast_path: FastPath | None = None,
         outbox: Outbox | None = None,
     ) -> None:
-        """`fast_path` is called before `on_request`, and saves a task for frequent requests. It returns True to take
-        the request, and then calls its third argument once with the answer, at any time. Answers wait in `outbox`, by
-        default one per connection."""
+        """Wrap a WebSocket that has completed the handshake.
+
+        `fast_path` is tried before `on_request` to avoid creating a task for frequent requests. It returns True to
+        accept the request, and must then call its third argument once with the response, at any time. Responses are
+        batched in `outbox`, by default one per connection.
+        """
         self.peer = peer
         self.role, self.identity, self.name, self.address = peer.role, peer.identity, peer.name, peer.address
         self.closed = asyncio.Event()
@@ -139,22 +141,21 @@ class Connection:
         self._tasks: dict[int, asyncio.Task[None]] = {}  # By request id.
         self._runner: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
-        self._wake: asyncio.Future[None] | None = None  # The writer waits for this when there is nothing to write.
+        self._wake: asyncio.Future[None] | None = None  # Awaited by the writer while it is idle.
         self._writing_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = inf  # The deadline that `_timer` waits for.
+        self._timer_at = inf  # The deadline that `_timer` is set for.
         _limit_unacknowledged(frames.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
 
     def __repr__(self) -> str:
         return f"<Connection to {self.peer}{', closed' if self.closed.is_set() else ''}>"
 
-    # --- for the owner ---
+    # --- public interface ---
 
     def push(self, message: msgspec.Struct | bytes) -> bool:
-        """Send a message without a reply. `bytes` must be one msgpack value. Return False if it was dropped (queue
-        full, or closed).
+        """Send a one-way message. Return False if it was dropped because the queue is full or the peer is gone.
 
-        Raises SpecError if the message is too long for a frame.
+        `bytes` must be a single msgpack value. Raises SpecError if the message does not fit in a frame.
         """
         if not self._open:
             return False
@@ -166,7 +167,7 @@ class Connection:
         return True
 
     def ask(self, message: msgspec.Struct | bytes, *, timeout_s: float) -> "tuple[int, asyncio.Future[msgspec.Struct]]":
-        """Send a request. Return its id, for `forget`, and a future for the reply. Raises the errors of `call`."""
+        """Send a request. Return its id (for `forget`) and a future for the reply. Raises the same errors as `call`."""
         if not self._open:
             raise Unavailable(f"the connection to {self.peer} is closed")
         call = self._channel.call(message, now=self._clock.now(), timeout_s=timeout_s)
@@ -177,14 +178,14 @@ class Connection:
         return call, future
 
     def forget(self, call: int) -> bool:
-        """Stop waiting for a call. Return whether it was sent, so that it may be carried out."""
+        """Abandon a call. Return True if it was already sent and may therefore be executed."""
         return self._futures.pop(call, None) is not None and self._channel.forget(call)
 
     async def call(self, message: msgspec.Struct | bytes, timeout_s: float) -> msgspec.Struct:
         """Send a request and return the reply.
 
-        Raises Unavailable if it was not sent. Raises Unknown if it was sent, and then the connection or the time ended.
-        Raises SpecError if it is too long for a frame, or the error that the peer raised.
+        Raises Unavailable if it was not sent, Unknown on a disconnect or timeout after it was sent, SpecError if it
+        does not fit in a frame, or the error that the peer raised.
         """
         call, future = self.ask(message, timeout_s=timeout_s)
         try:
@@ -193,16 +194,16 @@ class Connection:
             self.forget(call)
 
     def flush(self) -> None:
-        """Write what is queued."""
+        """Write the queued messages."""
         if self._open and self._channel.queue_bytes:
             self._flush()
 
     def abort(self, reason: str = "aborted") -> None:
-        """Close the connection at once and drop what is queued. A closing handshake would wait for a dead peer."""
+        """Close immediately, dropping queued messages. Skips the closing handshake, which blocks on a dead peer."""
         self._end(reason)
 
     async def close(self) -> None:
-        """Close the connection after writing what is queued. Do not wait long for a peer that does not read."""
+        """Flush the queue and close the connection, waiting only briefly for a peer that does not read."""
         until = self._clock.now() + _FLUSH_S
         while self._open and self._clock.now() < until:
             if not self._channel.queue_bytes and self._writing_since is None:
@@ -223,8 +224,8 @@ class Connection:
         self._runner = self._loop.create_task(run())
 
     async def run(self) -> None:
-        """Serve the connection until it ends. Call it once."""
-        if not self._open:  # It was closed before its task began.
+        """Serve the connection until it closes. Call only once."""
+        if not self._open:  # Closed before its task started.
             return
         self._writer = self._loop.create_task(self._write())
         self._call_owner("on_open", self._handler.on_open, self)
@@ -235,7 +236,7 @@ class Connection:
             self._end("stopped")
             raise
 
-    # --- in and out ---
+    # --- frame I/O ---
 
     def _on_frame(self, frame: bytes) -> None:
         if not self._open:
@@ -285,7 +286,7 @@ class Connection:
     def _decoded(self, body: msgspec.Raw) -> msgspec.Struct:
         try:
             return self._handler.decode(self.role, bytes(body))
-        except Exception as error:  # The peer wrote the message, so any failure to read it is the peer's fault.
+        except Exception as error:  # Any decoding failure is attributed to the peer.
             raise BadFrame(f"a message that cannot be read: {type(error).__name__}: {error}") from None
 
     async def _write(self) -> None:
@@ -304,9 +305,9 @@ class Connection:
             self._end(f"{type(error).__name__}: {error}")
 
     def _flush(self) -> None:
-        """Write what is queued: the first frame of a turn at once, and everything after it as one more frame."""
+        """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame."""
         if self._wake is None or self._wake.done():
-            return  # The writer is busy and will take the rest.
+            return  # The writer is busy and will pick up the rest.
         if self._wrote_this_turn or self._channel.queue_bytes > _AT_ONCE_BYTES or not self._is_idle():
             self._wake.set_result(None)
         elif frame := self._channel.next_frame():
@@ -320,7 +321,7 @@ class Connection:
     def _next_turn(self) -> None:
         self._wrote_this_turn = False
 
-    # --- requests of the peer ---
+    # --- incoming requests ---
 
     async def _serve(self, request: int, message: msgspec.Struct) -> None:
         outcome: msgspec.Struct | JobrunnerError
@@ -336,7 +337,7 @@ class Connection:
         self._answer(request, message, outcome)
 
     def _answer(self, request: int, message: msgspec.Struct, outcome: msgspec.Struct | JobrunnerError) -> None:
-        """Queue the answer to a request. The outbox sends all answers of a turn as one frame."""
+        """Queue a response. The outbox coalesces the responses of one loop iteration into one frame."""
         if not self._open:
             return
         try:
@@ -352,7 +353,7 @@ class Connection:
         else:
             self._outbox.add(self)
 
-    # --- our calls ---
+    # --- outgoing calls ---
 
     def _resolve(self, call: int, outcome: msgspec.Struct | JobrunnerError) -> None:
         future = self._futures.pop(call, None)
@@ -364,13 +365,13 @@ class Connection:
             future.set_result(outcome)
 
     def _arm_timer(self) -> None:
-        """Let `_on_timer` run soon after the earliest deadline."""
+        """Schedule `_on_timer` for just after the earliest deadline."""
         if self._channel.earliest >= self._timer_at:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = self._channel.earliest
-        # Event loops may run a timer slightly early, and then it would be set again for nothing.
+        # Event loops may fire a timer slightly early, which would force it to be rearmed.
         self._timer = self._loop.call_later(max(self._timer_at - self._clock.now(), 0) + 0.002, self._on_timer)
 
     def _on_timer(self) -> None:
@@ -387,7 +388,7 @@ class Connection:
         text = f"{self.peer} {what}"
         return Unknown(f"{text}; it may or may not have been done") if sent else Unavailable(text)
 
-    # --- the end ---
+    # --- shutdown ---
 
     def _end(self, reason: str, *, linger: bool = False) -> None:
         if not self._open:
@@ -396,7 +397,7 @@ class Connection:
         self.closed.set()
         logger.debug("connection to %s ended: %s", self.peer, reason)
         sent = self._channel.close()
-        # If the channel no longer knows a call, its answer was in a frame that is not processed.
+        # A call that the channel no longer tracks had its response in a frame that will not be processed.
         for call in list(self._futures):
             self._resolve(call, self._lost(sent.get(call, True), f"is gone ({reason})"))
         if self._timer is not None:
@@ -420,8 +421,8 @@ class Connection:
 
 
 def _limit_unacknowledged(transport: asyncio.Transport, timeout_ms: int) -> None:
-    """Let the kernel end a connection to a host that has vanished. Otherwise it retries for a quarter of an hour."""
+    """Make the kernel drop connections to unreachable hosts instead of retransmitting for 15 minutes."""
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
-        with contextlib.suppress(OSError):  # The connection is closed already, and its reader will notice.
+        with contextlib.suppress(OSError):  # Already closed; the reader will detect that.
             system.limit_unacknowledged(sock, timeout_ms)

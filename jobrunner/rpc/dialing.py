@@ -1,4 +1,4 @@
-"""Opens connections, and keeps them open: connect, wait until the connection ends, and connect again after a pause."""
+"""Outgoing connections: the client handshake, HTTP downloads, and reconnection with backoff."""
 
 import asyncio
 import logging
@@ -13,7 +13,7 @@ import msgspec
 
 from jobrunner.clock import Clock
 from jobrunner.errors import Denied, JobrunnerError, Refused, Unavailable
-from jobrunner.rpc.channel import PROTOCOL, Hello, Role, Turned, Welcome
+from jobrunner.rpc.channel import PROTOCOL, Hello, Rejection, Role, Welcome
 from jobrunner.rpc.connection import Connection, Peer
 from jobrunner.rpc.tls import Certificates, certificates_of, client_context
 from jobrunner.rpc.websocket import WebSocketStream, close_wire
@@ -26,18 +26,18 @@ OnPush = Callable[[Connection, msgspec.Struct], None]
 OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
 OnConnection = Callable[[Connection], None]
 
-_CLOSE_S = 0.1  # Wait for the peer's part of the closing handshake, after a refused frame.
+_CLOSE_S = 0.1  # Timeout for the closing handshake after a rejected frame.
 _PIECE_BYTES = 65_536
 
 
 class HttpSession(msgspec.Struct, frozen=True):
-    """An HTTP client with the cluster's token, and certificates if there is TLS. Close it at the end."""
+    """An HTTP client with the cluster token and optional TLS certificates. Must be closed after use."""
 
     client: aiohttp.ClientSession
     tls: bool
 
     def url(self, scheme: str, address: str, path: str) -> str:
-        """Return a URL. `scheme` is http or ws."""
+        """Build a URL. `scheme` is "http" or "ws"."""
         return f"{scheme}{'s' if self.tls else ''}://{address}{path}"
 
     async def close(self) -> None:
@@ -55,7 +55,7 @@ def new_session(cluster_token: str, certificates: Certificates | None = None) ->
 
 
 class _Callbacks:
-    """Handler for a connection that we opened. It accepts pushes and replies, and requests only with `on_request`."""
+    """Handler for an outgoing connection. It rejects incoming requests unless `on_request` is set."""
 
     def __init__(
         self, decode: Decode, on_push: OnPush | None, on_request: OnRequest | None, on_close: OnConnection | None
@@ -104,13 +104,13 @@ async def connect(
     session: HttpSession | None = None,
     clock: Clock | None = None,
 ) -> Connection:
-    """Open a connection to the server at `address`. A task serves it until it is closed.
+    """Connect to the server at `address`. A background task serves the connection until it closes.
 
-    `expects` is the identity that the server must have, "" for any. `reached_at` is where this process listens.
-    `session` (see `new_session`) can be shared and stays open. Without it, the connection opens its own, with
-    `cluster_token`. Nothing is received before the caller's next await.
+    `expects` is the required server identity, or "" for any. `reached_at` is this process's listen address. `session`
+    (see `new_session`) can be shared and is left open; by default a private one is created with `cluster_token`.
+    Nothing is received before the caller's next await.
 
-    Raises Denied (token, cluster, protocol or identity), Unavailable (not reached in time).
+    Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
     """
     own_session = new_session(cluster_token, certificates_of(settings.cluster)) if session is None else None
     hello = Hello(PROTOCOL, cluster_id, role, identity, name, expects, reached_at)
@@ -163,14 +163,14 @@ async def _shake_hands(frames: WebSocketStream, hello: Hello, address: str) -> W
     except Unavailable:
         raise Unavailable(f"{address} closed the connection", address=address) from None
     try:
-        answer: Welcome | Turned = msgspec.msgpack.decode(data, type=Welcome | Turned)
+        answer: Welcome | Rejection = msgspec.msgpack.decode(data, type=Welcome | Rejection)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Denied(f"{address} does not speak protocol {PROTOCOL}: {error}", address=address) from None
-    if isinstance(answer, Turned):
+    if isinstance(answer, Rejection):
         if answer.for_now:
             raise Unavailable(f"{address}: {answer.reason}", address=address)
         raise Denied(f"{address}: {answer.reason}", address=address)
-    # A client that knows only addresses and a token has no cluster id. The accepted token proves that it belongs here.
+    # A client configured with only addresses and a token has no cluster id. The accepted token is proof enough.
     if answer.protocol != hello.protocol or hello.cluster_id not in ("", answer.cluster_id):
         raise Denied(f"{address} is of cluster {answer.cluster_id}, protocol {answer.protocol}", address=address)
     if hello.expects and answer.identity != hello.expects:
@@ -181,8 +181,8 @@ async def _shake_hands(frames: WebSocketStream, hello: Hello, address: str) -> W
 async def fetch(session: HttpSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
     """Return the body of GET http://address/path. `session` carries the token (see `new_session`).
 
-    Raises Unavailable (not reached, cut off, or a server error), Denied, Refused (not found, with field `status`, or
-    larger than `bytes_max`).
+    Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,
+    or larger than `bytes_max`).
     """
     pieces: list[bytes] = []
     size = 0
@@ -211,7 +211,7 @@ def _is_unresolved(error: Exception) -> bool:
 
 
 def _reason(error: Exception) -> str:
-    """Return a readable reason. aiohttp's own text of a failed connection is about SSL settings."""
+    """Describe a connection error. aiohttp's own message misleadingly mentions SSL settings."""
     if isinstance(error, OSError) and _is_unresolved(error):
         return f"cannot resolve its name: {error.strerror}"
     number = error.errno if isinstance(error, OSError) else None
@@ -219,7 +219,7 @@ def _reason(error: Exception) -> str:
 
 
 class Backoff:
-    """Pauses that double from `start_s` to `max_s`. Each is shortened by a random part, at most by half."""
+    """Exponential backoff from `start_s` to `max_s`. Jitter shortens each delay by up to half."""
 
     def __init__(self, start_s: float, max_s: float, rng: random.Random) -> None:
         self._start_s = start_s
@@ -237,7 +237,7 @@ class Backoff:
 
 
 class Dialer:
-    """Keeps one connection open, for ever. `connection` is the open one, or None, and then `failure` is the reason.
+    """A connection that reconnects indefinitely. While `connection` is None, `failure` holds the reason.
 
     `on_up` is called before anything is received on a new connection. `on_down` is called once for every `on_up`.
     """
@@ -259,12 +259,12 @@ class Dialer:
         self._on_down = on_down
         self._on_failure = on_failure
         self._backoff = backoff
-        self._stable_s = stable_s  # After a connection of at least this length, the next pause is short again.
+        self._stable_s = stable_s  # A connection that lasts this long resets the backoff.
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._keep_connected())
 
     async def stop(self) -> None:
-        """Close the connection and open no other. `on_down` is not called."""
+        """Close the connection and stop reconnecting. `on_down` is not called."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         if self.connection is not None:

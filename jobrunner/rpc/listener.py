@@ -1,9 +1,9 @@
-"""Accepts connections, and closes those that do not show the cluster's token in time.
+"""Accept loop that closes connections which do not authenticate in time.
 
-Anyone who reaches the port can open connections and send nothing. They must not keep others out, and must not use up
-the file descriptors for masters, workers and files. So each connection is *pending* until a request has shown the
-cluster's token. Pending connections have a time limit, and their number is limited, in all and per host. Above the
-limit, the oldest is closed first, because it has had the most time. Connections with a token have no limit per host.
+Anyone who can reach the port can open idle connections. These must neither lock out legitimate peers nor exhaust the
+file descriptors needed for masters, workers and files. A connection is therefore *pending* until a request presents the
+cluster token. Pending connections time out, and their number is limited both in total and per host. At the limit, the
+oldest is evicted first. Authenticated connections have no per-host limit.
 """
 
 import asyncio
@@ -20,8 +20,8 @@ import msgspec
 logger = logging.getLogger(__name__)
 
 _BACKLOG = 1024  # Hundreds of workers may connect at once to a restarted master.
-_ACCEPTS_MAX = 64  # In one turn of the event loop, so that open connections get their turn too.
-_PAUSE_S = 0.1  # While there is no free file descriptor.
+_ACCEPTS_MAX = 64  # Per event loop iteration, so that open connections are not starved.
+_PAUSE_S = 0.1  # Delay before accepting again when file descriptors are exhausted.
 _WARN_S = 60.0
 _PENDING_SHARE, _PENDING_MAX = 8, 4_096  # One eighth of all file descriptors, and at most 4,096.
 _CLIENTS_SHARE = 2
@@ -30,13 +30,13 @@ _NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 def raise_descriptor_limit() -> None:
-    """Allow this process as many file descriptors as the system permits.
+    """Raise the soft file descriptor limit as far as the system permits.
 
-    Call it only in daemons, and after forking the processes for user code. `select()` fails for descriptors above
-    1,023, and some programs close every possible descriptor.
+    Call this only in daemons, after forking the processes for user code: `select()` fails for descriptors above 1,023,
+    and some programs close every possible descriptor.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for limit in (hard, 10_240):  # macOS reports an infinite hard limit but refuses to set it. There, 10,240 works.
+    for limit in (hard, 10_240):  # macOS reports an infinite hard limit but accepts only values such as 10,240.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
             return
@@ -48,7 +48,7 @@ def descriptor_limit() -> int:
 
 
 def clients_max() -> int:
-    """Return how many clients may connect to a daemon. The other descriptors are for masters, workers and files."""
+    """Return the client connection limit. The other descriptors are reserved for masters, workers and files."""
     return descriptor_limit() // _CLIENTS_SHARE
 
 
@@ -59,7 +59,7 @@ class _PendingConnection(msgspec.Struct, frozen=True):
 
 
 class Listener:
-    """Listens on a bound socket. The owner of the protocols from `make_protocol` calls `authenticated`."""
+    """Accept loop for a bound socket. The owner must call `authenticated` for protocols that present the token."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Listener:
         self._authenticate_s = authenticate_s
         self._context = context
         self._loop = asyncio.get_running_loop()
-        self._pending: dict[asyncio.BaseProtocol, _PendingConnection] = {}  # The oldest first.
+        self._pending: dict[asyncio.BaseProtocol, _PendingConnection] = {}  # Oldest first.
         self._tasks: set[asyncio.Task[None]] = set()
         self._resume: asyncio.TimerHandle | None = None
         self._warned_at = -_WARN_S
@@ -95,12 +95,12 @@ class Listener:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def authenticated(self, protocol: asyncio.BaseProtocol) -> None:
-        """The connection of `protocol` has shown the token."""
+        """Mark the connection of `protocol` as authenticated."""
         if pending := self._pending.pop(protocol, None):
             pending.timer.cancel()
 
     def warn(self, text: str) -> None:
-        """Log a warning, but not more than one per minute."""
+        """Log a warning, at most once per minute."""
         if self._loop.time() - self._warned_at >= _WARN_S:
             self._warned_at = self._loop.time()
             logger.warning("%s", text)
@@ -124,13 +124,13 @@ class Listener:
         self.warn(f"no new connection can be accepted: {error.strerror}")
         if self._pending:
             self._drop(next(iter(self._pending)))
-        self._loop.remove_reader(self._socket)  # The waiting connection would wake the event loop again and again.
+        self._loop.remove_reader(self._socket)  # Otherwise the unaccepted connection would cause a busy loop.
         self._resume = self._loop.call_later(_PAUSE_S, self._loop.add_reader, self._socket, self._accept)
 
     def _let_in(self, sock: sockets.socket, host: str) -> None:
         self._make_space(host)
         sock.setblocking(False)
-        with contextlib.suppress(OSError):  # The connection is closed already.
+        with contextlib.suppress(OSError):  # Already closed.
             sock.setsockopt(sockets.IPPROTO_TCP, sockets.TCP_NODELAY, 1)
         protocol = self._make_protocol()
         timer = self._loop.call_later(self._authenticate_s, self._drop, protocol)
@@ -149,12 +149,12 @@ class Listener:
             sock.close()
 
     def _make_space(self, host: str) -> None:
-        """Close pending connections until there is room for one more from `host`."""
+        """Evict pending connections until one more from `host` fits within the limits."""
         limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_SHARE))
         if len(self._pending) < limit // 2:
             return
         for protocol in [each for each, pending in self._pending.items() if pending.socket.fileno() < 0]:
-            self._drop(protocol)  # It was closed without showing the token.
+            self._drop(protocol)  # Closed without authenticating.
         neighbours = [protocol for protocol, pending in self._pending.items() if pending.host == host]
         if len(neighbours) >= limit // 2:
             self.warn(f"{host} opens connections without the cluster's token: the oldest are closed")
@@ -164,8 +164,8 @@ class Listener:
             self._drop(next(iter(self._pending)))
 
     def _drop(self, protocol: asyncio.BaseProtocol) -> None:
-        """Close a pending connection. A shutdown of the socket ends it in any state, even during a TLS handshake."""
+        """Close a pending connection. Shutting down the socket works in any state, even during a TLS handshake."""
         if pending := self._pending.pop(protocol, None):
             pending.timer.cancel()
-            with contextlib.suppress(OSError):  # The socket is closed already.
+            with contextlib.suppress(OSError):  # Already closed.
                 pending.socket.shutdown(sockets.SHUT_RDWR)

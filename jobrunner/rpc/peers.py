@@ -1,8 +1,8 @@
-"""Connections between masters: two to each other master, for messages without a reply.
+"""Links between masters: two outgoing connections per peer, for one-way messages.
 
-Urgent messages (votes, heartbeats, small appends) use the *control* connection, and long ones use *bulk*. A message
-that cannot be queued at once is dropped, and the sender is told. Messages from the others arrive at this process's
-server, over connections that they opened.
+Latency-sensitive messages (votes, heartbeats, small appends) use the *control* connection; large ones use *bulk*. A
+message that cannot be queued immediately is dropped, and the sender is notified. Incoming messages arrive at this
+process's server, over connections that the peers opened.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 _REDIAL_START_S = 0.02
 _REDIAL_MAX_S = 0.5
-_DIAL_S = 2.0  # The kernel of a stopped process accepts connections, but nobody answers.
+_DIAL_S = 2.0  # The kernel accepts connections for a suspended process, which never responds.
 
 OnMember = Callable[[MemberId], None]
 
@@ -46,11 +46,11 @@ class _Link:
 
 
 class PeerLinks:
-    """Connections to all other masters. Create it inside a running event loop.
+    """Connections to all other masters. Must be created inside a running event loop.
 
-    Callbacks run in a later turn of the loop, never inside `send`. `on_up(member)`: the control connection is open.
-    `on_unreachable(member)`: messages were dropped; called once per turn. `on_lost(member)`: the control connection
-    closed, so the process of that master has probably died.
+    Callbacks run in a later loop iteration, never inside `send`. `on_up(member)`: the control connection opened.
+    `on_unreachable(member)`: messages were dropped; called once per iteration. `on_lost(member)`: the control
+    connection closed, so that master has probably died.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class PeerLinks:
     ) -> None:
         self._member = member
         self._name = name
-        self._address = address  # Where this master listens.
+        self._address = address  # This master's listen address.
         self._cluster_id = cluster_id
         self._settings = settings
         self._on_unreachable = on_unreachable
@@ -82,10 +82,10 @@ class PeerLinks:
         self._session = new_session(cluster_token, certificates_of(settings.cluster))
         self._links: dict[MemberId, _Link] = {}
         self._stopping: set[asyncio.Task[None]] = set()
-        self._unreachable: set[MemberId] = set()  # Reported at the end of this turn.
+        self._unreachable: set[MemberId] = set()  # Reported at the end of this loop iteration.
 
     def set_members(self, members: Mapping[MemberId, str]) -> None:
-        """Connect to exactly these members, except to this one. If an address has changed, connect to the new one."""
+        """Connect to exactly these members, excluding this one. Reconnect if an address has changed."""
         for member in list(self._links):
             if members.get(member) != self._links[member].address:
                 task = self._loop.create_task(self._links.pop(member).stop())
@@ -97,10 +97,9 @@ class PeerLinks:
                 self._links[member] = _Link(address, control, self._keep_connected(member, address, "bulk"))
 
     def send(self, to: MemberId, message: bytes, bulk: bool) -> None:
-        """Queue `message` (one msgpack value) for a member. If that is not possible, drop it and report the member as
-        unreachable.
+        """Queue `message` (one msgpack value) for a member, or drop it and report the member as unreachable.
 
-        Raises SpecError if the message is too long for a frame.
+        Raises SpecError if the message does not fit in a frame.
         """
         link = self._links.get(to)
         dialer = None if link is None else link.bulk if bulk else link.control
@@ -116,7 +115,7 @@ class PeerLinks:
         return link is not None and link.control.connection is not None
 
     async def close(self) -> None:
-        """Close all connections. No callback is called after that."""
+        """Close all connections. No callbacks run afterwards."""
         links = list(self._links.values())
         self._links.clear()
         self._unreachable.clear()

@@ -1,13 +1,13 @@
-"""The one port of a process: `/rpc` for connections, the HTTP routes that its owner adds, and what people ask for.
+"""The server on a process's single port: `/rpc`, internal HTTP routes, and the hook for the HTTP front end.
 
-Requests for `/rpc` and for the owner's routes come from other processes of the cluster. They need the cluster's token.
-A request that a web page may have caused (an `Origin` header, or a `Host` that is not ours) is refused even with the
-token. `listener.py` closes connections that do not show the token in time.
+`/rpc` and the internal routes serve other cluster processes and require the cluster token. Requests that a web page may
+have triggered (an `Origin` header or a foreign `Host`) are rejected even with the token. `listener.py` closes
+connections that do not authenticate in time.
 
-All other paths go to the handler `people`, which has rules of its own: see `web/authorization.py`. Without it, they
-need the cluster's token too.
+All other paths go to the HTTP front end, which does its own authorization (see `web/authorization.py`). Without a front
+end, they require the cluster token too.
 
-Requests without the token are not logged, because a port scan must not fill the disk.
+Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from jobrunner.clock import Clock
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.address import canonical_host, join_address, split_address
-from jobrunner.rpc.channel import PROTOCOL, ROLES, Hello, Role, Turned, Welcome
+from jobrunner.rpc.channel import PROTOCOL, ROLES, Hello, Rejection, Role, Welcome
 from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.rpc.listener import Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
@@ -34,19 +34,19 @@ from jobrunner.rpc.websocket import WebSocketStream, close_wire
 from jobrunner.spec.settings import Settings
 
 logger = logging.getLogger(__name__)
-http_logger = logging.getLogger(f"{__name__}.http")  # Messages of aiohttp, mostly tracebacks of our handlers.
+http_logger = logging.getLogger(f"{__name__}.http")  # aiohttp's messages, mostly handler tracebacks.
 http_logger.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
 HttpHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
-_CLOSE_S = 0.1  # Wait for the peer's part of the closing handshake, after a refusal.
+_CLOSE_S = 0.1  # Timeout for the closing handshake after a rejection.
 _REFUSED_MAX = 100
 _HEX = frozenset("0123456789abcdef")
 
 
 class RpcServer:
-    """Serves one handler. `connections` has the open ones. `admit` returns "" or why to refuse a caller for now."""
+    """RPC server for one handler. `admit` returns a reason to reject a caller temporarily, or "" to accept it."""
 
     def __init__(
         self,
@@ -63,12 +63,12 @@ class RpcServer:
         clock: Clock | None = None,
         fast_path: FastPath | None = None,
     ) -> None:
-        """For `fast_path` see Connection."""
+        """Create a server. See Connection for `fast_path`."""
         self.connections: set[Connection] = set()
-        self.outbox = Outbox()  # Sends the answers of a turn together.
-        self._refused: set[tuple[str, str]] = set()  # (identity, reason) of refused callers, to log each of them once.
+        self.outbox = Outbox()  # Batches the responses of one loop iteration.
+        self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
-        self.people: HttpHandler | None = None  # Answers requests for all paths that nobody has added.
+        self.people: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
         self._welcome = Welcome(PROTOCOL, cluster_id, role, identity, name)
         self._authorization = f"Bearer {cluster_token}".encode()
         self._settings = settings
@@ -83,11 +83,11 @@ class RpcServer:
         self._listener: Listener | None = None
 
     def add_get(self, path: str, handler: HttpHandler) -> None:
-        """Serve GET and HEAD at an aiohttp path pattern. Call it before `start`."""
+        """Serve GET and HEAD at an aiohttp path pattern. Must be called before `start`."""
         self._app.router.add_get(path, handler)
 
     def add_post(self, path: str, handler: HttpHandler) -> None:
-        """Serve POST at an aiohttp path pattern. Call it before `start`."""
+        """Serve POST at an aiohttp path pattern. Must be called before `start`."""
         self._app.router.add_post(path, handler)
 
     async def start(self, sock: sockets.socket | None = None, host: str = "127.0.0.1", port: int = 0) -> str:
@@ -114,7 +114,7 @@ class RpcServer:
         return self.address
 
     async def stop(self) -> None:
-        """Stop listening, write what is queued if that is quick, and close all connections."""
+        """Stop listening, briefly flush queued messages, and close all connections."""
         if self._runner is None:
             return
         if self._listener is not None:
@@ -126,7 +126,7 @@ class RpcServer:
     # --- HTTP ---
 
     def let_in(self, request: web.Request) -> None:
-        """Keep the request's connection open: its caller has proved who it is."""
+        """Mark the request's connection as authenticated so that the listener keeps it open."""
         if self._listener is not None:
             self._listener.authenticated(request.protocol)
 
@@ -155,7 +155,7 @@ class RpcServer:
             autoping=False,  # Otherwise the reader would write a pong.
             autoclose=False,
             timeout=_CLOSE_S,
-            max_msg_size=limits.frame_bytes_max + 1,  # aiohttp refuses frames of this size and more.
+            max_msg_size=limits.frame_bytes_max + 1,  # aiohttp's limit is exclusive.
         )
         frames = peer = None
         try:
@@ -163,9 +163,9 @@ class RpcServer:
                 await wire.prepare(request)
                 frames = WebSocketStream(wire, dials=False, frame_bytes_max=limits.frame_bytes_max)
                 peer = await self._handshake(frames, _peer_address(request))
-        except (TimeoutError, ClientError, OSError) as error:  # The caller gave up, which is harmless.
+        except (TimeoutError, ClientError, OSError) as error:  # The caller disconnected, which is harmless.
             logger.debug("%s: no handshake: %s", _peer_address(request), error)
-        if frames is None:  # The connection ended before the upgrade.
+        if frames is None:  # The connection closed before the upgrade.
             return web.Response(status=400)
         if peer is None:
             close_wire(wire, linger=True)
@@ -190,23 +190,23 @@ class RpcServer:
             logger.warning("%s sent no handshake: %s", address, error)
             return None
         if reason := self._refusal_reason(hello):
-            if (hello.identity, reason) not in self._refused:  # It will try again several times per second.
+            if (hello.identity, reason) not in self._refused:  # The caller retries several times per second.
                 self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
                 text = "%s (%s) at %s turned away: %s"
                 logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
-            frames.write(msgspec.msgpack.encode(Turned(reason)))
+            frames.write(msgspec.msgpack.encode(Rejection(reason)))
             return None
         reason = self._admit(hello) if self._admit is not None else ""
         if hello.role == "client" and self._is_full():
             reason = "too many clients are connected"
         if reason:
-            frames.write(msgspec.msgpack.encode(Turned(reason, for_now=True)))
+            frames.write(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
             return None
         frames.write(msgspec.msgpack.encode(self._welcome))
         return Peer(hello.role, hello.identity, hello.name, address, hello.address)
 
     def _is_full(self) -> bool:
-        """Return whether half of the file descriptors belong to clients. The rest is for masters, workers and files."""
+        """Return whether clients use half of the file descriptors. The rest are for masters, workers and files."""
         limit = clients_max()
         if len(self.connections) < limit or sum(each.role == "client" for each in self.connections) < limit:
             return False
@@ -215,11 +215,11 @@ class RpcServer:
         return True
 
     def _refusal_reason(self, hello: Hello) -> str:
-        """Return why this caller is refused, or ""."""
+        """Return the reason for rejecting this caller, or ""."""
         own = self._welcome
         if hello.protocol != own.protocol:
             return f"protocol {own.protocol} is spoken here, you speak {hello.protocol}"
-        # A client that knows only addresses and the token has no cluster id. The token proves that it belongs here.
+        # A client configured with only addresses and the token has no cluster id. The token is proof enough.
         if hello.cluster_id != own.cluster_id and (hello.cluster_id or hello.role != "client"):
             return f"this is cluster {own.cluster_id}, you belong to {hello.cluster_id or 'none'}"
         if hello.role not in ROLES:
@@ -232,15 +232,15 @@ class RpcServer:
 
 
 def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
-    """Return a TCP socket that is bound to (host, port) but does not listen yet. Raises SpecError.
+    """Return a TCP socket that is bound to (host, port) but not yet listening. Raises SpecError.
 
-    `shared`: other processes of this user may bind the same port. Then the system shares out the connections.
+    With `shared`, other processes of this user may bind the same port, and the kernel distributes the connections.
     """
     family = sockets.AF_INET6 if ":" in host else sockets.AF_INET
     sock = None
     try:
         sock = sockets.socket(family, sockets.SOCK_STREAM)
-        if host == "::":  # All interfaces, with IPv4 too, whatever the system's default is.
+        if host == "::":  # Dual-stack, regardless of the system default.
             sock.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
         sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)
         if shared:
@@ -261,19 +261,18 @@ def _peer_address(request: web.Request) -> str:
     return join_address(name[0], name[1]) if name else "?"
 
 
-# --- people ----------------------------------------------------------------------------------------------------------
-# Imports what answers people at their first request. A process that nobody looks at does not pay for it.
+# --- HTTP front end --------------------------------------------------------------------------------------------------
 
 
 class WebHandler(Protocol):
-    """Answers requests of people and of their programs."""
+    """Handler for HTTP requests from browsers and API clients."""
 
     async def answer(self, request: web.Request) -> web.StreamResponse: ...
     async def close(self) -> None: ...
 
 
 class LazyHandler:
-    """Calls `make_handler(host)` of `module` for a WebHandler. `host` is the process that people ask."""
+    """A WebHandler that is imported on the first request and built by calling `make_handler(host)` in `module`."""
 
     def __init__(self, module: str, host: object) -> None:
         self._module = module
@@ -281,17 +280,17 @@ class LazyHandler:
         self._made: asyncio.Task[WebHandler] | None = None
 
     def begin(self) -> "asyncio.Task[WebHandler]":
-        """Make the handler, if that has not begun."""
+        """Start loading the handler, unless that is already in progress."""
         if self._made is None:
             self._made = asyncio.create_task(self._make())
         return self._made
 
     async def __call__(self, request: web.Request) -> web.StreamResponse:
-        handler = await asyncio.shield(self.begin())  # A caller that gives up must not cancel it for the others.
+        handler = await asyncio.shield(self.begin())  # One cancelled request must not cancel the shared load.
         return await handler.answer(request)
 
     async def _make(self) -> WebHandler:
-        # The import takes longer than masters may be silent, so it runs in a thread.
+        # Import in a thread: blocking the loop for that long would trigger an election.
         module = await asyncio.to_thread(importlib.import_module, self._module)
         handler: WebHandler = module.make_handler(self._host)
         return handler

@@ -1,8 +1,7 @@
-"""TLS between the processes of a cluster. Both sides show a certificate signed by the cluster's own authority.
+"""Mutual TLS between cluster processes, with certificates signed by the cluster's own CA.
 
-Host names are not compared, because this authority signs only for this cluster, and addresses change. The cluster's
-token and the uuid tell which process it is. A peer with a certificate of another authority is refused before it can
-send anything to us.
+Host names are not verified, because the CA signs only for this cluster and addresses change. The cluster token and the
+UUID identify the process. A peer with a certificate from another CA is rejected before it can send any data.
 """
 
 from functools import lru_cache
@@ -13,12 +12,12 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.spec.settings import ClusterSection
 
-if TYPE_CHECKING:  # The import is slow, and most clusters on one machine do not need it.
+if TYPE_CHECKING:  # Importing ssl is slow, and most single-machine clusters do not need it.
     import ssl
 
 
 class Certificates(msgspec.Struct, frozen=True):
-    """Paths of PEM files: the authority's certificate, and a certificate and key, which processes may share."""
+    """Paths of PEM files: the CA certificate, and a certificate and key that processes may share."""
 
     ca: str
     cert: str
@@ -49,7 +48,7 @@ def client_context(certificates: Certificates) -> "ssl.SSLContext":
     """Return the TLS context for a client. Raises SpecError if a file cannot be used."""
     import ssl
 
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Trusts no authority yet.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Trusts no CA yet.
     context.check_hostname = False
     return _load(context, certificates)
 

@@ -1,1 +1,1 @@
-"""The Raft algorithm without I/O. `engine` is its only entry point."""
+"""The Raft algorithm without I/O. The driver uses it through `engine`."""

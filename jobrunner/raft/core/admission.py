@@ -1,18 +1,18 @@
-"""Decides whether a master that starts may vote.
+"""Admission check that decides whether a starting master may vote.
 
-Votes and acknowledgements are promises, and a member keeps them only as long as it remembers them. So a directory that
-lost its memory must not vote under its old uuid, whatever command line starts it.
+Raft is safe only if members remember their votes and acknowledgements. A directory that has lost its state must
+therefore never vote under its old UUID, regardless of the command line.
 
-    new directory ─► asks the other masters ─┬─ they are new as well ──────────► BOOTSTRAP: begin the group, and vote
-                                             ├─ one remembers a group ─────────► JOIN: as a learner, under a new uuid
-                                             └─ too few have answered ─────────► WAIT
+    new directory ─► queries the other masters ─┬─ they are new as well ──► BOOTSTRAP: found the group and vote
+                                                ├─ one knows of a group ──► JOIN: as a learner, under a new UUID
+                                                └─ too few responded ─────► WAIT
 
-BOOTSTRAP is safe. Whatever the lost directory had agreed to, a majority had agreed to. All members of that majority
-would have to be new again, so a majority would have lost its disks. Masters do not start at the same moment. Therefore
-a master that has begun the group remembers the new directories that it had heard of, and these may follow.
+BOOTSTRAP is safe: any decision that involved the lost directory was made by a majority, and all members of that
+majority would have to be new, meaning that a majority lost its disks. Since masters do not start simultaneously, a
+master that has bootstrapped remembers the new directories it saw at the time, and those may still bootstrap later.
 
-An older copy of a directory, such as a restored disk image, remembers too little. It may vote only if no other master
-remembers more.
+A stale copy of a directory, such as a restored disk image, has lost part of its state. A directory may vote only if no
+other master remembers a later acknowledgement from it.
 """
 
 from collections.abc import Collection
@@ -25,12 +25,12 @@ from jobrunner.raft.core.progress import majority
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
-    """A master's memory of another one that starts and asks."""
+    """A master's response to the status query of a starting peer."""
 
-    new: str = ""  # The id of its own directory, if that is new too.
-    heard: str = ""  # The id of the asker's directory, if it was new and known when the group began.
-    term: int = 0  # The highest term in which the asker promised this master anything,
-    index: int = 0  # and the newest committed entry that the asker acknowledged to it.
+    new: str = ""  # The responder's directory id, if that directory is also new.
+    heard: str = ""  # The requester's directory id, if it was seen as new when the group was bootstrapped.
+    term: int = 0  # The highest term in which the requester acknowledged entries to this master.
+    index: int = 0  # The latest committed entry that the requester acknowledged to this master.
 
 
 class Admission(Enum):
@@ -40,10 +40,10 @@ class Admission(Enum):
 
 
 def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: int, wait_for_all: bool) -> Admission:
-    """Decide what a new directory may do. `peer_statuses` has the last answer of each master that has answered.
+    """Decide how a new directory may start. `peer_statuses` holds the latest response of each master.
 
-    `others` is the number of other masters. With `wait_for_all`, all of them must answer, because all should start
-    soon. Without it, a majority is enough, not counting the new directory itself.
+    `others` is the number of other masters. With `wait_for_all`, used when all are expected to start soon, all of them
+    must respond. Otherwise a majority, not counting the new directory itself, is enough.
     """
     if any(not one.new and one.heard != directory for one in peer_statuses):
         return Admission.JOIN
@@ -54,9 +54,9 @@ def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: 
 def check_not_outdated(
     directory: str, slot: int, peer_statuses: Collection[PeerStatus], *, term: int, last_index: int
 ) -> None:
-    """Raise CorruptData if the log in `directory`, of master `slot`, lacks something that it promised to others.
+    """Raise CorruptData if the log of master `slot` in `directory` lacks entries that it has acknowledged.
 
-    A log that ends in a later term is newer than the promise.
+    A log that ends in a later term supersedes the acknowledgement.
     """
     for one in peer_statuses:
         if (one.term, one.index) > (term, last_index):

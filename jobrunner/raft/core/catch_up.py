@@ -1,37 +1,37 @@
-"""Lets a member without a leader copy a more up-to-date log, so that it can be elected.
+"""Catch-up during pre-vote: a member without a leader copies a more up-to-date log to become electable.
 
     old leader (cut off)        hub ─── b        Only the hub reaches a majority.
                                /   \\             Only b, d and e have the old leader's last entries.
                               d     e
 
-The hub asks b for a pre-vote. The reply of b, the *donor*, carries the entries after the hub's last one, or a piece of
-a snapshot if b has compacted them. The hub adds them to its log and asks again, until no log is ahead of its own.
+The hub sends b a pre-vote request. The reply from b, the *donor*, carries the entries that the hub lacks, or a snapshot
+chunk if b has compacted them. The hub appends them and repeats the request until no log is ahead of its own.
 
-The missing entries may change the membership, so the hub may not know b, or that it is a voter itself. Therefore it
-also asks every member whose own pre-vote request showed a more up-to-date log. Such a request always comes: a majority
-of the newest committed configuration stores that configuration, and overlaps the majority that the hub reaches. A
-member of both finds the hub among the voters, and campaigns.
+The missing entries may change the membership, so the hub may not know of b, or that it is itself a voter. It therefore
+also queries every member whose own pre-vote request revealed a more up-to-date log. Such a request is guaranteed to
+arrive: a majority of the latest committed configuration stores that configuration and overlaps the majority that the
+hub reaches. A member of both finds the hub among the voters and campaigns.
 
-Safety. A copy is not an append: no leader sends it, nobody acknowledges it, and so it counts toward no commit.
+Safety. A copy is not an append: no leader sends it and it is never acknowledged, so it counts toward no commit.
 
-1. Log matching. A copy follows an entry that both logs share. So every log remains a prefix of the log that the leader
-   of its last term wrote, even if copying stops halfway. The commit index is copied only as far as the entries are.
-2. Leader completeness (Raft, 5.4.3). Let a majority acknowledge entry e of term T to the leader of T, and let U be the
-   first later term whose leader lacks e. Some member acknowledged e and then voted for that leader, so it must have
+1. Log matching. A copy starts after an entry that both logs share. Every log thus remains a prefix of the log written
+   by the leader of its last term, even if copying is interrupted. The commit index never passes the copied entries.
+2. Leader completeness (Raft, 5.4.3). Suppose a majority acknowledges entry e of term T to the leader of T, and let U be
+   the first later term whose leader lacks e. Some member acknowledged e and then voted for that leader, so it must have
    lost e in between. The leaders before U did not remove e. Nor did a copy: the donor's log was more up to date than a
    log with e, and no entry of U or later could reach a member that had yet to vote in U. So that log ended after e in
    term T, or in a term between T and U, and by 1 it had e. Only entries that conflict with the donor's log are removed.
    A snapshot is a prefix of that log, and replaces only a log that is shorter or conflicts with it.
-3. Quorum overlap. Step 2 needs a common member of two majorities. A candidate counts votes by the last configuration
-   in its log, and by 1 it could have received the same log from a leader. So the argument of `membership.py` holds
-   unchanged, whoever the donor was. But a copy can add or remove configurations: `elections.py` decides whether a
-   member may campaign when the election starts, and nothing is copied during an election.
-4. Acknowledgements. A copy may replace an entry of an older term that the asker has acknowledged to the leader of the
-   current term (Raft, figure 8). That leader could later tell it to commit this index. So the asker enters the next
-   term before it replaces an entry, and rejects that leader from then on.
-5. Durability. A vote request leaves only after the entries that it names are saved.
+3. Quorum overlap. Step 2 requires two majorities to intersect. A candidate counts votes by the last configuration in
+   its log, and by 1 it could have received the same log from a leader. The argument in `membership.py` therefore holds
+   for any donor. A copy can add or remove configurations, however, so `elections.py` checks whether a member may
+   campaign when the election starts, and nothing is copied during an election.
+4. Acknowledgements. A copy may replace an entry of an older term that the requester has acknowledged to the leader of
+   the current term (Raft, figure 8). That leader could later instruct it to commit this index. The requester therefore
+   advances to the next term before it replaces an entry, and rejects that leader from then on.
+5. Durability. A vote request is sent only after the entries that it refers to are durable.
 
-Source: MongoDB, where members copy the log of any member that is ahead (Zhou and Mu, NSDI 2021).
+Source: MongoDB, where members replicate from any member that is ahead (Zhou and Mu, NSDI 2021).
 """
 
 from jobrunner.ids import MemberId
@@ -43,22 +43,22 @@ from jobrunner.raft.core.state import MemberState
 
 
 def next_request(me: MemberState) -> PreVoteRequest:
-    """Ask for a vote in the next term, with the log as it is now."""
+    """Build a pre-vote request for the next term from the current log."""
     return _request_after(me, me.log.last_index, me.log.last_term)
 
 
 def _request_after(me: MemberState, index: int, term: int) -> PreVoteRequest:
-    """Ask for what follows an entry. If the donor has compacted that, it resumes the snapshot that is arriving."""
+    """Build a request for the entries after `index`, including the resume offset of any partial snapshot."""
     if me.incoming is None:
         return PreVoteRequest(me.term + 1, index, term)
     return PreVoteRequest(me.term + 1, index, term, me.incoming.index, len(me.incoming.data))
 
 
-# --- the donor ---
+# --- donor ---
 
 
 def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
-    """Refuse a vote to a log that is behind, and send what follows the last entry that both logs may share."""
+    """Reject the pre-vote of a lagging member, attaching the data after the last entry that both logs may share."""
     log = me.log
     index, _ = log.conflict_hint(asked.last_index, asked.last_term)
     term = log.term_at(index)
@@ -73,11 +73,11 @@ def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
     return PreVoteReply(asked.term, False, missing, log.last_index, log.last_term)
 
 
-# --- the asker ---
+# --- requester ---
 
 
 def note_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> None:
-    """Remember the sender of a request if its log is more up to date than this one."""
+    """Record the sender as a donor if its log is more up to date than the local log."""
     if me.log.is_behind(request.last_index, request.last_term):
         me.donors.pop(sender, None)
         me.donors[sender] = (request.last_index, request.last_term)
@@ -86,12 +86,12 @@ def note_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> No
 
 
 def donors(me: MemberState) -> list[MemberId]:
-    """Return the members that are known to have a more up-to-date log. The configuration may not name them."""
+    """Return the members known to have a more up-to-date log. They may be outside the current configuration."""
     return [member for member, end in me.donors.items() if me.log.is_behind(*end)]
 
 
 def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
-    """Copy what the reply carries. Return the next request to the same donor, or None if there is none to send."""
+    """Copy the data in `reply`. Return the next request for the same donor, or None."""
     if me.installing or not me.log.is_behind(reply.last_index, reply.last_term):
         return None
     if isinstance(reply.missing, SnapshotChunk):

@@ -1,15 +1,16 @@
-"""Elections: pre-vote, vote, and loyalty to a living leader.
+"""Elections: pre-vote, vote and leader stickiness.
 
-The candidate's configuration decides who votes, not the voter's. So a promoted learner votes, although it may not know
-of its promotion yet. A member answers an unknown candidate only if the candidate's log is newer, because that log may
-name the candidate. It ignores other requests of unknown members, even their terms. They were removed, or their
-directory was made anew.
+The candidate's configuration determines who votes, not the voter's. A promoted learner therefore votes even if it does
+not yet know of its promotion. A member responds to an unknown candidate only if the candidate's log is newer, because
+that log may add the candidate. Other requests from unknown members are ignored, including their terms: such members
+were removed, or their directory was recreated.
 
-Only a member that is a voter according to its own log starts an election. There is one exception: a voter whose removal
-is in its log but not committed may be the only one with the log that the others need (thesis, 4.2.2).
+Only a member that is a voter according to its own log starts an election. The one exception is a voter whose removal is
+in its log but uncommitted, because it may be the only member with the log that the others need (thesis, 4.2.2).
 
-A pre-vote also copies missing entries (`catch_up.py`), which may promote the asker or undo its promotion. So a learner
-sends pre-vote requests too, but only to members that are ahead of it, and `may_campaign` is checked after the pre-vote.
+A pre-vote also copies missing entries (`catch_up.py`), which may promote the requester or undo its promotion. Learners
+therefore send pre-vote requests too, but only to members that are ahead, and `may_campaign` is checked again before the
+pre-votes are counted.
 """
 
 from jobrunner.ids import MemberId
@@ -45,7 +46,7 @@ def may_campaign(me: MemberState) -> bool:
 
 
 def members_to_ask(me: MemberState) -> list[MemberId]:
-    """Return who gets a pre-vote request: the voters for their votes, and the donors for their entries."""
+    """Return the recipients of a pre-vote request: voters for their votes, and donors for their entries."""
     voters = [voter for voter in me.voters if voter != me.member] if may_campaign(me) else []
     return voters + [donor for donor in catch_up.donors(me) if donor not in voters]
 
@@ -67,7 +68,7 @@ def ask_pre_vote(me: MemberState, member: MemberId) -> None:
 
 
 def on_leader_gone(me: MemberState, member: MemberId) -> None:
-    """If `member` leads this one, begin an election after a short random time, so that not all ask at once."""
+    """Schedule an early election if `member` is the leader. A random delay keeps followers from campaigning at once."""
     role = me.role
     if isinstance(role, Follower) and role.leader == member and not role.disconnected:
         role.disconnected = True
@@ -90,30 +91,30 @@ def ask_vote(me: MemberState, role: Candidate, member: MemberId) -> None:
 
 
 def enter_higher_term(me: MemberState, sender: MemberId, message: Message) -> bool:
-    """Enter the term of `message`, if it is one to enter. Return False if the message needs no further processing."""
+    """Adopt the higher term of `message` where the rules require it. Return False if the message is fully handled."""
     match message:
         case PreVoteRequest() | VoteRequest(transfer=False) if has_live_leader(me):
             if isinstance(message, PreVoteRequest):
                 me.send(sender, PreVoteReply(me.term, False))
             return False
         case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotChunk()):
-            return True  # A pre-vote asks about a term that nobody has entered.
+            return True  # A pre-vote refers to a term that has not started.
         case Append() | Heartbeat() | TimeoutNow() | SnapshotChunk():
             new_leader: MemberId | None = sender
         case _:
             new_leader = None
     asked = isinstance(me.role, PreCandidate)
-    me.become_follower(new_leader)  # A leader notes what was acknowledged in the old term.
+    me.become_follower(new_leader)  # A leader first records the acknowledgements of the old term.
     me.enter_term(message.term)
     if asked and isinstance(message, PreVoteReply):
-        me.role = Follower(me.soon_ms())  # Only the term was too low: ask again.
+        me.role = Follower(me.soon_ms())  # Rejected only for a stale term, so retry soon.
     return True
 
 
 def is_outsider(me: MemberState, sender: MemberId, message: Message) -> bool:
-    """Return whether to ignore a message because of its sender: see the top of this module.
+    """Return whether to ignore a message because of its sender (see the module docstring).
 
-    A message of a leader is never ignored: its term proves the claim.
+    Messages from a leader are never ignored: the term proves its leadership.
     """
     if sender in me.members:
         return False
@@ -128,10 +129,10 @@ def is_outsider(me: MemberState, sender: MemberId, message: Message) -> bool:
 
 
 def has_live_leader(me: MemberState) -> bool:
-    """Return whether this member knows a living leader.
+    """Return whether this member knows of a live leader.
 
-    A follower does if it heard the leader within the shortest election timeout. Then the candidate is probably alone in
-    missing the leader. A leader is loyal to itself until its own quorum check fails.
+    A follower does if it heard from the leader within the minimum election timeout; the candidate is then probably the
+    only one that lost contact. A leader considers itself live until its quorum check fails.
     """
     role = me.role
     if isinstance(role, Follower):
@@ -141,7 +142,7 @@ def has_live_leader(me: MemberState) -> bool:
 
 
 def on_pre_vote_request(me: MemberState, sender: MemberId, message: PreVoteRequest) -> None:
-    """Answer a pre-vote. This member knows no living leader, or `message.term` is not above its own."""
+    """Handle a pre-vote request. Either no live leader is known, or `message.term` is not above the current term."""
     role = me.role
     if message.term <= me.term or me.installing:
         me.send(sender, PreVoteReply(me.term, False))
@@ -153,10 +154,10 @@ def on_pre_vote_request(me: MemberState, sender: MemberId, message: PreVoteReque
     else:
         me.send_now.append(Send(sender, catch_up.refuse_and_help(me, message), bulk=True))
     if me.now_ms < me.quick_election_until_ms:
-        if granted:  # Two quick candidates would split the votes.
+        if granted:  # Two simultaneous candidates would split the vote.
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())
     elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
-        # If the sender reaches no majority, this member may. The sender gets some time to win.
+        # This member may reach a majority that the sender cannot. Give the sender a head start.
         beat = me.settings.heartbeat_ms
         role.deadline_ms = min(role.deadline_ms, me.now_ms + me.rng.randint(beat, 3 * beat))
 
@@ -181,14 +182,14 @@ def count_pre_votes(me: MemberState, role: PreCandidate) -> None:
             start_election(me)
         case VoteResult.LOST:
             me.role = Follower(role.deadline_ms)
-        case VoteResult.PENDING if role.donor is not None:  # The others were asked with an older log, or not at all.
+        case VoteResult.PENDING if role.donor is not None:  # Others saw an older log, or no request yet.
             for member in me.voters:
                 if member not in role.votes:
                     ask_pre_vote(me, member)
 
 
 def _take_over(me: MemberState, role: PreCandidate, sender: MemberId, reply: PreVoteReply) -> None:
-    """Copy from one donor at a time, because their snapshots differ. Switch only to a more up-to-date log."""
+    """Copy from one donor at a time, because snapshots differ between donors. Switch only to a more up-to-date log."""
     end = (reply.last_term, reply.last_index)
     if reply.term != me.term + 1 or (sender != role.donor and end <= role.donor_end):
         return
@@ -218,7 +219,7 @@ def on_vote_reply(me: MemberState, sender: MemberId, message: VoteReply) -> None
 
 
 def count_own_vote(me: MemberState, role: Candidate) -> None:
-    """Count this candidate's vote for itself, if it is durable now."""
+    """Count the candidate's own vote if it is durable."""
     if (me.durable.term, me.durable.vote) == (me.term, me.member):
         role.votes[me.member] = True
         count_votes(me, role)
@@ -233,7 +234,7 @@ def count_votes(me: MemberState, role: Candidate) -> None:
 
 
 def on_timeout_now(me: MemberState, sender: MemberId) -> None:
-    """Start an election without a pre-vote, because the leader has stopped taking proposals."""
+    """Start an election without a pre-vote, because the leader has stopped accepting proposals."""
     role = me.role
     if isinstance(role, Follower) and role.leader == sender and may_campaign(me):
         start_election(me, transfer=True)

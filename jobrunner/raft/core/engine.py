@@ -1,20 +1,21 @@
-"""The Raft algorithm without I/O: takes messages, time and requests, and returns what to do (`Ready`).
+"""The Raft algorithm without I/O. Its inputs are messages, time and requests; its output is a `Ready`.
 
 The driver repeats these steps:
 
-    1. Pass messages, time and proposals to the engine. Then call `ready()`.
-    2. Send `send_now` at once.
+    1. Pass messages, time and proposals to the engine, then call `ready()`.
+    2. Send `send_now` immediately.
     3. Write `save` as one record and sync it. Then send `after_persist`, call `saved()`, and call `ready()` again.
     4. Apply entries up to `commit_index`, in order, and call `applied(index)`.
 
-`after_persist` holds every message that promises something: votes, acknowledgements, and requests for a vote, which
-promise the log that they name. The leader's own acknowledgement and a candidate's own vote count only after `saved()`,
-because they are read from the durable state.
+`after_persist` holds every message that depends on durable state: votes, acknowledgements and vote requests. The
+leader's own acknowledgement and a candidate's own vote count only after `saved()`, because they are read from the
+durable state.
 
-One save runs at a time. Everything that comes meanwhile waits for the next one, so a save is a group commit. The leader
-sends entries while it writes them itself (thesis, 10.2.1).
+Only one save is in flight at a time. Changes made meanwhile go into the next one (group commit). The leader replicates
+entries in parallel with writing them to its own disk (thesis, 10.2.1).
 
-Time is counted in milliseconds in which the member listened. After a pause of the process, the driver calls `skip_gap`.
+Time is measured in milliseconds during which the member was responsive. After a process pause, the driver calls
+`skip_gap`.
 
 Sources: Ongaro, Consensus: Bridging Theory and Practice, 2014; etcd-io/raft.
 """
@@ -46,17 +47,17 @@ from jobrunner.raft.core.roles import Candidate, Follower, Leader, PreCandidate
 from jobrunner.raft.core.snapshot import SnapshotReader
 from jobrunner.raft.core.state import MemberState
 
-# Entries between so many snapshots, or of so many times its bytes, stay for a member that is catching up.
+# Log retention for a member that is catching up, as a multiple of the snapshot interval or the snapshot size.
 HELD_SNAPSHOTS = 10
 
 
 class Engine(MemberState):
-    """One member. Its whole state is here, in its role, and in the log."""
+    """The Raft state machine of one member. All state is in this object, its role and its log."""
 
     # --- time ---
 
     def wait_ms(self) -> int:
-        """Return the time until `tick` has something to do."""
+        """Return the time until the next deadline that requires a `tick`."""
         role = self.role
         if isinstance(role, Leader):
             due = role.heartbeat_due_ms
@@ -67,12 +68,12 @@ class Engine(MemberState):
         return max(due - self.now_ms, 0)
 
     def advance(self, elapsed_ms: int) -> None:
-        """Count `elapsed_ms` in which this member listened. Deadlines are checked only by `tick`."""
+        """Advance the clock by `elapsed_ms`. Only `tick` checks deadlines."""
         assert elapsed_ms >= 0, elapsed_ms
         self.now_ms += elapsed_ms
 
     def tick(self, elapsed_ms: int = 0) -> None:
-        """Do what is due. Call it after `step` has processed all messages that have arrived."""
+        """Handle expired deadlines. Call this after `step` has processed all received messages."""
         self.advance(elapsed_ms)
         role = self.role
         if isinstance(role, Leader):
@@ -84,11 +85,11 @@ class Engine(MemberState):
             elections.start_pre_vote(self)
 
     def skip_gap(self, gap_ms: int) -> None:
-        """This process did not listen for `gap_ms`. The gap counts toward no deadline.
+        """Account for a process pause of `gap_ms`, which counts toward no deadline.
 
-        A follower gives the leader one heartbeat interval to be heard. A leader sends heartbeats at once. After a long
-        gap there may be a new leader, so a quorum must answer this one within a few heartbeats, whatever it heard
-        before the gap.
+        A follower waits at least one heartbeat interval for the leader. A leader sends heartbeats immediately. After a
+        long pause there may be a new leader, so a quorum must respond within a few heartbeats, regardless of earlier
+        responses.
         """
         role, settings = self.role, self.settings
         if not isinstance(role, Leader):
@@ -103,10 +104,10 @@ class Engine(MemberState):
     # --- connections ---
 
     def peer_disconnected(self, member: MemberId) -> None:
-        """This member's connection to `member` closed. If `member` was the leader, its process has probably died.
+        """Handle a closed connection to `member`. If it was the leader, its process has probably died.
 
-        The pre-vote starts after a short random time, so that the others do not all ask at once. Voters that are still
-        connected to the leader refuse, so one broken connection does not replace a leader.
+        The pre-vote starts after a short random delay so that followers do not all campaign at once. Voters that are
+        still connected to the leader reject it, so a single broken connection does not depose a leader.
         """
         role = self.role
         if isinstance(role, Leader):
@@ -117,7 +118,7 @@ class Engine(MemberState):
             elections.on_leader_gone(self, member)
 
     def peer_connected(self, member: MemberId) -> None:
-        """A connection to `member` opened: send again what it may have missed."""
+        """Handle a new connection to `member` by resending what it may have missed."""
         match self.role:
             case Leader(progress=progress) as role if member in progress:
                 progress[member].paused = False
@@ -128,22 +129,22 @@ class Engine(MemberState):
                 elections.ask_vote(self, role, member)
 
     def report_unreachable(self, member: MemberId) -> None:
-        """A message to `member` was dropped. Send it only heartbeats until it answers one."""
+        """Handle a dropped message to `member`: send it only heartbeats until it responds."""
         if isinstance(self.role, Leader) and member in self.role.progress:
             self.role.progress[member].probe(paused=True)
 
     # --- requests ---
 
     def campaign(self) -> None:
-        """Ask for votes at once, and again soon if nobody answers. For a new group, which cannot have a leader."""
+        """Campaign immediately and retry quickly. Intended for a new group, which cannot have a leader yet."""
         if not isinstance(self.role, Leader):
             self.quick_election_until_ms = self.now_ms + 4 * self.settings.election_ms
             elections.start_pre_vote(self)
 
     def propose(self, data: bytes) -> ProposalId:
-        """Append `data` to the log, if this member leads. After an error, nothing was or will be carried out.
+        """Append `data` to the leader's log. If this raises, the proposal will never be applied.
 
-        Raises NotLeader, Refused (too large for one message), Unavailable (too much is not committed yet).
+        Raises NotLeader, Refused (too large for one message) or Unavailable (too much uncommitted data).
         """
         role = self.leader_role()
         if role.transfer is not None:
@@ -159,9 +160,9 @@ class Engine(MemberState):
         return ProposalId(self.term, entry.index)
 
     def read(self) -> int:
-        """Ask for a linearizable read. Return its number, under which `ready` will return the index to wait for.
+        """Request a linearizable read. Return the number under which `ready` will report its read index.
 
-        A read is never returned if leadership is lost before. Raises NotLeader.
+        The read is never reported if leadership is lost first. Raises NotLeader.
         """
         role = self.leader_role()
         self.reads_asked += 1
@@ -169,31 +170,30 @@ class Engine(MemberState):
         return self.reads_asked
 
     def transfer(self, target: MemberId | None = None) -> MemberId:
-        """Hand leadership to `target`, or to the voter with the most complete log. Return the target.
+        """Transfer leadership to `target`, by default the voter with the most complete log. Return the target.
 
-        Proposals are refused until the target leads, or until one election timeout has passed (then `transferring` is
-        None). The same target again changes nothing, and another target replaces it.
+        Proposals are rejected until the target becomes leader or one election timeout passes (`transferring` is then
+        None). Repeating the same target has no effect; a different target replaces the current one.
 
-        Raises NotLeader; Refused if `target` is no voter or does not answer; Unavailable if no other voter answers.
+        Raises NotLeader, Refused (`target` is not a voter or is unresponsive) or Unavailable (no other voter responds).
         """
         return leader.begin_transfer(self, self.leader_role(), target)
 
     @property
     def transferring(self) -> MemberId | None:
-        """The target of the transfer that is running, if any."""
+        """The target of the leadership transfer in progress, if any."""
         role = self.role
         return role.transfer.target if isinstance(role, Leader) and role.transfer is not None else None
 
     def change_members(self, change: Change, *, expected: int | None = None) -> ProposalId:
-        """Append the configuration that `change` makes of the newest one. It counts from now on, and is done when it is
-        committed.
+        """Append the configuration that results from `change`. It takes effect immediately and is final once committed.
 
-        A leader that removes itself leads until then, but no longer counts in a quorum. `expected` is the
-        `membership.index` that the change was decided on. After an error, nothing was changed.
+        A leader that removes itself keeps leading until then, but no longer counts toward a quorum. `expected` is the
+        `membership.index` that the change is based on. If this raises, nothing was changed.
 
-        Raises ChangePending (the last change or this leader's first entry is not committed, or the group is not the
-        `expected` one) and Unavailable (a transfer is running): try again. Raises NotLeader, MemberRefused,
-        MemberBehind, QuorumAtRisk.
+        Raises the retryable errors ChangePending (the previous change or this leader's first entry is uncommitted, or
+        `expected` does not match) and Unavailable (a transfer is in progress). Also raises NotLeader, MemberRefused,
+        MemberBehind and QuorumAtRisk.
         """
         entry = leader.change_members(self, self.leader_role(), change, expected)
         return ProposalId(self.term, entry.index)
@@ -201,10 +201,10 @@ class Engine(MemberState):
     # --- messages ---
 
     def step(self, sender: MemberId, message: Message) -> None:
-        """Process a message. Raises CorruptData if it proves that a log is damaged."""
+        """Process a message. Raises CorruptData if it proves that a log is corrupt."""
         if sender == self.member or elections.is_outsider(self, sender, message):
             return
-        if isinstance(message, PreVoteRequest):  # Even if it is refused: the leader may be gone a moment later.
+        if isinstance(message, PreVoteRequest):  # Even if it is rejected: the leader may fail a moment later.
             catch_up.note_donor(self, sender, message)
         if message.term > self.term:
             if not elections.enter_higher_term(self, sender, message):
@@ -249,7 +249,7 @@ class Engine(MemberState):
                 leader.on_snapshot_reply(self, role, sender, message)
 
     def _answer_older(self, sender: MemberId, message: Message) -> None:
-        """Answer a message of an older term. Otherwise an old leader or candidate would never learn of the new term."""
+        """Reply to a message from an older term, so that a stale leader or candidate learns of the current term."""
         match message:
             case PreVoteRequest():
                 self.send(sender, PreVoteReply(self.term, False))
@@ -261,7 +261,7 @@ class Engine(MemberState):
     # --- outputs ---
 
     def ready(self) -> Ready:
-        """Return what is to be done now. Each item is returned once."""
+        """Return the pending output. Each item is returned only once."""
         role = self.role
         after: tuple[Send, ...] = ()
         if isinstance(role, Leader):
@@ -273,7 +273,7 @@ class Engine(MemberState):
             after = tuple(self.after_persist)
             self.after_persist.clear()
         elif self.saving is None:
-            self.send_now += self.after_persist  # Everything that they promise is durable.
+            self.send_now += self.after_persist  # The state they depend on is already durable.
             self.after_persist.clear()
         now = tuple(self.send_now)
         self.send_now.clear()
@@ -282,7 +282,7 @@ class Engine(MemberState):
         return Ready(now, save, after, reads)
 
     def _next_save(self) -> Save | None:
-        """Return the next save, unless one is running or nothing has changed."""
+        """Return the next save, or None if one is in flight or nothing has changed."""
         if self.saving is not None:
             return None
         if self.received_snapshot is not None:
@@ -296,7 +296,7 @@ class Engine(MemberState):
         return self.saving
 
     def saved(self) -> None:
-        """The running save is durable."""
+        """Mark the in-flight save as durable."""
         assert self.saving is not None
         install = self.saving.snapshot
         self.durable = self.saving.state
@@ -307,7 +307,7 @@ class Engine(MemberState):
             self.log.memberships.start_after_snapshot(install.index, install.membership)
             self.commit_index = self.applied_index = install.index
             if isinstance(self.role, PreCandidate):
-                self.role.deadline_ms = self.now_ms  # It copied this snapshot in order to win.
+                self.role.deadline_ms = self.now_ms  # The snapshot was copied for an election, so campaign now.
             return
         self.log.mark_saved()
         role = self.role
@@ -317,22 +317,22 @@ class Engine(MemberState):
             leader.advance_commit(self, role)
 
     def installed(self, snapshot: SnapshotReader) -> None:
-        """The running save, which installs a snapshot, is durable. The machine was restored from it."""
+        """Mark the in-flight snapshot installation as durable. The state machine must already be restored from it."""
         self.snapshot = snapshot
         self.saved()
 
     def applied(self, index: int) -> None:
-        """The state machine has applied all entries up to `index`, so they may leave the memory."""
+        """Record that entries up to `index` are applied, which allows evicting them from the cache."""
         assert self.applied_index <= index <= self.commit_index, (self.applied_index, index, self.commit_index)
         self.applied_index = index
         self.log.trim_cache(index)
 
     def compact(self, snapshot: SnapshotReader, trailing: int) -> None:
-        """`snapshot` is durable: remove old entries from the log.
+        """Compact the log after `snapshot` has become durable.
 
-        At most `trailing` entries before the end of the snapshot stay, and at most as many bytes as the snapshot or one
-        log segment has. A member that lacks more gets the snapshot, which is faster, and a restart has less to read.
-        The leader keeps more for a member that is catching up.
+        Keeps at most `trailing` entries before the snapshot index, and no more bytes than the size of the snapshot or
+        of one segment. A member that lags further receives the snapshot, which is faster, and a restart has less to
+        read. The leader retains more for a member that is catching up.
         """
         before = self.snapshot.index if self.snapshot is not None else 0
         if self.received_snapshot is None and (self.snapshot is None or snapshot.index > before):
@@ -341,7 +341,7 @@ class Engine(MemberState):
             index = self.log.index_before_last(snapshot.index, entries_max=trailing, bytes_max=bytes_max)
             index = min(index, self.log.durable_index, self.applied_index)
             if isinstance(self.role, Leader):
-                # Sending a large state takes longer than the time until the next snapshots.
+                # Sending a large snapshot can take longer than several snapshot intervals.
                 held = self.log.index_before_last(
                     snapshot.index, entries_max=snapshot.index, bytes_max=HELD_SNAPSHOTS * bytes_max
                 )
@@ -350,7 +350,7 @@ class Engine(MemberState):
             self.log.compact(index)
 
 
-# --- the status of a member and, if it leads, of its followers -------------------------------------------------------
+# --- status ----------------------------------------------------------------------------------------------------------
 
 
 def members_of(engine: Engine) -> Members:

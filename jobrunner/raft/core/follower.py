@@ -1,6 +1,6 @@
-"""Rules of a follower: what the leader's messages do to its log.
+"""Follower rules: how the leader's messages change the log.
 
-The term proves that the sender leads. If the sender is in no configuration here, then only this log is behind.
+The term proves that the sender is the leader. If the sender is in no local configuration, the local log is behind.
 """
 
 from jobrunner.errors import CorruptData
@@ -12,7 +12,7 @@ from jobrunner.raft.core.state import MemberState
 
 
 def accept_leader(me: MemberState, sender: MemberId) -> None:
-    """Accept `sender` as the leader of this term. Raises CorruptData if this member leads itself."""
+    """Accept `sender` as the leader of this term. Raises CorruptData if this member is the leader itself."""
     role = me.role
     if isinstance(role, Leader):
         raise CorruptData(f"two leaders in term {me.term}: {me.member} and {sender}; some log is not what it was")
@@ -30,7 +30,7 @@ def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
         me.role.behind = max(0, message.commit - message.prev_index - len(message.entries))
     if me.installing:
         return
-    if message.prev_index < me.commit_index:  # An old message. Committed entries are the same everywhere.
+    if message.prev_index < me.commit_index:  # A stale message. Committed entries are identical everywhere.
         me.send_after_save(sender, AppendReply(me.term, me.commit_index))
         return
     if not me.log.matches(message.prev_index, message.prev_term):
@@ -42,7 +42,7 @@ def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
 
 
 def add_entries(me: MemberState, message: Append) -> None:
-    """Add entries after one that both logs share. They replace what differs."""
+    """Append entries after a matching entry, replacing any that conflict."""
     me.log.splice(message.entries, committed=me.commit_index)
     me.commit_index = max(me.commit_index, min(message.commit, message.prev_index + len(message.entries)))
 
@@ -59,9 +59,9 @@ def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk)
 
 
 def add_chunk(me: MemberState, piece: SnapshotChunk) -> bool:
-    """Add a piece of a snapshot. Return whether this member now has everything that the snapshot covers."""
+    """Add a snapshot chunk. Return whether this member now has everything that the snapshot covers."""
     if piece.index > me.commit_index and me.log.matches(piece.index, piece.snapshot_term):
-        me.commit_index = piece.index  # Keep the log: no other member may have the entries after it.
+        me.commit_index = piece.index  # Keep the log: it may hold the only copy of later entries.
     if piece.index <= me.commit_index:
         me.incoming = None
         return True

@@ -1,4 +1,4 @@
-"""The interface between a Raft member and its process: state machine, transport, and status."""
+"""The interface between a Raft member and its host process: state machine, transport, status and settings."""
 
 from enum import StrEnum
 from typing import Protocol
@@ -11,35 +11,35 @@ from jobrunner.raft.core.messages import Member
 
 
 class Machine(Protocol):
-    """The replicated state machine. If `apply` returns an exception, the proposer gets it. Raising one is fatal."""
+    """The replicated state machine. An exception returned by `apply` goes to the proposer; a raised one is fatal."""
 
     def apply(self, index: int, epoch: int, data: bytes) -> object:
-        """Apply a committed proposal. Every member applies all of them in the same order.
+        """Apply a committed proposal. Every member applies the same proposals in the same order.
 
-        After a restart, a member applies everything after its newest snapshot again.
+        After a restart, a member reapplies everything after its latest snapshot.
         """
         ...
 
     def snapshot(self) -> bytes | bytearray:
-        """Return the state after the last applied entry. Later changes of the state must not change these bytes."""
+        """Serialize the state as of the last applied entry. Later state changes must not affect the result."""
         ...
 
     def restore(self, data: bytes | bytearray) -> None:
-        """Replace the state by the result of `snapshot`, here or on another member. Raises CorruptData, LogTooNew."""
+        """Replace the state with a snapshot taken by any member. Raises CorruptData or LogTooNew."""
         ...
 
     def leading(self, epoch: int) -> None:
-        """This member leads `epoch` and has applied everything that was committed before it."""
+        """Handle becoming the leader of `epoch`. All entries from earlier epochs have been applied."""
         ...
 
     def following(self, epoch: int, leader: MemberId | None) -> None:
-        """The epoch or its leader changed, and this member does not lead. None: the leader is not known."""
+        """Handle a change of epoch or leader while not leading. `leader` is None if unknown."""
         ...
 
 
 class Transport(Protocol):
     def send(self, to: MemberId, message: bytes, bulk: bool) -> None:
-        """Send without blocking. Drop what cannot be sent, and call the driver's `report_unreachable`."""
+        """Send without blocking. On failure, drop the message and call the driver's `report_unreachable`."""
         ...
 
 
@@ -47,18 +47,18 @@ class RoleName(StrEnum):
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
     LEADER = "leader"
-    LEARNER = "learner"  # Gets the log but does not vote. Also a member that was removed, or is not added yet.
+    LEARNER = "learner"  # Receives the log but does not vote. Also a removed or not yet added member.
 
 
 class Members(msgspec.Struct, frozen=True):
-    """The group according to this member's log.
+    """The membership according to the local log.
 
-    A new group counts as soon as it is in the log. Until it is `committed`, it may still be withdrawn. `leaving` are
-    members that were removed a moment ago and must still hear of it; only the leader knows them. A member that a
-    committed group does not name at all was removed for ever: its process should end.
+    A configuration takes effect as soon as it is in the log, but may be rolled back until it is `committed`. `leaving`
+    lists recently removed members that still need to learn of their removal; only the leader tracks them. A member that
+    is absent from a committed configuration was removed permanently, and its process should exit.
     """
 
-    index: int  # The log entry that made this group; `expected` of a change refers to it. 0: the first group.
+    index: int  # Log index of this configuration (0 for the initial one). Pass it as `expected` to change it.
     committed: bool
     voters: tuple[Member, ...] = ()
     learners: tuple[Member, ...] = ()
@@ -66,7 +66,7 @@ class Members(msgspec.Struct, frozen=True):
 
     @property
     def reachable(self) -> tuple[Member, ...]:
-        """All members that this one may have to send to."""
+        """All members that this member may need to send to."""
         return (*self.voters, *self.learners, *self.leaving)
 
     def find(self, member: MemberId) -> Member | None:
@@ -74,12 +74,12 @@ class Members(msgspec.Struct, frozen=True):
 
 
 class FollowerStatus(msgspec.Struct, frozen=True):
-    """A follower's state as the leader knows it."""
+    """The leader's view of a follower."""
 
     member: MemberId
-    match: int  # The follower has the log up to here, durably.
+    match: int  # Highest index known to be durable on the follower.
     state: str  # probe, replicate or snapshot.
-    answered_ms: int | None  # Time since its last answer. None: no answer yet.
+    answered_ms: int | None  # Time since its last response, or None if there was none.
     caught_up: bool  # If true, a learner can be promoted.
 
 
@@ -91,27 +91,27 @@ class RaftStatus(msgspec.Struct, frozen=True):
     applied_index: int
     last_index: int
     members: Members
-    followers: tuple[FollowerStatus, ...] = ()  # Only the leader knows them.
-    behind: int = 0  # Committed entries that this member has not applied yet, as far as it knows.
-    disk_hangs: bool = False  # A write has taken longer than `sync_hang_ms`, and is not done.
+    followers: tuple[FollowerStatus, ...] = ()  # Empty except on the leader.
+    behind: int = 0  # Entries known to be committed but not yet applied locally.
+    disk_hangs: bool = False  # A write has been in flight for longer than `sync_hang_ms`.
 
 
 class RaftUsage(msgspec.Struct, frozen=True):
-    """What this member has done since it started, and the size of its log."""
+    """Metrics since process start, and the size of the log."""
 
     elections: int
     log_bytes: int
     sync_times: DurationCounts
 
 
-# --- settings: a class of its own, so that Raft does not depend on the configuration ---------------------------------
+# --- settings (a separate class keeps Raft independent of the configuration package) ---------------------------------
 
 
 class RaftSettings(msgspec.Struct, frozen=True):
     heartbeat_ms: int = 50
-    election_ms: int = 500  # Shortest silence before an election. The longest is twice this.
+    election_ms: int = 500  # Minimum election timeout. The maximum is twice this.
     append_bytes_max: int = 65_536  # Larger messages go over the bulk connection.
-    bulk_bytes_max: int = 786_432  # Also the largest proposal.
+    bulk_bytes_max: int = 786_432  # Also the size limit for a proposal.
     inflight_max: int = 64
     inflight_bytes_max: int = 4_194_304
     proposals_bytes_max: int = 67_108_864
@@ -119,9 +119,9 @@ class RaftSettings(msgspec.Struct, frozen=True):
     cache_bytes_max: int = 33_554_432
     queue_bytes_max: int = 8_388_608  # For the transport. Raft itself does not queue messages.
     sync_hang_ms: int = 5_000
-    # A snapshot is due when this many bytes of entries were applied since the last one,
+    # Take a snapshot after applying this many bytes of entries.
     snapshot_bytes: int = 4_194_304
-    snapshot_entries: int = 100_000  # or this many entries.
+    snapshot_entries: int = 100_000  # Also take one after this many entries.
     snapshot_piece_bytes: int = 262_144
-    # Entries that stay in the log after a snapshot, so that a slow follower needs no snapshot.
+    # Entries retained after a snapshot, so that a slow follower can catch up from the log.
     trailing_entries: int = 10_000

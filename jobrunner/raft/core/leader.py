@@ -1,11 +1,10 @@
-"""Rules of a leader: heartbeats, quorum checks, reads, transfers, member changes, and replication.
+"""Leader rules: heartbeats, quorum checks, reads, leadership transfer, membership changes and replication.
 
-Only voters of the newest configuration in the log count, and the leader only if it is one of them. Learners get
-everything that voters get. So does a removed member for a while, so that it learns of its removal.
+Quorums consist of the voters in the latest configuration, which may exclude the leader. Learners receive the same
+messages as voters. So does a removed member for a short time, so that it learns of its removal.
 
-To replicate to a member, the leader first finds the last entry that both logs share. Then it sends entries ahead of the
-answers, up to a limit of messages and bytes. If the log no longer has the next entry, the leader sends a snapshot. See
-`progress.py`.
+To replicate to a member, the leader first probes for the last matching entry. It then pipelines appends, up to a limit
+on in-flight messages and bytes. If the next entry has been compacted, it sends a snapshot. See `progress.py`.
 """
 
 from jobrunner.errors import ChangePending, CorruptData, MemberBehind, QuorumAtRisk, Refused, Unavailable
@@ -32,7 +31,7 @@ from jobrunner.raft.core.state import MemberState
 
 
 def become_leader(me: MemberState) -> None:
-    """Begin to lead. Committing this leader's first entry commits all entries before it."""
+    """Become the leader and append a no-op entry. Committing it commits all earlier entries."""
     noop = Entry(me.log.last_index + 1, me.term, EntryKind.NOOP)
     me.role = Leader(noop.index, me.now_ms + me.settings.heartbeat_ms, me.now_ms + silence_max_ms(me), {})
     me.quick_election_until_ms = 0
@@ -41,14 +40,14 @@ def become_leader(me: MemberState) -> None:
 
 
 def track_all_members(me: MemberState, role: Leader) -> None:
-    """Make a Progress for every other member that has none."""
+    """Create a Progress for every peer that has none."""
     for member in me.members:
         if member != me.member and member not in role.progress:
             role.progress[member] = Progress(me.log.last_index + 1, advanced_ms=me.now_ms, catch_up_begun_ms=me.now_ms)
 
 
 def silence_max_ms(me: MemberState) -> int:
-    """Return how long a leader waits for answers of a majority: as long as most followers wait for the leader."""
+    """Return the leader's quorum timeout, which is the mean election timeout of its followers."""
     return me.settings.election_ms * 3 // 2
 
 
@@ -59,7 +58,7 @@ def hears_quorum(me: MemberState, role: Leader) -> bool:
 
 
 def resign(me: MemberState, role: Leader) -> None:
-    """Stop leading. Whoever still hears this member need not wait for an election timeout."""
+    """Step down and notify the followers, so that they need not wait for an election timeout."""
     for member in role.progress:
         me.send(member, Resignation(me.term))
     me.become_follower(None)
@@ -100,7 +99,7 @@ def on_heartbeat_reply(me: MemberState, role: Leader, sender: MemberId, message:
 
 
 def begin_reads(me: MemberState, role: Leader) -> None:
-    """Start a round of heartbeats for waiting reads. First, a leader must commit its own entry (Raft, section 8)."""
+    """Start a heartbeat round for pending reads, once an entry of this term is committed (Raft, section 8)."""
     if me.commit_index >= role.noop_index and role.reads.begin_round(me.commit_index):
         for member, progress in role.progress.items():
             send_heartbeat(me, role, member, progress)
@@ -112,11 +111,11 @@ def confirm_reads(me: MemberState, role: Leader) -> None:
     me.reads_ready += role.reads.confirmed(quorum_index(rounds))
 
 
-# --- transfer of leadership ---
+# --- leadership transfer ---
 
 
 def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> MemberId:
-    refusal = Refused if target is not None else Unavailable  # Without a given target, another voter may answer soon.
+    refusal = Refused if target is not None else Unavailable  # Without an explicit target, a retry may succeed.
     if target is None:
         others = [voter for voter in me.voters if voter != me.member]
         target = max(others, key=lambda one: (*_readiness(me, role.progress[one]), one), default=None)
@@ -137,12 +136,12 @@ def _answers(me: MemberState, progress: Progress) -> bool:
 
 
 def _readiness(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
-    """Rank a voter as the next leader: heard recently, not unreachable since, most complete log."""
+    """Rank a voter as successor: responded recently, is replicating, has the most complete log."""
     return _answers(me, progress), progress.state is ProgressState.REPLICATE, progress.match
 
 
 def finish_transfer(me: MemberState, role: Leader) -> None:
-    """Tell the target to start its election, once its log is complete and everything is committed and applied."""
+    """Send TimeoutNow to the target once it has the whole log and every entry is committed and applied."""
     last = me.log.last_index
     if role.transfer is None or role.transfer.sent or role.progress[role.transfer.target].match < last:
         return
@@ -151,11 +150,11 @@ def finish_transfer(me: MemberState, role: Leader) -> None:
         me.send(role.transfer.target, TimeoutNow(me.term))
 
 
-# --- members ---
+# --- membership ---
 
 
 def change_members(me: MemberState, role: Leader, change: Change, expected: int | None) -> Entry:
-    """Append the configuration that `change` makes, which counts from now on. See `Engine.change_members`."""
+    """Append the configuration that results from `change`. See `Engine.change_members`."""
     before = me.membership
     if expected is not None and before.index != expected:
         raise ChangePending(f"the members were changed meanwhile, by entry {before.index}")
@@ -180,7 +179,7 @@ def change_members(me: MemberState, role: Leader, change: Change, expected: int 
 
 
 def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
-    """Raise MemberBehind for a learner that lacks much of the log: it would delay commits (thesis, 4.2.1)."""
+    """Raise MemberBehind for a lagging learner, whose promotion would delay commits (thesis, 4.2.1)."""
     progress = role.progress[member]
     if not progress.is_caught_up(me.log.last_index, me.now_ms, within_ms=me.settings.election_ms):
         raise MemberBehind(
@@ -190,7 +189,7 @@ def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
 
 
 def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: Configuration) -> None:
-    """Raise QuorumAtRisk if too few of the new voters answer. The change could never be committed."""
+    """Raise QuorumAtRisk if too few of the new voters are responsive for the change to commit."""
     voters = [voter.id for voter in after.voters]
     since_ms = me.now_ms - me.settings.election_ms
     answering = sum(1 for one in voters if one == me.member or role.progress[one].heard_ms >= since_ms)
@@ -202,7 +201,7 @@ def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: 
 
 
 def retire_if_removed(me: MemberState, role: Leader) -> None:
-    """Stop leading if a committed configuration has no vote for this leader. Another voter takes over."""
+    """Step down and hand over to another voter if a committed configuration removes this leader."""
     if me.membership.index > me.commit_index or me.member in me.voters:
         return
     successor = max(me.voters, key=lambda one: (role.progress[one].match, one))
@@ -211,7 +210,7 @@ def retire_if_removed(me: MemberState, role: Leader) -> None:
 
 
 def _drop_removed_members(me: MemberState, role: Leader) -> None:
-    """Stop replicating to removed members, once they had time to hear that their removal is committed."""
+    """Stop replicating to removed members once they have had time to learn that their removal is committed."""
     for member, leaving in list(role.leaving.items()):
         if leaving.until_ms is None and me.commit_index >= leaving.index:
             leaving.until_ms = me.now_ms + 2 * me.settings.election_ms
@@ -225,7 +224,7 @@ def _drop_removed_members(me: MemberState, role: Leader) -> None:
 
 
 def advance_commit(me: MemberState, role: Leader) -> None:
-    """Commit what a majority has durably, if its last entry is of this term (Raft, 5.4.2 and figure 8)."""
+    """Commit up to the highest index durable on a majority, if that entry is from this term (Raft, 5.4.2, figure 8)."""
     held = [me.log.durable_index if voter == me.member else role.progress[voter].match for voter in me.voters]
     index = quorum_index(held)
     if index <= me.commit_index or me.log.term_at(index) != me.term:
@@ -254,7 +253,7 @@ def on_snapshot_reply(me: MemberState, role: Leader, sender: MemberId, message: 
 
 
 def retry_after_silence(me: MemberState, progress: Progress) -> None:
-    """Send again what was not answered within an election timeout: it may be lost. Called at each heartbeat."""
+    """Retransmit messages that went unacknowledged for an election timeout. Called on every heartbeat."""
     silent = me.now_ms - progress.advanced_ms >= me.settings.election_ms
     if progress.snapshot is not None and silent:
         progress.paused, progress.advanced_ms = False, me.now_ms
@@ -263,22 +262,22 @@ def retry_after_silence(me: MemberState, progress: Progress) -> None:
 
 
 def check_for_lost_append(me: MemberState, member: MemberId, progress: Progress) -> None:
-    """Check whether an append was lost, after an answer to a heartbeat from a member that is behind."""
+    """Probe for a lost append after a heartbeat reply from a lagging member."""
     if me.log.term_at(progress.next - 1) is None:
-        progress.probe()  # The log no longer has its next entry.
+        progress.probe()  # Its next entry has been compacted.
         return
     if progress.match >= me.log.last_index or (progress.bulk and progress.inflight):
-        # An empty append is rejected if an earlier one was lost. It would also be rejected if it overtook a message on
-        # the bulk connection, so these are retried by time only.
+        # An empty append is rejected if an earlier one was lost, but also if it overtakes a message on the bulk
+        # connection. Bulk messages are therefore retried only on timeout.
         return
     if me.now_ms - progress.loss_checked_ms < me.settings.heartbeat_ms // 2:
-        return  # Reads cause many heartbeats. Not each of them should ask.
+        return  # Rate limit, because reads cause many heartbeats.
     progress.loss_checked_ms = me.now_ms
     _append_to(me, member, progress, first=me.log.last_index + 1, last=progress.next - 1)
 
 
 def send_all(me: MemberState, role: Leader) -> None:
-    """Send every member the entries that it lacks, within its window."""
+    """Send each member the entries that it lacks, up to its in-flight limit."""
     last = me.log.last_index
     for member, progress in role.progress.items():
         while progress.may_send(me.settings.inflight_max, me.settings.inflight_bytes_max):
@@ -295,11 +294,10 @@ def send_all(me: MemberState, role: Leader) -> None:
 
 
 def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -> int:
-    """Return the last entry up to `index` that the log may drop.
+    """Return the highest index, at most `index`, up to which the log may be compacted.
 
-    A member that answers still needs the entries after its last one, or after the snapshot that is being sent to it.
-    Otherwise a busy group would send it one snapshot after another, for ever. Entries before `first` are dropped in any
-    case.
+    A responsive member still needs the entries after its match index, or after the snapshot it is receiving. Otherwise
+    a busy group would send it snapshots forever. Entries before `first` are dropped regardless.
     """
     for progress in role.progress.values():
         if _answers(me, progress):
@@ -310,7 +308,7 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
 
 
 def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
-    """Send one piece of a snapshot, and wait for the answer. A slow follower then delays nobody else."""
+    """Send one snapshot chunk and pause until it is acknowledged, so that a slow follower delays no other."""
     assert progress.snapshot is not None
     piece = read_chunk(
         progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_piece_bytes
@@ -320,7 +318,7 @@ def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
 
 
 def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: int, last: int) -> bool:
-    """Send entries `first` to `last`, if any. Return False if another connection must drain first."""
+    """Send entries `first` to `last`, if any. Return False if the other connection must drain first."""
     settings = me.settings
     prev = progress.next - 1
     entries: list[Entry] = []
@@ -331,7 +329,7 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
         if progress.inflight and progress.bulk != bulk:
             return False
         if bulk and progress.state is ProgressState.PROBE:
-            entries, bulk = [], False  # First find the shared entry: a wrong guess would cost a large message.
+            entries, bulk = [], False  # Find the match point first: a wrong guess would waste a large message.
         elif bulk:
             entries = me.log.slice(first, last, settings.bulk_bytes_max)
     prev_term = me.log.term_at(prev)

@@ -1,11 +1,11 @@
-"""The log in memory: the terms of all entries, and the recent entries. Older entries are read from the store.
+"""The in-memory log: the terms of all entries and a cache of recent entries. Older entries are read from the store.
 
     first ........ cached_first ........ durable ........ unsaved_first ........ last
     └ read from the store ┘└──────── in memory ─────────────────────────────────────┘
                                           └ being written ┘└ for the next write ┘
 
-At most one write runs at a time. If `truncate` replaces an entry that is being written, it also lowers the index up to
-which this write counts. Otherwise the end of the write would make the new entry look durable.
+At most one write is in flight. If `truncate` removes an entry that is being written, it also lowers the index that this
+write covers. Otherwise the completed write would make the replacement entry appear durable.
 """
 
 from array import array
@@ -15,11 +15,11 @@ from collections.abc import Callable, Sequence
 from jobrunner.raft.core.membership import Memberships
 from jobrunner.raft.core.messages import Entry, EntryKind
 
-ReadOlder = Callable[[int, int, int], list[Entry]]  # (first, last, bytes_max) -> entries from `first` on, at least one.
+ReadOlder = Callable[[int, int, int], list[Entry]]  # (first, last, bytes_max) -> at least one entry, from `first` on.
 
 
 class Log:
-    """Entries `first_index` to `last_index`. Index 0 with term 0 stands for the position before the first entry."""
+    """Entries `first_index` to `last_index`. Index 0 with term 0 is the position before the first entry."""
 
     def __init__(self, *, read_older: ReadOlder, cache_bytes_max: int) -> None:
         self._read_older = read_older
@@ -43,7 +43,7 @@ class Log:
         return self._runs[-1][1] if self._runs else self._before_term or 0
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or of the one before the first entry. None if not known."""
+        """Return the term at `index`, which may be just before the first entry, or None if it is unknown."""
         if index == self.first_index - 1:
             return self._before_term
         if not self.first_index <= index <= self.last_index:
@@ -56,7 +56,7 @@ class Log:
         return self.term_at(index) == term
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log with this last entry is at least as complete as this log (Raft, 5.4.1)."""
+        """Return whether a log with this last entry is at least as up to date as this log (Raft, 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def is_behind(self, last_index: int, last_term: int) -> bool:
@@ -95,9 +95,9 @@ class Log:
             self.memberships.add(entry)
 
     def splice(self, entries: Sequence[Entry], *, committed: int) -> None:
-        """Add `entries`, which follow an entry that this log has. Remove only entries that conflict with them.
+        """Append `entries`, which must follow an existing entry, truncating only on conflict.
 
-        A late message that repeats known entries changes nothing: entries after them stay (akka-raft#66).
+        A delayed message that repeats known entries must not remove the entries after them (akka-raft#66).
         """
         for entry in entries:
             if entry.index <= self.last_index:
@@ -124,7 +124,7 @@ class Log:
         self._saving_last = min(self._saving_last, index - 1)
 
     def slice(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries from `first` to at most `last`: up to `bytes_max`, but at least one. May stop at the cache."""
+        """Return at least one entry from `first` to `last`, up to `bytes_max`. May stop at the cache boundary."""
         assert self.first_index <= first <= last <= self.last_index, (first, last, self.last_index)
         if first < self._cached_first:
             return self._read_older(first, min(last, self._cached_first - 1), bytes_max)
@@ -142,24 +142,23 @@ class Log:
         return self._unsaved_first <= self.last_index
 
     def take_unsaved(self) -> tuple[Entry, ...]:
-        """Return the entries of the next write. Before taking more, call `mark_saved` when these are durable."""
+        """Return the entries for the next write. Call `mark_saved` once they are durable, before taking more."""
         entries = tuple(self._cached[self._unsaved_first - self._cached_first :])
         self._unsaved_first = self.last_index + 1
         self._saving_last = self.last_index
         return entries
 
     def mark_saved(self) -> None:
-        """The entries of the last `take_unsaved` are durable."""
+        """Mark the entries from the last `take_unsaved` as durable."""
         self.durable_index = max(self.durable_index, self._saving_last)
 
     def mark_loaded(self) -> None:
-        """All entries came from the store, so they are durable."""
+        """Mark all entries as durable after loading them from the store."""
         self._unsaved_first = self.last_index + 1
         self.durable_index = self._saving_last = self.last_index
 
     def index_before_last(self, index: int, *, entries_max: int, bytes_max: int) -> int:
-        """Return the index before the last entries up to `index`, of which `entries_max` and `bytes_max` limit the
-        number."""
+        """Return the index just before the longest run that ends at `index` and fits both limits."""
         first = max(index - entries_max, self.first_index - 1)
         while index > first and self._sizes[index - self.first_index] <= bytes_max:
             bytes_max -= self._sizes[index - self.first_index]
@@ -167,7 +166,7 @@ class Log:
         return index
 
     def compact(self, index: int) -> None:
-        """Remove all entries up to `index`. A durable snapshot covers them."""
+        """Remove all entries up to `index`. A durable snapshot must cover them."""
         if index < self.first_index:
             return
         assert index <= self.durable_index, (index, self.durable_index)
@@ -185,9 +184,9 @@ class Log:
         self._cached_first = max(self._cached_first, self.first_index)
 
     def reset(self, index: int, term: int | None) -> None:
-        """Remove everything and begin after a snapshot of `index`, whose entry has `term` (None: not known).
+        """Clear the log and restart it after a snapshot at `index` with `term` (None if unknown).
 
-        The caller sets the snapshot's configuration by `memberships.start_after_snapshot`.
+        The caller sets the snapshot's configuration with `memberships.start_after_snapshot`.
         """
         self._runs.clear()
         del self._sizes[:]
@@ -202,11 +201,11 @@ class Log:
         self._before_term = term
 
     def trim_cache(self, index: int) -> None:
-        """If the cache is over its limit, drop its oldest entries, up to `index` at most."""
+        """Evict the oldest cached entries, up to `index`, if the cache is over its limit."""
         if self._cached_bytes <= self._cache_bytes_max:
             return
         index = min(index, self.durable_index)
-        goal = self._cache_bytes_max * 3 // 4  # Drop many at once, because each time moves the whole list.
+        goal = self._cache_bytes_max * 3 // 4  # Evict in batches, because each eviction shifts the whole list.
         drop = 0
         while drop < len(self._cached) and self._cached[drop].index <= index and self._cached_bytes > goal:
             self._cached_bytes -= self._cached[drop].size

@@ -1,15 +1,15 @@
-"""Members of the group: the configurations in the log, and the rules for changing them.
+"""Group membership: the configurations in the log, and the rules for changing them.
 
-A configuration counts as soon as it is in a member's log, committed or not. When its entry is removed from the log, the
-configuration before it counts again. So `Memberships` is a part of the log and follows each of its changes.
+A configuration takes effect as soon as it is in a member's log, whether or not it is committed. If its entry is
+truncated, the previous configuration applies again. `Memberships` is therefore part of the log and tracks its changes.
 
-Only one member is added, promoted or removed at a time. Then any majority of one configuration overlaps any majority of
-the next. For this, a leader makes a change only when the one before is committed, and when it has committed an entry of
-its own term. Without the second rule, two leaders could work with configurations that are two changes apart (raft-dev,
-"bug in single-server membership changes", 2015).
+Only one member is added, promoted or removed at a time, so any majority of one configuration overlaps any majority of
+the next. A leader makes a change only after the previous change and an entry of its own term are committed. Without the
+second rule, two leaders could use configurations that are two changes apart (raft-dev, "bug in single-server membership
+changes", 2015).
 
-A member is identified by the uuid of its directory, which is never used again. If a disk is lost, a new member replaces
-the old one. A new member begins as a learner, which gets the log but does not vote.
+A member is identified by the UUID of its directory, which is never reused. If a disk is lost, a new member replaces the
+old one. A new member starts as a learner, which receives the log but does not vote.
 
 Sources: thesis, chapter 4; hashicorp/raft, configuration.go.
 """
@@ -26,19 +26,19 @@ MEMBERS_MAX = 15  # Each heartbeat goes to all members. A larger group would be 
 
 
 class AddLearner(msgspec.Struct, frozen=True):
-    """Begin to replicate to `member`, whose directory is new and empty."""
+    """Add `member`, whose directory is new and empty, as a learner."""
 
     member: Member
 
 
 class Promote(msgspec.Struct, frozen=True):
-    """Make a learner a voter. The learner must have caught up."""
+    """Promote a learner to voter. The learner must have caught up."""
 
     member: MemberId
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """End the membership of a voter or a learner, dead or alive. It may be the leader."""
+    """Remove a voter or learner, dead or alive. It may be the leader."""
 
     member: MemberId
 
@@ -47,7 +47,7 @@ Change = AddLearner | Promote | Remove
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """A configuration, indexed by member. `index` is its position in the log (0: none)."""
+    """A configuration, indexed by member id. `index` is its log index (0 if none)."""
 
     index: int
     voters: Mapping[MemberId, Member]
@@ -68,36 +68,36 @@ class Membership(msgspec.Struct, frozen=True):
         return f"{self.configuration} (entry {self.index})"
 
 
-NO_MEMBERS = Membership.of(0, Configuration(()))  # For a directory that will join a group and has no log yet.
+NO_MEMBERS = Membership.of(0, Configuration(()))  # For a joining member that has no log yet.
 
 
 class Memberships:
-    """The configurations of a log that may still count: the newest one that is surely committed, and all after it."""
+    """The configurations that may still apply: the latest one known to be committed, and all later ones."""
 
     def __init__(self) -> None:
-        self._known: list[Membership] = []  # In order of index.
+        self._known: list[Membership] = []  # Sorted by index.
         self.current = NO_MEMBERS
 
     def at(self, index: int) -> Membership:
-        """Return the configuration that the log has at `index`, or NO_MEMBERS before the first known one."""
+        """Return the configuration in effect at `index`, or NO_MEMBERS before the first known one."""
         return next((one for one in reversed(self._known) if one.index <= index), NO_MEMBERS)
 
     def add(self, entry: Entry) -> None:
-        """Add the configuration in a new CONFIG entry. Raises CorruptData if it cannot be read."""
+        """Add the configuration from a new CONFIG entry. Raises CorruptData if it cannot be decoded."""
         self._replace([*self._known, Membership.of(entry.index, decode_configuration(entry))])
 
     def truncate(self, index: int) -> None:
-        """The log removed `index` and all entries after it."""
+        """Drop the configurations at or after `index`."""
         if self._known and self._known[-1].index >= index:
             self._replace([one for one in self._known if one.index < index])
 
     def compact(self, index: int) -> None:
-        """A snapshot covers the log up to `index`: forget configurations older than the one there."""
+        """Drop the configurations older than the one in effect at `index`."""
         at = self.at(index)
         self._replace([one for one in self._known if one.index >= at.index])
 
     def start_after_snapshot(self, index: int, membership: Membership) -> None:
-        """A snapshot of `index` covers the log's beginning. The group was `membership` then."""
+        """Replace all configurations up to `index` with a snapshot's `membership`."""
         self._replace([membership, *(one for one in self._known if one.index > index)])
 
     def _replace(self, known: list[Membership]) -> None:

@@ -1,8 +1,8 @@
-"""Messages between members, and the entries of the log.
+"""Raft messages and log entries.
 
-A message is a msgpack array that begins with the tag of its class. Unknown tags, missing fields and additional fields
-are refused. The connection knows the sender, so no message names it. `term` is the sender's term, except in a pre-vote:
-that asks about the next term without entering it.
+A message is a msgpack array that starts with its class tag. Unknown tags, missing fields and extra fields are rejected.
+The connection identifies the sender, so messages do not. `term` is the sender's term, except in a pre-vote, which
+refers to the next term without starting it.
 """
 
 from enum import IntEnum
@@ -20,7 +20,7 @@ ENTRY_OVERHEAD_BYTES = 32  # Added to the size of each entry, so that empty entr
 
 class EntryKind(IntEnum):
     CONFIG = 1  # The members, as a `Configuration`. The first entry of every log.
-    NOOP = 2  # The first entry of a new leader. When it is committed, so is everything before it.
+    NOOP = 2  # A new leader's first entry. Committing it commits all earlier entries.
     DATA = 3  # A proposal.
 
 
@@ -44,7 +44,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A member: the uuid of its directory, its slot (a small number for people), and its address."""
+    """A member: the UUID of its directory, its master id (`slot`, a small user-facing number), and its address."""
 
     id: MemberId
     slot: Count
@@ -52,7 +52,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The data of a CONFIG entry. Learners get the log but do not vote."""
+    """The payload of a CONFIG entry. Learners receive the log but do not vote."""
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
@@ -63,10 +63,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
-    """Asks whether the receiver would vote for the sender in `term`. Changes nothing on either side.
+    """A query whether the receiver would vote for the sender in `term`. It changes neither term nor vote.
 
-    If the receiver's log is ahead, the answer brings what follows the last entry that the sender names. `offset` bytes
-    of the snapshot of `snapshot_index` have come already.
+    If the receiver's log is ahead, the reply carries the data after the sender's last entry. The sender already has
+    `offset` bytes of the snapshot at `snapshot_index`.
     """
 
     term: Count
@@ -80,7 +80,7 @@ class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, forbid_unknown_fields=True):
-    """Asks for a vote. With `transfer`, the leader itself wanted this election, so voters need not be loyal to it."""
+    """A request for a vote. `transfer` marks an election requested by the leader, which bypasses leader stickiness."""
 
     term: Count
     last_index: Count
@@ -101,7 +101,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=4, forbid_unkn
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=5, forbid_unknown_fields=True):
-    """Entries that follow (prev_index, prev_term) in the leader's log. Without entries, it compares the logs."""
+    """Entries that follow (prev_index, prev_term) in the leader's log. An empty append only checks log matching."""
 
     term: Count
     prev_index: Count
@@ -115,10 +115,10 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=5, forbid_unknown
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6, forbid_unknown_fields=True):
-    """The follower's answer to Append.
+    """The follower's response to Append.
 
-    If accepted, both logs are equal up to `index`, and the follower's part is durable. If rejected, `index` is the
-    `prev_index` that did not match, and the follower's entries after `hint_index` (of `hint_term`) cannot match either.
+    If accepted, the logs match up to `index` and the follower's copy is durable. If rejected, `index` is the
+    `prev_index` that did not match, and the follower's entries after (`hint_index`, `hint_term`) cannot match either.
     """
 
     term: Count
@@ -134,10 +134,10 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6, forbid_un
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=7, forbid_unknown_fields=True):
-    """Sign of life from the leader.
+    """A heartbeat from the leader.
 
-    `commit` is never higher than what the follower has acknowledged, because its other entries may differ. `round`
-    numbers the heartbeats for linearizable reads. The answer repeats it.
+    `commit` never exceeds what the follower has acknowledged, because its later entries may conflict. `round` numbers
+    the heartbeats for linearizable reads and is echoed in the reply.
     """
 
     term: Count
@@ -149,7 +149,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=7, forbid_unkn
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=8, forbid_unknown_fields=True):
-    """Answers a heartbeat, and any message of an older leader, who steps down because of the higher term."""
+    """The response to a heartbeat, or to any message from a stale leader, which the higher term makes step down."""
 
     term: Count
     round: Count = 0
@@ -159,7 +159,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=8, forbid
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, forbid_unknown_fields=True):
-    """Transfers leadership: the receiver, whose log is complete, must start an election at once."""
+    """A leadership transfer: the receiver has the whole log and must start an election immediately."""
 
     term: Count
 
@@ -168,7 +168,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, forbid_unk
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=10, forbid_unknown_fields=True):
-    """A part of the leader's snapshot, for a follower whose next entry is no longer in the log."""
+    """A chunk of the leader's snapshot, for a follower whose next entry has been compacted."""
 
     term: Count
     index: Count
@@ -184,9 +184,9 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=10, forbid
 
 
 class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
-    """If granted, `term` is the term that was asked for. If not, it is the voter's own term.
+    """The response to a pre-vote. `term` is the requested term if granted, and otherwise the voter's own term.
 
-    If the asker's log is behind, `term` is the one that was asked for as well, `missing` has what the asker lacks, and
+    If the requester's log is behind, `term` is also the requested term, `missing` carries the data that it lacks, and
     the voter's log ends at (last_term, last_index). See `catch_up.py`.
     """
 
@@ -202,7 +202,7 @@ class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_u
 
 
 class Resignation(msgspec.Struct, frozen=True, array_like=True, tag=12, forbid_unknown_fields=True):
-    """The leader of this term has stopped leading, so an election may begin at once."""
+    """An announcement that the leader of this term has stepped down, so an election may start immediately."""
 
     term: Count
 
@@ -211,7 +211,7 @@ class Resignation(msgspec.Struct, frozen=True, array_like=True, tag=12, forbid_u
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=11, forbid_unknown_fields=True):
-    """Asks for the bytes from `offset` on. An AppendReply acknowledges the whole snapshot when it is durable."""
+    """A request for the snapshot bytes from `offset` on. An AppendReply acknowledges the complete, durable snapshot."""
 
     term: Count
     index: Count
@@ -236,7 +236,7 @@ def encode_message(message: Message) -> bytes:
 
 
 def decode_message(data: bytes) -> Message:
-    """Decode a message. Raises Refused if it is malformed, or if no correct member sends such a message."""
+    """Decode a message. Raises Refused if it is malformed or violates the protocol."""
     try:
         message = _decoder.decode(data)
     except msgspec.MsgspecError as error:
@@ -252,7 +252,7 @@ def decode_message(data: bytes) -> Message:
 
 
 def config_entry(index: int, term: int, configuration: Configuration) -> Entry:
-    """Make a CONFIG entry. Its bytes do not depend on the order of the members."""
+    """Build a CONFIG entry. Its encoding does not depend on the order of the members."""
 
     def ordered(members: tuple[Member, ...]) -> tuple[Member, ...]:
         return tuple(sorted(members, key=lambda member: (member.slot, member.id)))
@@ -262,12 +262,12 @@ def config_entry(index: int, term: int, configuration: Configuration) -> Entry:
 
 
 def first_entry(members: tuple[Member, ...]) -> Entry:
-    """Make the first entry of a new group's log."""
+    """Build the first entry of a new group's log."""
     return config_entry(1, 1, Configuration(members))
 
 
 def decode_configuration(entry: Entry) -> Configuration:
-    """Read a CONFIG entry. Raises CorruptData."""
+    """Decode a CONFIG entry. Raises CorruptData."""
     assert entry.kind == EntryKind.CONFIG, entry
     try:
         return _configuration_decoder.decode(entry.data)

@@ -1,7 +1,7 @@
-"""The leader's knowledge of each follower, and counting of majorities.
+"""Per-follower replication progress, and quorum arithmetic.
 
-In PROBE, the leader searches for the last shared entry, one message at a time. In REPLICATE, it sends entries ahead of
-the answers: `next` rises when a message is sent, up to a limit of unanswered messages. `match` never falls.
+In PROBE, the leader searches for the last matching entry, one message at a time. In REPLICATE, it pipelines appends:
+`next` advances on send, up to a limit on in-flight messages. `match` never decreases.
 
 Source: etcd-io/raft, tracker/ and quorum/.
 """
@@ -19,7 +19,7 @@ from jobrunner.raft.core.snapshot import SnapshotReader
 class ProgressState(StrEnum):
     PROBE = "probe"
     REPLICATE = "replicate"
-    SNAPSHOT = "snapshot"  # The log no longer has the follower's next entry.
+    SNAPSHOT = "snapshot"  # The follower's next entry has been compacted.
 
 
 class VoteResult(StrEnum):
@@ -29,18 +29,18 @@ class VoteResult(StrEnum):
 
 
 def majority(voters: int) -> int:
-    """Return how many of `voters` are a majority."""
+    """Return the quorum size for this number of voters."""
     return voters // 2 + 1
 
 
 def quorum_index(matches: Iterable[int]) -> int:
-    """Return the highest index that a majority holds. `matches` has one number for each voter."""
+    """Return the highest index stored on a majority. `matches` has one index per voter."""
     ordered = sorted(matches, reverse=True)
     return ordered[majority(len(ordered)) - 1]
 
 
 def tally(votes: Mapping[MemberId, bool], voters: Collection[MemberId]) -> VoteResult:
-    """Count a vote. Votes of members that are not in `voters` do not count."""
+    """Tally an election, ignoring votes from members outside `voters`."""
     granted = sum(1 for voter in voters if votes.get(voter) is True)
     refused = sum(1 for voter in voters if votes.get(voter) is False)
     needed = majority(len(voters))
@@ -50,35 +50,35 @@ def tally(votes: Mapping[MemberId, bool], voters: Collection[MemberId]) -> VoteR
 
 
 class Progress(msgspec.Struct):
-    """The state of one follower. `match` is always less than `next`."""
+    """The replication state of one follower. `match` is always less than `next`."""
 
     next: int
     match: int = 0
     state: ProgressState = ProgressState.PROBE
-    snapshot: SnapshotReader | None = None  # In SNAPSHOT: what is being sent,
-    offset: int = 0  # and from which byte on.
-    paused: bool = False  # In PROBE and SNAPSHOT: wait for an answer before sending more.
-    # In REPLICATE: (last index, bytes) of each unanswered message.
+    snapshot: SnapshotReader | None = None  # In SNAPSHOT: the snapshot being sent.
+    offset: int = 0  # In SNAPSHOT: the next byte to send.
+    paused: bool = False  # In PROBE and SNAPSHOT: wait for a response before sending more.
+    # In REPLICATE: (last index, bytes) of each in-flight message.
     inflight: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
     inflight_bytes: int = 0
-    # The unanswered messages took the bulk connection. Two connections do not keep an order between them.
+    # True if the in-flight messages use the bulk connection. There is no ordering across the two connections.
     bulk: bool = False
-    advanced_ms: int = 0  # When an acknowledgement last came, or when nothing was unanswered.
-    loss_checked_ms: int = -(1 << 30)  # When an empty append last checked for lost messages.
-    heartbeat_round: int = 0  # The highest heartbeat round that the follower answered.
-    heard_ms: int = -(1 << 30)  # When the last answer of any kind came.
-    catch_up_index: int = 0  # A learner catches up in rounds. Each round ends where the log ended when the round began.
-    catch_up_begun_ms: int = 0  # When this round began,
-    catch_up_ms: int | None = None  # and how long the last one took.
+    advanced_ms: int = 0  # Time of the last acknowledgement, or when nothing was last in flight.
+    loss_checked_ms: int = -(1 << 30)  # Time of the last probe for lost messages.
+    heartbeat_round: int = 0  # The highest heartbeat round acknowledged.
+    heard_ms: int = -(1 << 30)  # Time of the last response of any kind.
+    catch_up_index: int = 0  # A learner catches up in rounds, each to the index that was last when it started.
+    catch_up_begun_ms: int = 0  # Start time of the current round.
+    catch_up_ms: int | None = None  # Duration of the previous round.
 
     def may_send(self, inflight_max: int, inflight_bytes_max: int) -> bool:
-        """Return whether another message may be sent now. Its size does not matter."""
+        """Return whether flow control allows another message, regardless of its size."""
         if self.state is not ProgressState.REPLICATE:
             return not self.paused
         return len(self.inflight) < inflight_max and self.inflight_bytes < inflight_bytes_max
 
     def is_caught_up(self, last_index: int, now_ms: int, *, within_ms: int) -> bool:
-        """Return whether the follower has everything, or needs less than `within_ms` for each round."""
+        """Return whether the follower has the whole log, or completes catch-up rounds within `within_ms`."""
         if self.state is not ProgressState.REPLICATE or now_ms - self.heard_ms >= within_ms:
             return False
         quick = (
@@ -89,7 +89,7 @@ class Progress(msgspec.Struct):
         return quick or self.match >= last_index
 
     def sent(self, last_index: int, *, bytes: int, bulk: bool, now_ms: int) -> None:
-        """A message with entries up to `last_index` was sent. In PROBE it may have no entries."""
+        """Record a sent message with entries up to `last_index`. In PROBE it may be empty."""
         if not self.inflight:
             self.advanced_ms = now_ms
         self.bulk = bulk
@@ -102,8 +102,7 @@ class Progress(msgspec.Struct):
         self.inflight_bytes += bytes
 
     def acked(self, index: int, now_ms: int, *, last_index: int) -> None:
-        """The follower has the log up to `index`, and the leader's ends at `last_index`. Late messages lower
-        nothing."""
+        """Record an acknowledgement of `index`. `last_index` is the leader's. Delayed messages never undo progress."""
         if index >= self.catch_up_index:
             self.catch_up_ms = now_ms - self.catch_up_begun_ms if self.catch_up_index else None
             self.catch_up_index, self.catch_up_begun_ms = last_index, now_ms
@@ -125,9 +124,9 @@ class Progress(msgspec.Struct):
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def rejected(self, prev_index: int, next_guess: int) -> None:
-        """An append after `prev_index` did not match: try again from `next_guess`.
+        """Handle a rejected append after `prev_index` by retrying from `next_guess`.
 
-        A late rejection must not lower `next` below what the follower has acknowledged since (openraft#1500).
+        A delayed rejection must not lower `next` below what the follower has since acknowledged (openraft#1500).
         """
         if self.state is ProgressState.REPLICATE:
             if prev_index > self.match:
@@ -137,18 +136,18 @@ class Progress(msgspec.Struct):
             self.paused = False
 
     def send_snapshot(self, snapshot: SnapshotReader, now_ms: int) -> None:
-        """Begin to send `snapshot`."""
+        """Start sending `snapshot`."""
         self.state, self.snapshot, self.offset = ProgressState.SNAPSHOT, snapshot, 0
         self.paused, self.advanced_ms = False, now_ms
         self._forget_inflight()
 
     def resume_snapshot(self, index: int, offset: int, now_ms: int) -> None:
-        """The follower asks for the snapshot from `offset` on. Answers about another snapshot are ignored."""
+        """Resume the snapshot transfer at `offset`. Replies about another snapshot are ignored."""
         if self.snapshot is not None and self.snapshot.index == index and offset < self.snapshot.size:
             self.offset, self.paused, self.advanced_ms = offset, False, now_ms
 
     def probe(self, *, paused: bool = False) -> None:
-        """Search again for the last shared entry, because unanswered messages may be lost. A running search goes on."""
+        """Fall back to probing, because in-flight messages may be lost. A probe in progress continues."""
         if self.state is ProgressState.REPLICATE:
             self.state = ProgressState.PROBE
             self.next = self.match + 1

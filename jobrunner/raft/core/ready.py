@@ -9,7 +9,7 @@ from jobrunner.raft.core.snapshot import Snapshot
 
 
 class ProposalId(msgspec.Struct, frozen=True):
-    """Names a proposal. It is carried out if the entry committed at `index` has this `term`, and never otherwise."""
+    """A proposal's identity. It is applied if and only if the entry committed at `index` has this `term`."""
 
     term: int
     index: int
@@ -22,19 +22,19 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class HardState(msgspec.Struct, frozen=True):
-    """Everything that a member must remember besides its entries. `vote` belongs to `term`."""
+    """A member's persistent state besides its entries. `vote` applies to `term`."""
 
     term: int
     vote: MemberId | None
-    commit: int  # Not needed for safety: it makes a restart faster.
+    commit: int  # Not needed for safety, but speeds up restarts.
 
 
 class Save(msgspec.Struct, frozen=True):
-    """A record that becomes durable as a whole. `entries` replace all stored entries from the first one's index on."""
+    """An atomically written record. `entries` replace all stored entries from their first index on."""
 
     state: HardState
     entries: tuple[Entry, ...]
-    snapshot: Snapshot | None = None  # From the leader. It replaces the whole log, then the state. `entries` is empty.
+    snapshot: Snapshot | None = None  # Received snapshot. Replaces the log and the state; `entries` is empty.
 
 
 class Ready(msgspec.Struct, frozen=True):

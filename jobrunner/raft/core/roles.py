@@ -1,7 +1,6 @@
-"""The four roles of a member: follower, pre-candidate, candidate, leader.
+"""The four roles of a member (follower, pre-candidate, candidate, leader), and the leader's ReadIndex queue.
 
-Each role has its own fields, and a change of role replaces the whole value. Times are the engine's: milliseconds in
-which the member listened.
+Each role has its own fields, and a role change replaces the whole object. Times are on the engine's clock.
 """
 
 from collections import deque
@@ -12,15 +11,15 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.core.messages import Member
 from jobrunner.raft.core.progress import Progress
 
-# --- read index ------------------------------------------------------------------------------------------------------
-# ReadIndex: linearizable reads without a log entry. A quorum confirms that this leader still leads.
+# --- ReadIndex -------------------------------------------------------------------------------------------------------
+# Linearizable reads without a log entry: a quorum confirms that the leader is still current.
 #
-# A read takes the commit index of its arrival. Then it waits for a round of heartbeats that begins afterwards. The
-# leader numbers the rounds, and each heartbeat carries the newest number. So a late or repeated answer to an older
-# round cannot confirm a newer read (etcd#20418 and etcd-io/raft#397 were stale reads by reused ids).
+# A read waits for a heartbeat round that starts after its arrival, and uses the commit index at that point. The leader
+# numbers the rounds, and each heartbeat carries the latest number. A delayed or duplicate reply to an older round
+# therefore cannot confirm a newer read (reused ids caused the stale reads in etcd#20418 and etcd-io/raft#397).
 #
-# One round runs at a time, and all reads that arrive meanwhile share the next one. Each regular heartbeat also begins a
-# round, so that a lost answer delays no read for longer.
+# One round runs at a time, and reads that arrive meanwhile share the next one. Each regular heartbeat also starts a
+# round, so a lost reply delays a read by at most one heartbeat interval.
 #
 # Source: thesis, 6.4.
 
@@ -33,9 +32,9 @@ class ReadReady(msgspec.Struct, frozen=True):
 
 
 class ReadIndexQueue(msgspec.Struct):
-    """The reads of one leadership. A read that is never confirmed must be repeated at another member."""
+    """The pending reads of one leader term. A read that is never confirmed must be retried on another member."""
 
-    round: int = 0  # The newest round. Every heartbeat carries it.
+    round: int = 0  # The latest round. Every heartbeat carries it.
     _waiting: list[int] = msgspec.field(default_factory=list)  # For the next round.
     # (round, commit index, reads).
     _under_way: deque[tuple[int, int, list[int]]] = msgspec.field(default_factory=deque)
@@ -44,7 +43,7 @@ class ReadIndexQueue(msgspec.Struct):
         self._waiting.append(number)
 
     def begin_round(self, commit_index: int, *, at_heartbeat: bool = False) -> bool:
-        """Begin a round if reads wait for one. If this returns True, send heartbeats now."""
+        """Start a round if reads are waiting. If this returns True, the caller must send heartbeats."""
         if not self._waiting or (self._under_way and not at_heartbeat):
             return False
         self.round += 1
@@ -53,7 +52,7 @@ class ReadIndexQueue(msgspec.Struct):
         return True
 
     def confirmed(self, round: int) -> list[ReadReady]:
-        """Return the reads that are confirmed, because a quorum has answered heartbeats of `round` or later."""
+        """Return the reads confirmed now that a quorum has acknowledged heartbeat `round` or later."""
         done: list[ReadReady] = []
         while self._under_way and self._under_way[0][0] <= round:
             _, index, numbers = self._under_way.popleft()
@@ -65,30 +64,30 @@ class ReadIndexQueue(msgspec.Struct):
 
 
 class Follower(msgspec.Struct):
-    deadline_ms: int  # When to start an election. A message of the leader, or a vote given, postpones it.
+    deadline_ms: int  # Election deadline. Postponed by a message from the leader or by granting a vote.
     leader: MemberId | None = None
-    heard_ms: int = 0  # When the leader's last message came.
-    disconnected: bool = False  # The connection to the leader closed, and no message came since.
-    behind: int = 0  # Committed entries after those of the leader's last append.
+    heard_ms: int = 0  # Time of the leader's last message.
+    disconnected: bool = False  # The connection to the leader closed, and no message has arrived since.
+    behind: int = 0  # Committed entries beyond the leader's last append.
 
 
 class PreCandidate(msgspec.Struct):
-    """Asks whether it would win an election, and copies what its log lacks. A learner in this role only copies."""
+    """A member that collects pre-votes and copies missing entries. A learner in this role only copies."""
 
     deadline_ms: int
-    votes: dict[MemberId, bool]  # By voter. The first answer counts.
-    donor: MemberId | None = None  # The member whose log it copies (see `catch_up.py`),
-    donor_end: tuple[int, int] = (0, 0)  # and (last term, last index) of that log.
+    votes: dict[MemberId, bool]  # By voter. The first reply counts.
+    donor: MemberId | None = None  # The member whose log is being copied (see `catch_up.py`).
+    donor_end: tuple[int, int] = (0, 0)  # (last term, last index) of the donor's log.
 
 
 class Candidate(msgspec.Struct):
     deadline_ms: int
     votes: dict[MemberId, bool] = msgspec.field(default_factory=dict)  # Its own vote is added when it is durable.
-    transfer: bool = False  # The leader asked for this election.
+    transfer: bool = False  # The leader requested this election.
 
 
 class Transfer(msgspec.Struct):
-    """A transfer of leadership. The leader takes no proposals until it ends or its deadline passes."""
+    """A leadership transfer. The leader rejects proposals until it completes or times out."""
 
     target: MemberId
     deadline_ms: int
@@ -96,7 +95,7 @@ class Transfer(msgspec.Struct):
 
 
 class Leaving(msgspec.Struct):
-    """A member that the entry at `index` removed. The leader still replicates to it, so that it hears of this."""
+    """A member removed by the entry at `index`. The leader keeps replicating to it so that it learns of this."""
 
     member: Member
     index: int
@@ -104,10 +103,10 @@ class Leaving(msgspec.Struct):
 
 
 class Leader(msgspec.Struct):
-    noop_index: int  # The first entry of this leadership. Nothing is committed before it is.
+    noop_index: int  # This leader's first entry. The commit index does not advance until it commits.
     heartbeat_due_ms: int
-    quorum_due_ms: int  # From now on, a majority must have answered a short time ago.
-    progress: dict[MemberId, Progress]  # All other members, and those that are leaving.
+    quorum_due_ms: int  # Quorum checks apply from this time on.
+    progress: dict[MemberId, Progress]  # All peers, including those that are leaving.
     leaving: dict[MemberId, Leaving] = msgspec.field(default_factory=dict)
     uncommitted: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # (index, size) of each proposal.
     uncommitted_bytes: int = 0

@@ -1,11 +1,11 @@
-"""Snapshots: the machine's state after an entry. They replace the log up to this entry.
+"""Snapshot format and transfer. A snapshot holds the state as of an entry and replaces the log up to that entry.
 
     file  magic 6 "JRSNAP", version u16, meta length u32, data length u64, crc u32 of all the rest, meta, data
-    meta  msgpack: (index, term, voters, learners, index of the entry that made them the members)
+    meta  msgpack: (index, term, voters, learners, log index of that configuration)
 
-All integers are little-endian. The crc covers header, meta and data, so a damaged file is always refused. A follower
-that is too far behind for the log gets the same bytes in pieces. Each piece has its own crc, and the whole is checked
-again at the end.
+All integers are little-endian. The CRC covers header, meta and data, so a corrupt file is always rejected. A follower
+that is too far behind to catch up from the log receives the same bytes in chunks. Each chunk has its own CRC, and the
+whole snapshot is verified again at the end.
 """
 
 import struct
@@ -39,7 +39,7 @@ _decoder = msgspec.msgpack.Decoder(_Meta)
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """State of the machine after the entry at `index`, which has `term`. `membership` is the group at that entry."""
+    """The state machine's data and the membership as of the entry at (`index`, `term`)."""
 
     index: int
     term: int
@@ -48,7 +48,7 @@ class Snapshot:
 
 
 class SnapshotReader(Protocol):
-    """A stored snapshot that is read in pieces. It stays readable when a newer one has replaced it."""
+    """A stored snapshot that is read in chunks. It stays readable after a newer one replaces it."""
 
     index: int
     term: int
@@ -58,7 +58,7 @@ class SnapshotReader(Protocol):
 
 
 def encode_head(snapshot: Snapshot) -> bytes:
-    """Return the part of the file before the machine's bytes."""
+    """Encode the header and metadata that precede the state machine's data."""
     group = snapshot.membership
     configuration = group.configuration
     meta = _encoder.encode(
@@ -70,7 +70,7 @@ def encode_head(snapshot: Snapshot) -> bytes:
 
 
 def decode_snapshot(data: bytes, path: str) -> Snapshot:
-    """Read a snapshot file. Raises CorruptData if any bit has changed, or LogTooNew."""
+    """Decode a snapshot file. Raises CorruptData or LogTooNew."""
     start = _HEAD.size + _CRC.size
     if len(data) < start or not data.startswith(_MAGIC):
         raise CorruptData(f"{path} is no snapshot", path=path, offset=0)
@@ -96,7 +96,7 @@ def read_chunk(source: SnapshotReader, *, term: int, offset: int, bytes_max: int
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """A snapshot that is arriving from the leader."""
+    """A partially received snapshot."""
 
     index: int
     term: int
@@ -107,10 +107,9 @@ class IncomingSnapshot:
         return (self.index, self.term, self.size) == (piece.index, piece.snapshot_term, piece.size)
 
     def add(self, piece: SnapshotChunk) -> Snapshot | None:
-        """Add a piece. Return the snapshot if it is complete now.
+        """Add a chunk. Return the snapshot once it is complete.
 
-        A damaged piece, or one that does not follow the last, adds nothing. A complete snapshot that is damaged starts
-        again at 0.
+        Corrupt and out-of-order chunks are ignored. If the complete snapshot is corrupt, the transfer restarts.
         """
         if piece.offset != len(self.data) or zlib.crc32(piece.data) != piece.crc or not piece.data:
             return None

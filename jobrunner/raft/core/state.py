@@ -1,7 +1,6 @@
-"""State of one member: term, vote, log, role, and the messages that wait to leave.
+"""The state of one member: term, vote, log, role and outgoing messages.
 
-The rules in `elections.py`, `follower.py` and `leader.py` are functions of this state. `engine.py` is the interface for
-the driver.
+The rules in `elections.py`, `follower.py` and `leader.py` operate on this state. The driver uses `engine.py`.
 """
 
 from collections.abc import Mapping
@@ -19,13 +18,13 @@ from jobrunner.raft.core.snapshot import IncomingSnapshot, Snapshot, SnapshotRea
 
 
 class RandomSource(Protocol):
-    """The part of `random.Random` that is used."""
+    """The subset of `random.Random` that the engine uses."""
 
     def randint(self, a: int, b: int, /) -> int: ...
 
 
 class MemberState:
-    """State of one member. Only the rules change it; the driver reads it."""
+    """The state of one member. Only the rules modify it; the driver reads it."""
 
     def __init__(
         self,
@@ -37,7 +36,7 @@ class MemberState:
         rng: RandomSource,
         snapshot: SnapshotReader | None = None,
     ) -> None:
-        """`snapshot` is the newest one, if any. The machine was restored from it, and `log` has its configuration."""
+        """Initialize from durable state. If there is a `snapshot`, the machine and `log` must already reflect it."""
         assert log.first_index - 1 <= state.commit <= log.last_index, (state, log.last_index)
         self.member = member
         self.log = log
@@ -48,31 +47,29 @@ class MemberState:
         self.vote = state.vote
         self.commit_index = state.commit
         self.applied_index = snapshot.index if snapshot is not None else 0
-        self.now_ms = 0  # Time in which this member listened.
+        self.now_ms = 0  # Engine time, which excludes process pauses.
         self.durable = state
         self.saving: Save | None = None
         self.saving_since_ms = 0
         self.send_now: list[Send] = []
         self.after_persist: list[Send] = []
         self.incoming: IncomingSnapshot | None = None
-        self.received_snapshot: Snapshot | None = None  # Complete. It is saved next, or is being saved.
+        self.received_snapshot: Snapshot | None = None  # Complete, and waiting to be saved or being saved.
         # (last index, last term) of members whose pre-vote requests showed a more up-to-date log. See `catch_up.py`.
         self.donors: dict[MemberId, tuple[int, int]] = {}
         self.reads_ready: list[ReadReady] = []
         self.reads_asked = 0
-        self.elections = 0  # That this member began since it started.
+        self.elections = 0  # Elections started by this process.
         self.quick_election_until_ms = 0
-        self._acknowledged: dict[
-            MemberId, tuple[int, int]
-        ] = {}  # From earlier leaderships of this member. See `acknowledged_by`.
+        self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
         alone = list(self.voters) == [member]
         self.role: Role = Follower(0 if alone else self.election_deadline())
 
-    # --- the group ---
+    # --- membership ---
 
     @property
     def membership(self) -> Membership:
-        """The newest configuration in the log. It counts even before it is committed."""
+        """The latest configuration in the log. It takes effect before it is committed."""
         return self.log.memberships.current
 
     @property
@@ -94,32 +91,32 @@ class MemberState:
         return None
 
     def leader_address(self) -> str:
-        """The leader's address for error messages and redirects, or ""."""
+        """Return the leader's address for error messages and redirects, or ""."""
         leader = self.leader
         known = self.members.get(leader) if leader is not None else None
         return known.address if known is not None else ""
 
     def leader_role(self) -> Leader:
-        """Return this member's role as leader. Raises NotLeader if it does not lead."""
+        """Return the Leader role. Raises NotLeader if this member is not the leader."""
         if not isinstance(self.role, Leader):
             raise NotLeader("this master does not lead", leader=self.leader_address())
         return self.role
 
     def enter_term(self, term: int) -> None:
-        """Enter a later term, in which this member has not voted."""
+        """Advance to a later term and clear the vote."""
         assert term > self.term, (term, self.term)
         self.term, self.vote = term, None
 
     def become_follower(self, leader: MemberId | None) -> None:
-        """Become a follower of `leader`. None: the leader of this term is not known."""
+        """Become a follower of `leader`, which is None if unknown."""
         if isinstance(self.role, Leader):
             self._acknowledged |= {member: self.acknowledged_by(member) for member in self.role.progress}
         self.role = Follower(self.election_deadline(), leader, self.now_ms)
 
     def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
-        """Return (term, index) of the newest committed entry that `member` acknowledged to this process, or zeros.
+        """Return (term, index) of the latest committed entry that `member` acknowledged to this process, or zeros.
 
-        `member` made that entry durable, and must never lose it. If its log ends earlier, its directory is outdated.
+        `member` made that entry durable and must never lose it. If its log ends earlier, its directory is stale.
         """
         role = self.role
         if isinstance(role, Leader) and member in role.progress and role.progress[member].match:
@@ -129,11 +126,11 @@ class MemberState:
     # --- messages ---
 
     def send(self, to: MemberId, message: Message) -> None:
-        """Send at once."""
+        """Queue a message to be sent immediately."""
         self.send_now.append(Send(to, message))
 
     def send_after_save(self, to: MemberId, message: Message) -> None:
-        """Send when everything that this member knows now is durable."""
+        """Queue a message to be sent once the current state is durable."""
         self.after_persist.append(Send(to, message))
 
     # --- time and disk ---

@@ -1,14 +1,14 @@
-"""Makes saves durable, one after another: in the event loop while the disk is fast, otherwise in a thread.
+"""Sequential log writer: syncs on the event loop while the disk is fast, and in a thread otherwise.
 
-A sync of a fast disk takes less time than handing the save to a thread and back. While the loop waits for the disk, the
-other members work on the same entries, and arriving messages become part of the next save.
+On a fast disk, a sync takes less time than a round trip to a thread. While the loop is blocked, the other members
+process the same entries, and incoming messages are batched into the next save.
 
-A slow sync sends the next save to the thread. Then the loop tries one save again. If that is slow too, the next two
-saves go to the thread, then four, and so on. Some saves are known to be slow and always go to the thread: large ones,
-saves while a snapshot is being written, and snapshots from the leader.
+After a slow sync, the next save goes to the thread, and then the loop tries again. If that is also slow, the next two
+saves go to the thread, then four, and so on. Saves that are known to be slow always use the thread: large ones, those
+concurrent with a snapshot write, and snapshot installations.
 
-A disk that hangs during a sync in the loop stops this member like a SIGSTOP, and the others elect a new leader. A disk
-that hangs in the thread makes a leader step down (`Engine.tick`). After a failed write nothing more is written.
+A disk that hangs on the loop freezes this member like SIGSTOP, and the others elect a new leader. A disk that hangs in
+the thread makes a leader step down (`Engine.tick`). Nothing is written after a failed write.
 """
 
 import asyncio
@@ -25,12 +25,12 @@ from jobrunner.raft.storage.snapshot_store import StoredSnapshot
 from jobrunner.raft.storage.store import Store
 
 SLOW_SECONDS = 0.004
-THREAD_SAVES_MAX = 64  # Saves that go to the thread after a slow one: first 1, doubled each time.
+THREAD_SAVES_MAX = 64  # Cap on the number of saves sent to the thread after a slow one.
 LOOP_BYTES_MAX = 262_144
 
 
 class DurableSave(msgspec.Struct, frozen=True):
-    """A save that is durable, the messages that waited for it, and the snapshot that it installed, if any."""
+    """A durable save, the messages that were waiting for it, and the snapshot that it installed, if any."""
 
     save: Save
     after: tuple[Send, ...]
@@ -38,9 +38,9 @@ class DurableSave(msgspec.Struct, frozen=True):
 
 
 class LogWriter:
-    """Writes the saves of one member. All methods belong to the loop's thread.
+    """The log writer of one member. All methods must be called on the loop's thread.
 
-    Both callbacks run in the loop, and only for work of the thread. `on_failed` is called at most once. Set
+    Both callbacks run on the loop, and only for work done in the thread. `on_failed` is called at most once. Set
     `writing_snapshot` while another thread writes a snapshot to the same disk.
     """
 
@@ -53,21 +53,21 @@ class LogWriter:
         on_failed: Callable[[BaseException], None],
     ) -> None:
         self.writing_snapshot = False
-        self.sync_times = DurationCounts()  # Of saves without a snapshot.
+        self.sync_times = DurationCounts()  # Excludes snapshot installations.
         self._store = store
         self._clock = clock
         self._on_saved = on_saved
         self._on_failed = on_failed
-        self._thread_saves_left = 0  # Saves that still go to the thread.
+        self._thread_saves_left = 0
         self._next_thread_saves = 1
-        self._queued = 0  # Work that the thread has not finished. Until then, nobody else may write.
+        self._queued = 0  # Unfinished work in the thread. The loop must not write until it is 0.
         self._loop = asyncio.get_running_loop()
         self._work: queue.SimpleQueue[tuple[Save, tuple[Send, ...]] | int | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._write_and_sync, name="raft-storage", daemon=True)
         self._thread.start()
 
     def save(self, save: Save, after: tuple[Send, ...]) -> DurableSave | None:
-        """Make `save` durable. Return None if the thread does it, which then calls `on_saved`. Raises StorageFailed."""
+        """Make `save` durable. Return None if it was queued, in which case `on_saved` follows. Raises StorageFailed."""
         if self._needs_thread(save):
             self._queued += 1
             self._work.put((save, after))
@@ -80,12 +80,12 @@ class LogWriter:
         return DurableSave(save, after)
 
     def drop_prefix(self, index: int) -> None:
-        """Delete the log up to `index`, which a snapshot covers."""
+        """Delete the log up to `index`, which a snapshot must cover."""
         self._queued += 1
         self._work.put(index)
 
     async def stop(self, timeout_s: float) -> bool:
-        """Finish all work. Return False if the disk takes longer than `timeout_s`."""
+        """Finish all queued work. Return False if that takes longer than `timeout_s`."""
         self._work.put(None)
         await asyncio.to_thread(self._thread.join, timeout_s)
         return not self._thread.is_alive()
@@ -99,7 +99,7 @@ class LogWriter:
         return sum(entry.size for entry in save.entries) > LOOP_BYTES_MAX
 
     def _write_and_sync(self) -> None:
-        """Run the thread."""
+        """Process queued work in the writer thread."""
         while (item := self._work.get()) is not None:
             try:
                 done = self._do(item)
@@ -119,7 +119,7 @@ class LogWriter:
         return DurableSave(save, after)
 
     def _write(self, save: Save) -> float:
-        """Write to the disk. Return the seconds it took. Loop and thread never write at the same time."""
+        """Write and sync `save`, and return the duration in seconds. Never called concurrently."""
         begun = self._clock.now()
         self._store.write(save)
         self._store.sync()
@@ -136,4 +136,4 @@ class LogWriter:
         try:
             self._loop.call_soon_threadsafe(report)
         except RuntimeError:
-            pass  # The loop is closed, so nobody waits for the report.
+            pass  # The loop is closed, so the result is no longer needed.

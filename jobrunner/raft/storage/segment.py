@@ -1,22 +1,21 @@
-"""File format of a log segment, and the segment that is being written.
+"""Log segments: the file format, the open segment, and the frame index.
 
     header  magic 6 "JRRAFT", version u16, member 32 (uuid, zero-padded), first_index u64, seed u32, crc u32 of these
     frame   magic 4 "JRF1", length u32, seed u32, check u32, head u32, payload
     payload kind 1 byte, then msgpack: (term, vote, commit, [(index, term, kind, data), ...])
 
-All integers are little-endian. One frame is one save. `check` is the CRC-32 of the payload, started from `seed`. The
-seed of a frame is the `check` of the frame before it, also across segments, and the header repeats the first one. So a
-missing, repeated or moved frame is found. `head` is the CRC-32 of the frame's first 16 bytes, started from the header's
-crc. It protects the length, and it tells a frame of this file from one that was copied into a payload.
+All integers are little-endian. Each frame holds one save. `check` is the CRC-32 of the payload, seeded with `seed`. A
+frame's seed is the previous frame's `check`, even across segments, and the header repeats the first seed. This chain
+detects missing, duplicated and reordered frames. `head` is the CRC-32 of the frame's first 16 bytes, seeded with the
+header's CRC. It protects the length, and distinguishes this file's frames from frames embedded in a payload.
 
-The layout of the header never changes. A higher version, or an unknown kind of payload, was written by a newer program.
+The header layout never changes. A higher version or an unknown payload kind indicates a newer release.
 
-After the last frame, the file may have zeros: preallocated space for the next frames. A sync is faster if the file does
-not grow with every frame.
+The last frame may be followed by preallocated zeros, because syncs are faster if the file does not grow each time.
 
-A crash can damage only the last frame of the last segment, because each write is synced before the next. The frame
-counts as torn, not as damaged, if no complete frame follows it, and if the file ends within the frame or one of its
-512-byte sectors has only zeros. (Sectors are written as a whole.) Everything else that fails a check is damage.
+A crash can corrupt only the last frame of the last segment, because each write is synced before the next. That frame is
+considered torn if no valid frame follows it, and either the file ends within it or one of its 512-byte sectors is all
+zeros (sector writes are atomic). Any other failed check is corruption.
 
 Source: etcd, server/storage/wal.
 """
@@ -36,7 +35,7 @@ from jobrunner.raft.core.messages import Entry
 from jobrunner.raft.core.ready import HardState, Save
 
 VERSION = 1
-RECORD = 1  # The kind of payload that this version writes.
+RECORD = 1  # The payload kind that this version writes.
 SECTOR = 512
 
 _HEADER = struct.Struct("<6sH32sQI")
@@ -60,9 +59,9 @@ _decoder = msgspec.msgpack.Decoder(_Record)
 
 class SegmentHeader(msgspec.Struct, frozen=True):
     member: MemberId
-    first_index: int  # Index of the next entry when the segment was begun.
+    first_index: int  # Index of the next entry when the segment was created.
     seed: int
-    crc: int  # Of the header itself. Every frame's `head` starts from it.
+    crc: int  # CRC of the header. It seeds every frame's `head`.
 
 
 class Frame(msgspec.Struct, frozen=True):
@@ -81,9 +80,9 @@ def encode_header(member: MemberId, *, first_index: int, seed: int) -> tuple[byt
 
 
 def decode_header(data: bytes, path: str) -> SegmentHeader:
-    """Read a segment's header. Raises CorruptData, LogTooNew.
+    """Decode a segment header. Raises CorruptData or LogTooNew.
 
-    The header is never torn, because a segment gets its name only when the header is durable.
+    The header is never torn, because a segment is renamed into place only once its header is durable.
     """
     if len(data) < HEADER_BYTES:
         raise CorruptData(f"{path}: {len(data)} bytes are no log segment", path=path, offset=0)
@@ -97,7 +96,7 @@ def decode_header(data: bytes, path: str) -> SegmentHeader:
 
 
 def encode_frame(save: Save, header: SegmentHeader, seed: int) -> tuple[bytes, int]:
-    """Return the frame's bytes, and its `check`, which is the seed of the next frame."""
+    """Return the encoded frame and its `check`, which seeds the next frame."""
     state = save.state
     payload = bytes((RECORD,)) + _encoder.encode(_Record(state.term, state.vote, state.commit, save.entries))
     check = zlib.crc32(payload, seed)
@@ -106,7 +105,7 @@ def encode_frame(save: Save, header: SegmentHeader, seed: int) -> tuple[bytes, i
 
 
 def decode_payload(payload: bytes, path: str, offset: int) -> Save:
-    """Decode the record of a valid frame. Raises LogTooNew for a record of a newer program."""
+    """Decode the record of a valid frame. Raises LogTooNew if a newer release wrote it."""
     if payload[:1] != bytes((RECORD,)):
         raise LogTooNew(f"{path}: record of unknown kind {payload[:1].hex()} at offset {offset}", path=path)
     try:
@@ -117,15 +116,15 @@ def decode_payload(payload: bytes, path: str, offset: int) -> Save:
 
 
 def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool) -> Iterator[Frame]:
-    """Return the frames of a whole segment, in order. In the last segment, stop before a torn frame.
+    """Yield the frames of a segment in order. In the last segment, stop at a torn frame.
 
-    Raises CorruptData with file and offset for any damage.
+    Raises CorruptData, with the file and offset, on any corruption.
     """
     offset, seed = HEADER_BYTES, header.seed
     while offset < len(data):
         length = check_frame(data, offset, header)
         if length is None and end_of(data, offset) == offset:
-            return  # Only zeros follow. If frames were lost here, the next segment's seed will not fit.
+            return  # Only zeros follow. If frames were lost here, the next segment's seed will not match.
         if length is None:
             if not (is_last and _is_torn(data, offset, header) and not _frame_follows(data, offset, header)):
                 raise CorruptData(f"{path}: damaged record at offset {offset}", path=path, offset=offset)
@@ -139,12 +138,12 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
 
 
 def end_of(data: bytes, offset: int) -> int:
-    """Return the position after the last byte that is not zero, or `offset` if there are only zeros."""
+    """Return the position after the last non-zero byte, or `offset` if only zeros follow."""
     return offset + len(data[offset:].rstrip(b"\0"))
 
 
 def _head_length(data: bytes, offset: int, header: SegmentHeader) -> int | None:
-    """Return the length of the frame at `offset`, or None if its head is damaged."""
+    """Return the length of the frame at `offset`, or None if its head is corrupt."""
     if offset + FRAME_BYTES > len(data):
         return None
     magic, length, _, _ = _FRAME.unpack_from(data, offset)
@@ -155,7 +154,7 @@ def _head_length(data: bytes, offset: int, header: SegmentHeader) -> int | None:
 
 
 def check_frame(data: bytes, offset: int, header: SegmentHeader) -> int | None:
-    """Return the length of the frame at `offset`, or None if any part of it is damaged."""
+    """Return the length of the frame at `offset`, or None if any part of it is corrupt."""
     length = _head_length(data, offset, header)
     if length is None or offset + length > len(data):
         return None
@@ -164,7 +163,7 @@ def check_frame(data: bytes, offset: int, header: SegmentHeader) -> int | None:
 
 
 def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
-    """Return whether the bytes from `offset` on can be one frame that was not written completely."""
+    """Return whether the bytes from `offset` on could be a single partially written frame."""
     if offset + FRAME_BYTES > len(data):
         return True
     length = _head_length(data, offset, header)
@@ -183,7 +182,7 @@ def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
 
 
 def _frame_follows(data: bytes, offset: int, header: SegmentHeader) -> bool:
-    """Return whether a complete frame lies after `offset`. Then the frame at `offset` was durable once."""
+    """Return whether a valid frame follows `offset`, which proves that the frame at `offset` was once durable."""
     position = data.find(_FRAME_MAGIC, offset + 1)
     while position >= 0:
         if check_frame(data, position, header) is not None:
@@ -192,10 +191,10 @@ def _frame_follows(data: bytes, offset: int, header: SegmentHeader) -> bool:
     return False
 
 
-# --- the segment that is being written --------------------------------------------------------------------------------
+# --- open segment and frame index ------------------------------------------------------------------------------------
 
 
-PREALLOCATED_BYTES = 65_536  # Written as zeros after a frame that found no space left.
+PREALLOCATED_BYTES = 65_536  # Zeros appended when a frame exceeds the preallocated space.
 
 
 class OpenSegment(msgspec.Struct):
@@ -204,14 +203,14 @@ class OpenSegment(msgspec.Struct):
     file: File
     header: SegmentHeader
     size: int
-    last_index: int = 0  # The highest entry here that no later frame replaced.
-    last_frame: int = HEADER_BYTES  # Where the last frame begins.
-    room: int = 0  # Zeros after `size`.
+    last_index: int = 0  # The highest entry in this segment that no later frame has replaced.
+    last_frame: int = HEADER_BYTES  # Offset of the last frame.
+    room: int = 0  # Zero bytes after `size`.
 
     def write(self, frame: bytes, *, bytes_max: int) -> None:
-        """Write a frame at the end. `bytes_max` limits the size of the file with preallocated space.
+        """Append a frame. Preallocation does not grow the file beyond `bytes_max`.
 
-        Raises OSError. After that, nothing more may be written.
+        Raises OSError, after which the segment must not be written again.
         """
         room = self.room - len(frame)
         if room < 0:
@@ -220,13 +219,13 @@ class OpenSegment(msgspec.Struct):
         try:
             self.file.write(self.size, frame)
         except OSError:
-            with suppress(OSError):  # Half a frame, or zeros within a sector, would look like damage.
+            with suppress(OSError):  # A partial frame, or zeros within a sector, would look like corruption.
                 self.file.truncate(self.size)
             raise
         self.room = room
 
     def drop_preallocated(self) -> None:
-        """Cut off the preallocated space. This only tidies up: the next `Store.open` would do it too."""
+        """Truncate the preallocated space. This is best effort: the next `Store.open` does it too."""
         if self.room:
             with suppress(OSError):
                 self.file.truncate(self.size)
@@ -234,7 +233,7 @@ class OpenSegment(msgspec.Struct):
 
 
 class FrameIndex:
-    """Position of each entry in the segments: parallel arrays with one item per frame, in order of first index."""
+    """Index of entry positions: parallel arrays with one item per frame, sorted by first entry index."""
 
     def __init__(self) -> None:
         self.firsts = array("Q")

@@ -1,10 +1,10 @@
-"""Snapshots in a member's directory.
+"""Snapshot files in a member's directory.
 
-    DIR/0000000000001234.snapshot    after the entry at that index; format in core/snapshot.py
+    DIR/0000000000001234.snapshot    state as of that index; format in core/snapshot.py
 
-A snapshot is written completely or not at all. A crash before the rename leaves a `.tmp` file, which the next start
-removes. A crash before older snapshots are removed leaves several, and the newest counts. The log is shortened only
-after the snapshot is durable under its name.
+Snapshots are written atomically. A crash before the rename leaves a `.tmp` file, which is removed at the next start. A
+crash before older snapshots are deleted leaves several, and the latest wins. The log is compacted only after the rename
+is durable.
 """
 
 import contextlib
@@ -19,17 +19,17 @@ from jobrunner.raft.core.snapshot import Snapshot, decode_snapshot, encode_head
 logger = logging.getLogger(__name__)
 
 SUFFIX = ".snapshot"
-# A smaller one is read again when needed, so it does not use memory while the log is loaded.
+# Smaller snapshots are reread on demand, so they use no memory while the log is loading.
 KEPT_BYTES_MIN = 8_388_608
 
 
 class StoredSnapshot:
-    """A durable snapshot. Its open file stays readable while it is being sent, even if a newer one replaces it."""
+    """A durable snapshot. Its file stays open, so a transfer can finish even after a newer snapshot replaces it."""
 
     def __init__(
         self, index: int, term: int, membership: Membership, file: File, data: bytes | bytearray | None = None
     ) -> None:
-        """`data`: the machine's bytes, if they were just read. They are released after the first `data()`."""
+        """Wrap an open snapshot file. `data` caches the state machine's bytes until the first call to `data()`."""
         self.index, self.term, self.membership = index, term, membership
         self.size = file.size()
         self._file = file
@@ -39,7 +39,7 @@ class StoredSnapshot:
         return self._file.read(offset, length)
 
     def data(self, path: str = "the snapshot") -> bytes:
-        """Return the machine's bytes. Raises CorruptData."""
+        """Return the state machine's bytes. Raises CorruptData."""
         data, self._data = self._data, None
         return bytes(decode_snapshot(self.read(0, self.size), path).data if data is None else data)
 
@@ -60,9 +60,9 @@ def write_snapshot(files: Files, directory: str, snapshot: Snapshot) -> StoredSn
 
 
 def newest_snapshot(files: Files, directory: str) -> StoredSnapshot | None:
-    """Return the newest undamaged snapshot, or None if there is none. It is durable on return.
+    """Sync and return the latest intact snapshot, or None if there are no snapshots.
 
-    Raises LogTooNew. Raises CorruptData if there are snapshots, but all are damaged.
+    Raises LogTooNew, or CorruptData if all snapshots are corrupt.
     """
     failure: CorruptData | None = None
     for index in reversed(list_snapshots(files, directory)):
@@ -84,7 +84,7 @@ def newest_snapshot(files: Files, directory: str) -> StoredSnapshot | None:
 
 
 def list_snapshots(files: Files, directory: str) -> list[int]:
-    """Return the indexes of all snapshots, lowest first."""
+    """Return the indexes of all snapshots in ascending order."""
     names = [name.removesuffix(SUFFIX) for name in files.list(directory) if name.endswith(SUFFIX)]
     return sorted(int(name) for name in names if name.isdigit())
 

@@ -1,31 +1,31 @@
-"""Directory of a member: its identity, and its log on disk.
+"""A member's data directory: its identity and its log, plus offline access for disaster recovery.
 
     DIR/member.json    {"cluster_id", "member", "slot"}: written once by `init_store`, after the log
-    DIR/00000001.log   segments, numbered without gaps; format in segment.py
+    DIR/00000001.log   segments, numbered consecutively; format in segment.py
     DIR/lock           held while a process has the directory open
-    DIR/founding.json  of a new group's first member: which new directories it had heard (master/group/bootstrap.py)
+    DIR/founding.json  on a founding member: the new directories seen at bootstrap (master/group/bootstrap.py)
 
-Each save is one frame: one write and one sync. When new entries replace old ones, a later frame overrides the earlier
-frame, and nothing is rewritten. A new segment begins with a frame of term, vote and commit index, so that old segments
-can be deleted as a whole. The log may lack what a snapshot covers.
+Each save is one frame, with one write and one sync. The log is append-only: conflicting entries are superseded by a
+later frame. Each new segment starts with the term, vote and commit index, so old segments can be deleted whole. The log
+may omit entries that a snapshot covers.
 
-After a crash, the next `open` repairs the directory. It depends on the step that the crash interrupted:
+After a crash, `open` repairs the directory, depending on the interrupted step:
 
-- Write or sync of a frame: the torn frame is cut off. No message that depended on it was sent.
-- Creation of a segment: a `.tmp` file is removed.
-- Deletion of old segments: they go one by one, oldest first, so the rest has no gap.
-- `install`: the snapshot is there, but the old log may be too. `open` drops a log that ends before the snapshot or
-  contradicts it, and segments that a newer one has replaced.
-- `init_store`: there is no member.json, so `open` refuses the directory until `init_store` runs again.
+- Writing or syncing a frame: the torn frame is truncated. No message that depended on it was sent.
+- Creating a segment: the `.tmp` file is removed.
+- Deleting old segments: they are deleted oldest first, so there is no gap to repair.
+- `install`: the old log may exist alongside the new snapshot. `open` drops a log that ends before the snapshot or
+  conflicts with it, and any superseded segments.
+- `init_store`: member.json is missing, so `open` rejects the directory until `init_store` runs again.
 
-If a write fails half-way because the disk is full, the part that was written is cut off.
+If a write fails partway because the disk is full, the partial frame is truncated.
 
-A killed process may leave bytes that can be read but are not durable. So `open` syncs everything that it read before
-the member sends anything.
+A killed process may leave data that is readable but not durable, so `open` syncs everything it has read before the
+member sends any message.
 
 After a failed write or sync, the kernel may drop the data and report success for the next sync (Rebello et al., Can
-Applications Recover from fsync Failures?, ATC 2020). Therefore the store refuses all work after StorageFailed. Only the
-last frame can be affected, so `open` writes this frame once more.
+Applications Recover from fsync Failures?, ATC 2020). The store therefore rejects all writes after StorageFailed. Only
+the last frame can be affected, so `open` rewrites it.
 """
 
 import logging
@@ -89,13 +89,13 @@ def init_store(
     snapshot: Snapshot | None = None,
     files: Files | None = None,
 ) -> None:
-    """Make `directory` the directory of a new member. Durable on return.
+    """Durably initialize `directory` for a new member.
 
-    With `members`, the group begins with them. With `snapshot` too, every member of the group begins after that
-    snapshot, which names the same members. Without `members`, the log is empty, and the member waits until an existing
-    group adds it. Then `member` must be a new uuid.
+    `members` bootstraps a new group. If `snapshot` is also given, it must have the same members, and every member
+    starts from it. Without `members`, the log is empty and the member waits to be added to an existing group; `member`
+    must then be a fresh UUID.
 
-    Raises SpecError if the directory has a member already. After a crash, call it again.
+    Raises SpecError if the directory is already initialized. Safe to retry after a crash.
     """
     files = files or RealFiles()
     assert not members or any(one.id == member and one.slot == slot for one in members), (member, slot, members)
@@ -116,7 +116,7 @@ def init_store(
 
 
 def _first_save(members: tuple[Member, ...], snapshot: Snapshot | None) -> tuple[Save, int]:
-    """Return the first record of a directory, and the index of the next entry, or of the entry in the record."""
+    """Return the initial record of a directory, and the `first_index` of its first segment."""
     if snapshot is not None:
         assert snapshot.membership.configuration == Configuration(members), (snapshot, members)
         return Save(HardState(snapshot.term, None, snapshot.index), ()), snapshot.index + 1
@@ -144,32 +144,32 @@ def read_identity(directory: str, files: Files | None = None) -> Identity:
 
 
 class Store:
-    """An open directory. `write` and `sync` belong to one thread. Other threads may call `read`."""
+    """An open data directory. `write` and `sync` must not run concurrently. `read` is thread-safe."""
 
     def __init__(self, directory: str, identity: Identity, settings: RaftSettings, files: Files, lock: File) -> None:
         self.directory = directory
         self.identity = identity
         self.state = HardState(0, None, 0)  # As last written.
-        # As it was on disk. The engine changes it from then on.
+        # Loaded from disk, then owned by the engine.
         self.log = Log(read_older=self.read, cache_bytes_max=settings.cache_bytes_max)
-        self.snapshot: StoredSnapshot | None = None  # The newest one when the directory was opened.
+        self.snapshot: StoredSnapshot | None = None  # The latest snapshot when the directory was opened.
         self._settings = settings
         self._files = files
         self._lock_file = lock
         self._segments: list[OpenSegment] = []
         self._frames = FrameIndex()
         self._frames_lock = Lock()
-        self._snapshots_lock = Lock()  # Writing a snapshot removes older ones, so only one thread may do it at a time.
+        self._snapshots_lock = Lock()  # Serializes snapshot writes, since each one deletes older snapshots.
         self._seed = 0
         self._next_index = 1
         self._guard = WriteGuard(directory)
 
     @classmethod
     def open(cls, directory: str, settings: RaftSettings, files: Files | None = None) -> "Store":
-        """Read and check the whole log, cut off a torn frame, and sync everything.
+        """Read and verify the whole log, truncate a torn frame, and sync everything.
 
-        Raises SpecError if another process uses the directory, CorruptData if anything is missing or damaged,
-        LogTooNew, StorageFailed.
+        Raises SpecError if another process uses the directory, CorruptData if anything is missing or corrupt,
+        LogTooNew, or StorageFailed.
         """
         files = files or RealFiles()
         identity = read_identity(directory, files)
@@ -184,7 +184,7 @@ class Store:
             return store
 
     def write(self, save: Save) -> None:
-        """Append `save` as one frame. Durable after `sync`. Raises StorageFailed, and does so for every later call."""
+        """Append `save` as one frame, durable after `sync`. Once this raises StorageFailed, so do all later calls."""
         with self._guard:
             if self._segments[-1].size >= self._settings.segment_bytes_max:
                 self._rotate()
@@ -194,7 +194,7 @@ class Store:
             self._record_frame(segment, save, offset=segment.size, length=len(frame), check=seed)
 
     def sync(self) -> None:
-        """Make all writes durable. Raises StorageFailed, and does so for every later call."""
+        """Make all writes durable. Once this raises StorageFailed, so do all later calls."""
         with self._guard:
             self._segments[-1].file.sync()
 
@@ -204,7 +204,7 @@ class Store:
         return sum(segment.size for segment in self._segments)
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries from `first` to at most `last`: up to `bytes_max`, but at least one."""
+        """Return at least one entry from `first` to `last`, up to `bytes_max`."""
         taken: list[Entry] = []
         while first <= last:
             with self._frames_lock:
@@ -225,21 +225,21 @@ class Store:
         return taken
 
     def drop_prefix(self, index: int) -> None:
-        """Delete the segments that have no entry after `index`. The newest segment always stays.
+        """Delete the segments that have no entry after `index`. The latest segment is always kept.
 
-        Call it only when a durable snapshot covers `index`. Without it, the remaining log could not be opened.
+        A durable snapshot must cover `index`; otherwise the remaining log cannot be opened.
         """
         with self._guard:
             while len(self._segments) > 1 and self._segments[0].last_index <= index:
                 self._drop_segments(self._segments[0].number)
 
     def save_snapshot(self, snapshot: Snapshot) -> StoredSnapshot:
-        """Make a snapshot of this member durable. May run in another thread, because it does not touch the log."""
+        """Durably write a local snapshot. May run in another thread, because it does not touch the log."""
         with storage_errors(self.directory), self._snapshots_lock:
             return write_snapshot(self._files, self.directory, snapshot)
 
     def install(self, save: Save) -> StoredSnapshot:
-        """Make a snapshot from the leader durable, then begin a new log after it. Durable on return."""
+        """Durably install a received snapshot and start a new log after it."""
         snapshot = save.snapshot
         assert snapshot is not None
         with self._guard:
@@ -249,7 +249,7 @@ class Store:
             return stored
 
     def _restart_log_after(self, index: int, state: HardState) -> None:
-        """Begin a new segment with the entry after `index`, then delete the older segments."""
+        """Start a new segment at the entry after `index`, then delete the older segments."""
         last = self._segments[-1].number
         self.state, self._next_index = state, index + 1
         self._rotate()
@@ -301,7 +301,7 @@ class Store:
             self.log.memberships.start_after_snapshot(self.snapshot.index, self.snapshot.membership)
 
     def _load_snapshot(self) -> None:
-        """Load the newest snapshot. If all are damaged, a log that begins with the first entry is enough."""
+        """Load the latest snapshot. Corrupt snapshots are tolerated if the log is complete from the first entry."""
         try:
             self.snapshot = newest_snapshot(self._files, self.directory)
         except CorruptData:
@@ -309,7 +309,7 @@ class Store:
                 raise
 
     def _reconcile_with_snapshot(self, snapshot: StoredSnapshot) -> None:
-        """Make the log fit the snapshot. A crash in `install` may leave a log that is too short or contradicts it."""
+        """Reconcile the log with the snapshot. A crash in `install` may leave a log that is too short or conflicts."""
         log = self.log
         if log.first_index > snapshot.index + 1:
             path = self._segments[0].path
@@ -371,15 +371,15 @@ class Store:
             file.truncate(segment.size)
 
     def _truncate_before(self, first: int) -> None:
-        """Entries from `first` on follow. They replace what the log has there."""
+        """Truncate the log so that the next entry has index `first`."""
         log = self.log
-        if first < log.first_index:  # The replaced entries, and all before them, were in a segment that is deleted.
+        if first < log.first_index:  # The replaced entries and their predecessors were in a deleted segment.
             log.reset(first - 1, None)
         elif first <= log.last_index:
             log.truncate(first)
 
     def _check_continuation(self, header: SegmentHeader, path: str) -> None:
-        """Check that a segment continues the one before it, is the first, or begins after an installed snapshot."""
+        """Check that a segment continues the previous one, is the first, or starts after an installed snapshot."""
         log, snapshot = self.log, self.snapshot
         after = snapshot is not None and header.first_index == snapshot.index + 1
         if snapshot is not None and not self._segments and header.first_index > 1:
@@ -391,7 +391,7 @@ class Store:
         self._seed, self._next_index = header.seed, header.first_index
 
     def _check_record(self, frame: Frame, log: Log, path: str) -> None:
-        """Raise CorruptData for a record that no correct member writes after the ones before it."""
+        """Raise CorruptData if a record is inconsistent with the preceding ones."""
         state, before = frame.save.state, self.state
         wrong = ""
         index, term = self._next_index - 1, 0
@@ -412,7 +412,7 @@ class Store:
     # --- writing ---
 
     def _rotate(self) -> None:
-        """Begin a new segment. The full one is durable, because every write is synced before the next."""
+        """Start a new segment. The previous one is durable, because every write is synced before the next."""
         number = self._segments[-1].number + 1
         path = _segment_path(self.directory, number)
         head, header = encode_header(self.identity.member, first_index=self._next_index, seed=self._seed)
@@ -425,7 +425,7 @@ class Store:
         self._record_frame(segment, state, offset=HEADER_BYTES, length=len(frame), check=check)
 
     def _record_frame(self, segment: OpenSegment, save: Save, *, offset: int, length: int, check: int) -> None:
-        """Remember the position of a frame's entries, and what they replace."""
+        """Index a frame's entries, superseding any that they replace."""
         self.state = save.state
         self._seed = check
         segment.last_frame, segment.size = offset, offset + length
@@ -460,9 +460,9 @@ def _lock(files: Files, directory: str) -> File:
 
 
 class WriteGuard:
-    """Context for all writes of a directory. After the first error, it refuses every further write.
+    """Context manager for all writes to a directory. After the first error, it rejects every further write.
 
-    The system's errors become StorageFailed, or CorruptData if somebody has deleted the directory.
+    OSError is converted to StorageFailed, or to CorruptData if the directory was deleted.
     """
 
     def __init__(self, directory: str) -> None:
@@ -487,18 +487,18 @@ class WriteGuard:
 
 @contextmanager
 def storage_errors(path: str) -> Iterator[None]:
-    """Turn the system's errors into StorageFailed."""
+    """Convert OSError to StorageFailed."""
     try:
         yield
     except OSError as error:
         raise StorageFailed(f"{path}: {error}", path=path) from error
 
 
-# --- offline log -----------------------------------------------------------------------------------------------------
-# Reads the log of a stopped member, to recover after a majority is lost.
+# --- offline access --------------------------------------------------------------------------------------------------
+# Used to read a stopped member's log when recovering from the loss of a majority.
 #
-# One log does not show which of its last entries were committed: the other members may have agreed to them, or to
-# different ones. `replay` gives all of them to the machine, so that nothing acknowledged is lost.
+# A single log does not show which of its last entries were committed: the other members may have agreed on them or on
+# different ones. `replay` applies all of them, so that no acknowledged write is lost.
 
 _PAGE_BYTES = 1_048_576
 _MADE_BYTES_MAX = 65_536  # A new log has only one record.
@@ -508,28 +508,28 @@ class LogSummary(msgspec.Struct, frozen=True):
     """The extent of a member's log. Entries after `commit` may or may not be committed."""
 
     identity: Identity
-    term: int  # The highest term that the member knew.
+    term: int  # The highest term that the member has seen.
     last_term: int
     last_index: int
     commit: int
-    voters: frozenset[MemberId]  # According to its log. Empty if the member never got a log.
-    took_part: bool  # False if the directory is as it was made. The same member may then run on another machine.
+    voters: frozenset[MemberId]  # According to its log. Empty if the member never received one.
+    took_part: bool  # False if unchanged since initialization, in which case the member may run on another machine.
 
     @property
     def order(self) -> tuple[int, int]:
-        """Sort key. The log with the highest one has everything that a majority of these members had agreed to."""
+        """Sort key. The highest log contains everything that a majority of these members agreed on."""
         return self.last_term, self.last_index
 
 
 def inspect_log(directory: str, settings: RaftSettings, on_proposal: Callable[[bytes], object]) -> LogSummary:
-    """Check the whole log. Pass the proposals after the snapshot to `on_proposal`. Raises as Store.open."""
+    """Verify the log and pass each proposal after the snapshot to `on_proposal`. Raises like `Store.open`."""
     with closing(Store.open(directory, settings)) as store:
         _each_proposal(store, on_proposal)
         return _summarize(store)
 
 
 def is_unused(directory: str, settings: RaftSettings) -> bool:
-    """Return whether the directory of a first member has not promised anything yet. Raises as Store.open."""
+    """Return whether a founding member's directory has never voted or accepted an entry. Raises like `Store.open`."""
     logs = list(Path(directory).glob("*.log"))
     if len(logs) != 1 or logs[0].stat().st_size > _MADE_BYTES_MAX:
         return False  # No need to read a large log.
@@ -541,7 +541,7 @@ def is_unused(directory: str, settings: RaftSettings) -> bool:
 def replay(
     directory: str, settings: RaftSettings, *, restore: Callable[[bytes], None], apply: Callable[[bytes], object]
 ) -> LogSummary:
-    """Pass the newest snapshot to `restore`, then all proposals after it to `apply`. Raises as Store.open."""
+    """Pass the latest snapshot to `restore`, then each later proposal to `apply`. Raises like `Store.open`."""
     with closing(Store.open(directory, settings)) as store:
         if store.snapshot is not None:
             restore(store.snapshot.data())

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from jobrunner.errors import Denied, Refused, SpecError, Unavailable
 from jobrunner.rpc.address import join_address, split_address
-from jobrunner.rpc.channel import PROTOCOL, Hello, Push, Turned, Welcome
+from jobrunner.rpc.channel import PROTOCOL, Hello, Push, Rejection, Welcome
 from jobrunner.rpc.dialing import fetch, new_session
 from jobrunner.rpc.server import RpcServer, bind
 from jobrunner.rpc.websocket import WebSocketStream
@@ -204,7 +204,7 @@ def test_a_wrong_handshake_is_turned_away_with_the_reason(changes: dict[str, Any
 
         async with serving(handler, admit=admit) as server, aiohttp.ClientSession() as session:
             wire = await raw_link(session, server.address, client_hello(**changes))
-            answer = msgspec.msgpack.decode((await wire.receive()).data, type=Turned)
+            answer = msgspec.msgpack.decode((await wire.receive()).data, type=Rejection)
             assert reason in answer.reason
             assert (await wire.receive()).type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED)
             assert not handler.opened and not server.connections
@@ -231,7 +231,7 @@ def test_a_hello_with_fields_of_the_future_gets_a_clear_answer() -> None:
         async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
             fields = msgspec.to_builtins(client_hello(protocol=PROTOCOL + 1)) | {"type": "hello", "moon": "full"}
             wire = await raw_link(session, server.address, msgspec.msgpack.encode(fields))
-            assert "protocol" in msgspec.msgpack.decode((await wire.receive()).data, type=Turned).reason
+            assert "protocol" in msgspec.msgpack.decode((await wire.receive()).data, type=Rejection).reason
 
     run(main)
 
