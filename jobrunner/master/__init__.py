@@ -1,21 +1,24 @@
-"""The masters: a replicated state machine that knows all jobs, workers and locks, and the process around it.
+"""The masters: a replicated state machine for jobs, workers and locks, and the server process that hosts it.
 
     request ─► command ─► Raft log ─► state_machine.apply_entry, on every master ─► MasterState
                   ▲                                                                      │
                   └──────────── controller.tick, only on the leader ◄────────────────────┘
                                         └─► instructions to workers
 
-    state       state, jobs, tasks, job_lifecycle         data, and the tables of states and phases
-    rules       state_machine, transitions, lost_output   change the state; equal on every master
-    defense     validation, containment                   keep bad values and bugs from ending the masters
-    leader      controller, scheduler, reconciler         decide what to do next
-    process     server, requests, membership              one Raft member and its port
+    state/        the replicated state, its commands and its snapshot format
+    apply/        deterministic rules that apply commands to the state
+    scheduling/   scheduling policy: fair sharing, locality, preemption, speculation
+    leader/       the control loop: leases, reconciliation, proposals
+    views/        read-only views of the state for status requests
+    group/        membership, bootstrap, backups and corruption checks of the Raft group
+    service/      the server process, request validation and handlers
+    config.py     the configuration of one master
 
-The leader compares the state with what workers report, and proposes or sends what is missing. It may be replaced at any
-moment, so all that must survive goes through the log.
+The leader reconciles the state with worker reports by proposing commands and sending instructions. It can be replaced
+at any time, so anything durable goes through the log.
 
-A tick looks only at workers for which something has changed. So the cost of a task does not grow with their number. The
-limits are the leader's one processor, and then the size of snapshots (see tests/benchmarks/masters.md).
+A tick visits only workers that have changed, so the cost per task is independent of cluster size. The bottlenecks are
+the leader's single CPU and then snapshot size (see tests/benchmarks/masters.md).
 
-The masters must not know user code, the content of files, or Arrow.
+The masters must not depend on user code, file contents or Arrow.
 """

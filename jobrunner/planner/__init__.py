@@ -1,15 +1,15 @@
-"""Decides how a job will run. The client calls it once, before it submits the job.
+"""Job planning. The client runs the planner once, before it submits the job.
 
     JobSpec ─┐
-    Listing ─┼─► build.py ─► JobPlan (a blob for workers) and SubmitJob (for the masters)
-    Settings ┘      └─ splits.py: which bytes each map task reads
+    Listing ─┼─► build.py ─► JobPlan (plan.py; a blob for workers) and SubmitJob (for the masters)
+    Settings ┘
     functions ─► code_bundle.py ─► Bundle (a blob that only workers open)
 
     one step        map ─► reduce ─► output
     several steps   1-map ─► 1-reduce ─► 2-map ─► 2-reduce ─► output
 
-In a job of several steps, each later map task reads the output of one task of the step before.
+In a multi-step job, each map task of a later step reads the output of one task of the previous step.
 
-The package is pure: equal arguments give equal plans. It must not know who runs a job, and must not use sockets, disks
-or clocks.
+The package is pure: equal arguments produce equal plans. It must not depend on how a job is executed, or use sockets,
+disks or clocks.
 """

@@ -1,4 +1,4 @@
-"""Builds the plan of a job: JobSpec, Listing and Settings in, JobPlan and SubmitJob out."""
+"""Construction of the JobPlan and SubmitJob, including input splits and their locations."""
 
 from bisect import bisect_right
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from jobrunner.storage.capabilities import StoreCapabilities
     from jobrunner.storage.listing import Listing
 
-SLOP_TENTHS = 11  # The last piece of a file may have 1.1 times split_bytes.
+SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
 
 
 def plan_splits(
@@ -34,15 +34,13 @@ def plan_splits(
     uncut: Container[int] = frozenset(),
     sources: Sequence[int] = (),
 ) -> Splits:
-    """Plan the splits for files of these sizes in bytes.
+    """Plan the input splits for files of the given sizes in bytes.
 
-    Each byte is in exactly one piece, and pieces are in file order.
+    Each byte belongs to exactly one byte range, and ranges are in file order. Files whose index is in `uncut` are not
+    split. `sources` maps each file to its input; files from different inputs never share a split.
 
-    Files whose index is in `uncut` are not cut. `sources` has the input of each file; files of different inputs never
-    share a split.
-
-    An empty file gives no piece. If there are no bytes at all, there is one split without pieces, so that a job with
-    empty input runs like any other.
+    An empty file produces no range. Completely empty input produces one empty split, so that such a job needs no
+    special handling.
     """
     assert split_bytes >= 1 and files_max >= 1
     pieces = _pieces(sizes, split_bytes, uncut)
@@ -75,15 +73,15 @@ def _pieces(sizes: Sequence[int], split_bytes: int, uncut: Container[int]) -> It
 MAP = StageName("map")
 REDUCE = StageName("reduce")
 
-_BUFFERS = 8  # An attempt may use up to 8 times its buffer, for Count() over keys that never repeat.
-_PROCESS_BYTES = 64 << 20  # Memory of an attempt without any buffers.
+_BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
+_PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUFFER_BYTES_MIN = 65_536
 _EXTRAS_MIN = 10
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 
 
 class BuiltJob(msgspec.Struct, frozen=True):
-    """A job ready to be submitted: the SubmitJob command, and the blobs that the command names by hash."""
+    """A job that is ready to submit: the SubmitJob command and the blobs that it references by hash."""
 
     plan: JobPlan
     blobs: dict[Hash, bytes]
@@ -113,13 +111,13 @@ def build_job(
 ) -> BuiltJob:
     """Build the plan, the blobs and the command that submits the job.
 
-    `output_url` is canonical. `code` is the packed code bundle. `capabilities` are those of the output's store, None
-    for a local file system. `cuts` are the encoded keys at which reducers begin; None means partition by hash.
-    `has_builtin_reducer` allows to split skewed partitions, because partial results can be folded. `slots` is the
-    number of slots in the cluster, 0 if unknown. `uncut` has the indexes of files that must not be cut. `shown_params`,
-    `shown_sources` and `command` are what `status` shows, without secrets.
+    `output_url` must be canonical. `code` is the compressed code bundle. `capabilities` describes the output store, or
+    is None for a local file system. `cuts` are the encoded boundary keys for range partitioning, or None for hash
+    partitioning. `has_builtin_reducer` enables the splitting of skewed partitions, since partial results can be folded.
+    `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
+    `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
 
-    Raises SpecError if the job is larger than limits.job_bytes_max or has more than limits.tasks_max tasks.
+    Raise SpecError if the job exceeds limits.job_bytes_max or limits.tasks_max.
     """
     plan = build_plan(
         spec,
@@ -167,7 +165,7 @@ def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
 
 
 def _extras_max(settings: Settings, tasks: int) -> int:
-    """Return how many second attempts of slow tasks the job may start."""
+    """Return how many speculative attempts the job may start."""
     percent = settings.attempt.speculation_percent
     return max(_EXTRAS_MIN, tasks * percent // 100) if percent else 0
 
@@ -185,7 +183,7 @@ def build_plan(
     uncut: Container[int] = frozenset(),
     brings_files: bool = False,
 ) -> JobPlan:
-    """Build the plan with all limits resolved. Raises SpecError if a stage would have too many tasks."""
+    """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
     files = listing.files
     splits = plan_splits(
         [max(1, file.bytes) if file.bytes else 0 for file in files],  # Files of unknown size count as 1 byte.
@@ -242,7 +240,7 @@ def build_plan(
 
 
 def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", compression: str) -> OutputPlan:
-    """Raises SpecError if the output format cannot be compressed."""
+    """Build the output plan. Raise SpecError if compression is requested for a format that does not support it."""
     if compression != "none" and not isinstance(spec.output_format, Text | Lines | Csv | JsonLines):
         raise SpecError(f"output.compression: found {compression} with {spec.output_format}, allowed: only with lines")
     extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
@@ -261,7 +259,7 @@ def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", c
 
 
 def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
-    """Return how to read each input."""
+    """Return the plan for reading each input."""
     section = settings.input
     return [
         InputPlan(
@@ -278,10 +276,10 @@ def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
 
 
 def build_stages(steps: Sequence[StepSpec], *, map_tasks: int, reducers: int) -> list[StageSpec]:
-    """Return a map stage for each step, and a reduce stage if the step has a reduce.
+    """Return a map stage for each step, followed by a reduce stage if the step has a reducer.
 
-    The last stage writes the output, one partition a task. Every other stage writes block files for the next one. The
-    maps of a later step are as many as the tasks whose output they read.
+    The last stage writes the output, one partition per task. All other stages write block files for the next one. A
+    later step has one map task per task of the preceding stage.
     """
     stages: list[StageSpec] = []
     tasks, reads = map_tasks, StageName("")
@@ -296,7 +294,7 @@ def build_stages(steps: Sequence[StepSpec], *, map_tasks: int, reducers: int) ->
 
 
 def _shuffles(spec: JobSpec, settings: Settings, hash_version: int, cuts: list[bytes] | None) -> Iterator[ShufflePlan]:
-    """Yield the shuffle plan of each step. `cuts` are for the first step."""
+    """Yield the shuffle plan of each step. `cuts` applies to the first step only."""
     for number, step in enumerate(spec.steps, 1):
         is_last = number == len(spec.steps)
         map_only = 0 if is_last else 1  # The next step reads one partition of each map.
@@ -318,7 +316,7 @@ def plan_shuffle(
     sort_values: bool = False,
     cuts: list[bytes] | None = None,
 ) -> ShufflePlan:
-    """Plan the shuffle of one step. `cuts` are the encoded keys at which reducers begin; None: partition by hash."""
+    """Plan the shuffle of one step. `cuts` are the encoded range boundaries, or None for hash partitioning."""
     shuffle = settings.shuffle
     return ShufflePlan(
         reducers=reducers,
@@ -337,9 +335,9 @@ def plan_shuffle(
 
 
 def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
-    """Limit a buffer to what fits into the memory of an attempt. `attempt_bytes` is 0 if the job sets no limit.
+    """Cap a buffer size to fit in an attempt's memory. `attempt_bytes` is 0 if the job sets no limit.
 
-    The planner decides this once for all attempts. The size of the buffer decides which rows are combined, and every
+    The planner fixes this for all attempts, because the buffer size determines which rows are combined and every
     attempt of a map must write the same rows.
     """
     if not attempt_bytes:
@@ -348,10 +346,10 @@ def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
 
 
 def _split_rule(settings: Settings, reducers: int, slots: int) -> SplitRule | None:
-    """Return when to split a skewed partition, or None for never.
+    """Return the rule for splitting skewed partitions, or None to disable splitting.
 
-    Splitting costs another pass over the partition. So it pays only if one slot would still reduce this partition after
-    the others have finished the rest. More parts than slots gain nothing.
+    Splitting costs an extra pass over the partition, so it pays off only if one slot would still be reducing it after
+    the other slots have finished. There is no benefit in having more parts than slots.
     """
     shuffle = settings.shuffle
     if not shuffle.split_factor or slots == 1:
@@ -376,18 +374,18 @@ def _check_bytes(*, plan_bytes: int, code_bytes: int, bytes_max: int) -> None:
         )
 
 
-# --- locations -------------------------------------------------------------------------------------------------------
-# Chooses the hosts of each input split, from the hosts of its files' extents.
+# --- split locations --------------------------------------------------------------------------------------------------
+# The preferred hosts of each input split are derived from the hosts of its files' extents.
 
-Extents = Mapping[int, Sequence[Extent]]  # By the index of the file, in the order of their bytes.
-_TINY_BYTES = 1 << 20  # A job gains more by going whole to any worker than by reading so little from a local disk.
+Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
+_TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worker beats data locality.
 _END = attrgetter("end")
 
 
 def hosts_of_split(pieces: Sequence[Piece], extents: Extents) -> list[DataHost]:
-    """Return the hosts with most bytes of a split, the best first. Each has more than half as many as the best.
+    """Return the hosts that store most of a split, best first. Each has more than half as many bytes as the best.
 
-    A private host comes alone, however little it has: perhaps no other one can run the task.
+    A private host is returned alone, however little it stores, because it may be the only one that can run the task.
     """
     held: dict[DataHost, int] = {}
     for piece in pieces:
@@ -406,7 +404,7 @@ def hosts_of_split(pieces: Sequence[Piece], extents: Extents) -> list[DataHost]:
 
 
 def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:
-    """Return the job with the locations of its splits, if any are known and their blob has at most `bytes_max`."""
+    """Attach split locations to the job, if any are known and their blob fits in `bytes_max`."""
     is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
     if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
         return built

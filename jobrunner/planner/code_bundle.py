@@ -1,6 +1,6 @@
-"""The code bundle: a job's functions, the sources of their modules and side files, as one blob.
+"""The code bundle: a single blob with a job's functions, module sources and side files.
 
-The client makes the bundle. Only worker processes open it. For masters it is just bytes.
+The client builds the bundle and only worker processes open it. It is opaque to the masters.
 """
 
 import functools
@@ -20,13 +20,13 @@ _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
 
 
 class StepCode(msgspec.Struct, frozen=True):
-    """The functions of one step. A built-in reducer stands for itself."""
+    """The functions of one step. A built-in reducer is stored as is."""
 
     map: Any
     reduce: Any = None
     combine: Any = None
     partition: Callable[..., int] | None = None
-    maps: tuple[Any, ...] = ()  # One for each input, if inputs have different map functions. Then `map` is unused.
+    maps: tuple[Any, ...] = ()  # One per input, if inputs have different map functions. Overrides `map`.
 
     def for_source(self, source: int) -> "StepCode":
         """Return the functions for splits of this input."""
@@ -34,17 +34,17 @@ class StepCode(msgspec.Struct, frozen=True):
 
 
 class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
-    """A module sent with the job. `file` is its path on the client, or "" for a package without `__init__.py`."""
+    """A module shipped with the job. `file` is its path on the client, or "" for a namespace package."""
 
     name: str
     file: str
     source: bytes = b""
-    search: list[str] | None = None  # Directories with the modules of a package; None if this is no package.
-    was_imported: bool = False  # By the submitter, whose values stand in for statements that fail on a worker.
+    search: list[str] | None = None  # A package's submodule search path; None for a plain module.
+    was_imported: bool = False  # The submitter imported it, so its values can replace statements that fail on a worker.
 
 
 class SideFile(msgspec.Struct, frozen=True, array_like=True):
-    """A file that functions read. `name` is its path below their working directory. Archives are unpacked there."""
+    """A file shipped with the job. `name` is relative to the working directory, where archives are extracted."""
 
     name: str
     data: bytes
@@ -53,14 +53,14 @@ class SideFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Requirements(msgspec.Struct, frozen=True):
-    """Python packages, as in pip's requirements.txt. `packages` are the files that the text names."""
+    """Python dependencies in requirements.txt format. `packages` holds the files that the text references."""
 
     text: str
     packages: list[SideFile] = []
 
 
 class Bundle(msgspec.Struct, frozen=True):
-    """`python` is the version (major.minor) that pickled. `texts` has source lines of pickled functions, by file."""
+    """A job's code. `python` is the submitter's major.minor version; `texts` holds function source lines by file."""
 
     pickled: bytes
     sys_path: list[str]
@@ -69,20 +69,20 @@ class Bundle(msgspec.Struct, frozen=True):
     texts: dict[str, str] = {}
     files: list[SideFile] = []
     requirements: Requirements | None = None
-    installed: list[str] = []  # Top-level modules that functions import and that the worker must have.
+    installed: list[str] = []  # Imported top-level modules that must be installed on the worker.
     reuse_processes: bool = False
 
     def load(self) -> list[StepCode]:
-        """Unpickle the steps. This runs the imports of user code, and raises what they raise.
+        """Unpickle the steps. This imports user code and propagates any exception from it.
 
-        Before the call, `sys_path` must be in sys.path, and `modules` must be importable.
+        The caller must first add `sys_path` to sys.path and make `modules` importable.
         """
         steps: list[StepCode] = cloudpickle.loads(self.pickled)
         return steps
 
 
 def pickle_code(value: Any) -> bytes:
-    """Pickle functions, or values that contain functions. Raises what pickling raises."""
+    """Pickle functions, or values that contain functions. Pickling errors propagate."""
     data = io.BytesIO()
     CodePickler(data).dump(value)
     return data.getvalue()
@@ -97,7 +97,7 @@ def open_code(data: bytes) -> Bundle:
 
 
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Also pickles cached properties and weak dictionaries, which cloudpickle refuses."""
+    """A pickler that also supports cached properties and weak dictionaries, which cloudpickle rejects."""
 
     def __init__(self, file: io.BytesIO) -> None:
         self.dispatch_table = REDUCERS
@@ -105,7 +105,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _reduce_code(code: CodeType) -> tuple[Callable[..., CodeType], tuple[Any, ...]]:
-    """Keep the file name, so that tracebacks and pdb show source lines. cloudpickle drops it since 3.1.3."""
+    """Preserve the file name, so that tracebacks and pdb show source lines. cloudpickle drops it as of 3.1.3."""
     make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
     return make, tuple(code.co_filename if argument == _NO_FILE else argument for argument in arguments)
 
@@ -114,7 +114,7 @@ CachedFunction: Any = type(functools.cache(len))
 
 
 def reduce_cached(cached: Any) -> Any:
-    """Pickle a function under functools.cache or lru_cache by value, with an empty cache."""
+    """Pickle a functools.cache or lru_cache wrapper by value, with an empty cache."""
     state = {name: value for name, value in vars(cached).items() if name not in ("__wrapped__", "cache_parameters")}
     return _make_cached, (cached.__wrapped__, cached.cache_parameters()), state
 
@@ -124,7 +124,7 @@ def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> An
 
 
 def _reduce_cached_property(cached: "functools.cached_property[Any]") -> Any:
-    """Python 3.11 keeps a lock in the property, which cannot be pickled."""
+    """Pickle a cached property without the unpicklable lock that it holds in Python 3.11."""
     return _make_cached_property, (cached.func, cached.attrname)
 
 

@@ -1,6 +1,6 @@
-"""JobPlan: how a job will run, and its encoding as a blob.
+"""The JobPlan, its encoding as a blob, and the grouping of input files into paths.
 
-The client makes the plan once. Workers fetch it by its hash. Masters never decode it, because SubmitJob has all that
+The client builds the plan once, and workers fetch it by hash. Masters never decode it, because SubmitJob has everything
 they need.
 """
 
@@ -23,17 +23,17 @@ from jobrunner.protocol.values import INPUT_PATHS_MAX, InputPath, TaskKind
 from jobrunner.spec.plan_values import CommitPlan, InputFile, InputPlan, Piece, PlanValue, ShufflePlan
 from jobrunner.storage.urls import shown_url
 
-_PLAN_BYTES_MAX = 1 << 28  # After inflating.
+_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size.
 
 
 class Splits(PlanValue, array_like=True, frozen=True):
-    """The pieces of each map task, packed in columns, so that a million tasks take tens of kilobytes.
+    """The byte ranges of each map task, stored in columns so that a million tasks take tens of kilobytes.
 
-    Each column is a deflated array of 64-bit little-endian integers: the differences between neighbouring numbers.
+    Each column is a delta-encoded, zlib-compressed array of 64-bit little-endian integers.
     """
 
-    ends: bytes  # For each split, the number of pieces up to its end.
-    file: bytes  # This and the next two: for each piece, the field of `Piece`.
+    ends: bytes  # Cumulative number of byte ranges at the end of each split.
+    file: bytes  # `file`, `start` and `length` each have one value per byte range.
     start: bytes
     length: bytes
 
@@ -52,7 +52,7 @@ class Splits(PlanValue, array_like=True, frozen=True):
         return len(_columns(self)[0])
 
     def __getitem__(self, partition: int) -> list[Piece]:
-        """Return the pieces of one split. The first call unpacks all columns."""
+        """Return the byte ranges of one split. The first call decompresses all columns."""
         ends, file, start, length = _columns(self)
         first = ends[partition - 1] if partition else 0
         return [Piece(file[row], start[row], length[row]) for row in range(first, ends[partition])]
@@ -86,7 +86,7 @@ def _unpack(packed: bytes) -> "array[int]":
 
 
 def _inflate(data: bytes) -> bytes:
-    """Raises CorruptData if the data is damaged or larger than any plan."""
+    """Decompress data. Raise CorruptData if it is corrupt or exceeds the maximum plan size."""
     inflater = zlib.decompressobj()
     try:
         whole = inflater.decompress(data, _PLAN_BYTES_MAX)
@@ -105,26 +105,26 @@ class AttemptPlan(PlanValue, frozen=True):
     log_bytes_max: int
     tail_bytes_max: int
     memory_bytes: int = 0  # 0 means the worker's memory divided by its slots.
-    show_record: bool = True  # Whether masters may keep the beginning of a record that made an attempt fail.
+    show_record: bool = True  # If true, masters may store a prefix of the record that failed an attempt.
 
 
 class JobPlan(CommitPlan, frozen=True):
-    """All that a worker needs to run any attempt of the job, except its code."""
+    """Everything that a worker needs to run any attempt of the job, except the code."""
 
     name: str
-    code: Hash  # Names the blob of the code bundle.
+    code: Hash  # Hash of the code bundle.
     params: dict[str, str]
     splits: Splits  # One for each map task.
     stages: list[StageSpec]
     input: InputPlan
     shuffle: ShufflePlan
     attempt: AttemptPlan
-    storage_config_dir: str = ""  # Has options and credentials of stores; "" means fsspec's default place.
-    later_shuffles: tuple[ShufflePlan, ...] = ()  # Of steps 1, 2 ...; `shuffle` is that of step 0.
-    more_inputs: tuple[InputPlan, ...] = ()  # Of inputs 1, 2 ...; `input` is input 0.
-    brings_files: bool = False  # The job has side files, packages or state that no other job may see.
+    storage_config_dir: str = ""  # Directory with storage options and credentials; "" selects fsspec's default.
+    later_shuffles: tuple[ShufflePlan, ...] = ()  # For steps 1, 2, ...; `shuffle` is for step 0.
+    more_inputs: tuple[InputPlan, ...] = ()  # For inputs 1, 2, ...; `input` is for input 0.
+    brings_files: bool = False  # The job has side files, packages or state that must be isolated from other jobs.
     input_paths: tuple[InputPath, ...] = ()
-    seeds: tuple[int, ...] = ()  # Of the global random generators.
+    seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
 
     def source_of(self, partition: int) -> int:
         """Return the index of the input that a split belongs to."""
@@ -132,7 +132,7 @@ class JobPlan(CommitPlan, frozen=True):
         return self.inputs[pieces[0].file].source if pieces else 0
 
     def input_of(self, file: int) -> InputPlan:
-        """Return how to read the file with this index."""
+        """Return the input plan for the file with this index."""
         source = self.inputs[file].source
         return self.more_inputs[source - 1] if source else self.input
 
@@ -142,7 +142,7 @@ class JobPlan(CommitPlan, frozen=True):
         return sum(spec.kind is TaskKind.MAP for spec in self.stages[: names.index(stage) + 1]) - 1
 
     def for_step(self, step: int) -> "JobPlan":
-        """Return the plan for attempts of this step: `shuffle` is that of the step."""
+        """Return a copy of the plan with `shuffle` set for this step."""
         return msgspec.structs.replace(self, shuffle=self.later_shuffles[step - 1]) if step else self
 
 
@@ -151,28 +151,28 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def encode_plan(plan: JobPlan) -> bytes:
-    """Encode and deflate a plan."""
+    """Encode and compress a plan."""
     return zlib.compress(_encoder.encode(plan), 1)
 
 
 def decode_plan(data: bytes) -> JobPlan:
-    """Raises CorruptData, msgspec.MsgspecError."""
+    """Decode a plan. Raise CorruptData or msgspec.MsgspecError if the data is invalid."""
     return _decoder.decode(_inflate(data))
 
 
 def blob_hash(data: bytes) -> Hash:
-    """Return the name of a blob: the SHA-256 of its bytes, in hexadecimal."""
+    """Return a blob's name: the hexadecimal SHA-256 digest of its bytes."""
     return Hash(hashlib.sha256(data).hexdigest())
 
 
-# --- input paths -----------------------------------------------------------------------------------------------------
-# Groups the input files of a job by directory. Workers report, and masters track, access to whole groups.
+# --- input paths ------------------------------------------------------------------------------------------------------
+# A job's input files are grouped by directory. Workers report access, and masters track it, per group.
 
 
 def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath, ...]:
-    """Return at most INPUT_PATHS_MAX runs of neighbouring files, cut at the deepest directory level that allows it.
+    """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
-    Empty files are left out, because no task opens them.
+    Empty files are skipped, because no task opens them.
     """
     numbers = [number for number, file in enumerate(files) if file.bytes]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
@@ -182,7 +182,7 @@ def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath,
         depth -= 1
         shorter = [(parts[:depth], first) for parts, first in runs]
         merged = [next(run) for _, run in groupby(shorter, key=lambda run: run[0])]
-        if len(merged) == 1:  # Many directories side by side, some of which may be mount points.
+        if len(merged) == 1:  # Many sibling directories, some of which may be mount points.
             break
         runs = merged
     firsts = [first for _, first in runs[:: -(-len(runs) // INPUT_PATHS_MAX) or 1]]
@@ -197,5 +197,5 @@ def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath,
 
 
 def path_of_file(paths: Sequence[InputPath], file: int) -> int:
-    """Return the number of the job's path that holds an input file. Path 0 is the output."""
+    """Return the index of the job path that contains an input file. Path 0 is the output."""
     return max(1, bisect_right(paths, file, key=lambda path: path.file))

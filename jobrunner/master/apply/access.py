@@ -1,15 +1,15 @@
-"""Tracks which workers can access a job's paths and each other, and ends a job that no worker can finish.
+"""Rules that track which workers can access a job's paths and each other, and that fail jobs no worker can finish.
 
-The masters assume nothing about a host. A worker checks all paths of a job before its first attempt of the job, and
-the paths of an attempt again after a storage error. It reports a denial for each path that it cannot access. Such an
-attempt is not charged, and the worker gets no more tasks that need the path (see state/jobs.py).
+The masters make no assumptions about a host. A worker checks all of a job's paths before its first attempt of that job,
+and rechecks an attempt's paths after a storage error. It reports a denial for each inaccessible path. The attempt is
+not charged, and the worker is excluded from tasks that need the path (see state/jobs.py).
 
-A reader that cannot fetch map output gets no more tasks that fetch. If two readers blame the same source, or no reader
-is left, the source stores no more map output instead. The set of broken links only grows, so map tasks run again a
-limited number of times. At worst the job finishes on one worker.
+A reader that cannot fetch map output is excluded from tasks that fetch. If two readers blame the same source, or no
+reader would remain, the source is excluded from storing map output instead. The set of broken links only grows, which
+bounds the number of map reruns. In the worst case, the job finishes on a single worker.
 
-A job is stranded if workers are live and none of them may run one of its tasks. The leader then waits, retries or
-gives up (see leader/access_watch.py).
+A job is stranded if there are live workers but none is eligible for one of its tasks. The leader then waits, retries or
+aborts the job (see leader/access_watch.py).
 """
 
 from collections import Counter
@@ -30,17 +30,17 @@ from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPa
 from jobrunner.protocol.worker import Denial
 
 OUTPUT = 1 << OUTPUT_PATH
-_NAMED_MAX = 5  # Workers in one message.
-_REMOUNT_MS = 15_000  # A path that was accessible and is missing now may be back after this time.
+_NAMED_MAX = 5  # Maximum number of workers listed in a message.
+_REMOUNT_MS = 15_000  # Grace period for a previously accessible path to be remounted.
 _TEXT_CHARS_MAX, _HOST_CHARS_MAX = 400, 100
 _PUBLISH, _CLEANUP = StageName(TaskKind.PUBLISH.value), StageName(TaskKind.CLEANUP.value)
 
 
-# --- what a task needs -----------------------------------------------------------------------------------------------
+# --- task requirements ------------------------------------------------------------------------------------------------
 
 
 def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
-    """Return the job's input paths. Older clients name none: all their input is one path."""
+    """Return the job's input paths. Older clients send none, so their whole input counts as one path."""
     return job.submit.rules.inputs or (InputPath("its input", 0, 0, job.first_stage.spec.tasks),)
 
 
@@ -51,7 +51,7 @@ def _url_of(job: JobRecord, path: int) -> str:
 def checked_paths(job: JobRecord, kind: TaskKind) -> int:
     """Return the paths that a worker checks before its first attempt of this kind.
 
-    Set-up leaves out remote inputs: it runs without the job's code, which may bring their library or credentials.
+    Setup skips remote inputs because it runs without the job's code, which may provide their library or credentials.
     """
     if kind in COMMIT_KINDS and kind != TaskKind.SETUP:
         return OUTPUT
@@ -60,7 +60,7 @@ def checked_paths(job: JobRecord, kind: TaskKind) -> int:
 
 
 def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_first: bool) -> int:
-    """Return the paths that an attempt checks first. `is_first`: the worker has finished no task of the job yet."""
+    """Return the paths to check before an attempt. `is_first` means the worker has not finished a task of the job."""
     worker = job.exclusions.denied.get(session)
     if worker is not None and worker.may_retry:
         return checked_paths(job, kind)
@@ -68,7 +68,7 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
 
 
 def _confirmed(job: JobRecord) -> int:
-    """Return the paths that some worker could access."""
+    """Return the paths that at least one worker has accessed successfully."""
     if job.first_stage.ends.get(EndCause.DONE):
         return checked_paths(job, TaskKind.MAP)
     is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
@@ -76,7 +76,7 @@ def _confirmed(job: JobRecord) -> int:
 
 
 def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
-    """Return what a task needs of its worker."""
+    """Return the access that a task requires of its worker."""
     spec = stage.spec
     if spec.kind in COMMIT_KINDS and spec.kind != TaskKind.SETUP:
         return Requirement(OUTPUT)
@@ -89,17 +89,17 @@ def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
 
 
 def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> bool:
-    """Return whether a worker may get a task."""
+    """Return whether a worker is eligible for a task."""
     return not job.exclusions.has_any or job.exclusions.allows(session, requirement(job, stage, partition))
 
 
 def barred_workers(job: JobRecord, stage: Stage, partition: int) -> set[SessionId]:
-    """Return the workers that must not get a task."""
+    """Return the workers that are excluded from a task."""
     return job.exclusions.barred(requirement(job, stage, partition)) if job.exclusions.has_any else set()
 
 
 def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
-    """Return the first later partition that may have another requirement, or the number of tasks."""
+    """Return the next partition whose requirement may differ, or the task count if there is none."""
     bounds = () if stage.spec.reads else (bound for one in _inputs(job) for bound in (one.first, one.last))
     return min(stage.spec.tasks, min((bound for bound in bounds if bound > partition), default=stage.spec.tasks))
 
@@ -110,7 +110,7 @@ def others_may_differ(job: JobRecord, stage: Stage, partition: int) -> bool:
 
 
 def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
-    """Yield the requirements of the tasks that the job still has to run."""
+    """Yield the requirements of the job's remaining tasks."""
     due = commit_task_due(job.phase)
     if due is not None:
         stage = job.commit_stages[StageName(due.value)]
@@ -128,12 +128,12 @@ def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
 
 
 def able_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
-    """Yield the live workers that are large enough for a task and have what it needs, as far as is known.
+    """Yield the live workers that are large enough for a task and not known to violate its requirement.
 
-    A draining worker counts only while it still runs attempts of the job.
+    A draining worker counts only while it is still running attempts of the job.
     """
     needs = DEFAULT_REQUEST if stage.spec.kind in COMMIT_KINDS else job.submit.needs
-    if not fits_any(needs, state.assigned.shapes):  # The job waits for a larger worker, and says so.
+    if not fits_any(needs, state.assigned.shapes):  # The job waits for a larger worker and reports that.
         needs = DEFAULT_REQUEST
     for id, session in state.sessions.live.items():
         if job.exclusions.allows(id, needed, with_retries=False) and slots_for(needs, state.assigned.shape_of(id)):
@@ -149,19 +149,19 @@ def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> li
 
 
 def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
-    """Return a requirement that no live worker meets. None: the job is not stranded."""
+    """Return a requirement that no live worker meets, or None if the job is not stranded."""
     if not job.exclusions.has_any or state.sessions.all_drain():
         return None
     open_ones = open_requirements(job)
     return next((needed for stage, needed in open_ones if not any(able_workers(state, job, stage, needed))), None)
 
 
-# --- what workers report ---------------------------------------------------------------------------------------------
+# --- worker reports ---------------------------------------------------------------------------------------------------
 
 
 def deny(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, session: WorkerSession,
          denials: Iterable[Denial]) -> bool:  # fmt: skip
-    """Record the paths that an attempt could not access. Return False if it names none of the job's paths."""
+    """Record the paths that an attempt could not access. Return False if none of them belongs to the job."""
     known = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
     if not known:
         return False
@@ -178,7 +178,7 @@ def deny(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, s
 
 
 def confirm(job: JobRecord, stage: Stage, session: SessionId) -> None:
-    """Record that a worker that was to check its paths again has done so."""
+    """Clear a retrying worker's denials for the paths that it has rechecked."""
     worker = job.exclusions.denied.get(session)
     if worker is not None and worker.may_retry:
         worker.paths &= ~checked_paths(job, stage.spec.kind)
@@ -200,7 +200,7 @@ def cut_off(state: MasterState, job: JobRecord, reader: SessionId, sources: Iter
 
 
 def choose_unreachable(state: MasterState, job: JobRecord) -> None:
-    """Decide which workers store no map output. Choose so that the job is not stranded, if that is possible."""
+    """Choose the workers to exclude from storing map output, without stranding the job if possible."""
     exclusions = job.exclusions
     exclusions.unreachable = []
     if not exclusions.cut_off:
@@ -219,7 +219,7 @@ def choose_unreachable(state: MasterState, job: JobRecord) -> None:
 
 
 def forget_worker(state: MasterState, job: JobRecord, session: WorkerSession) -> None:
-    """Forget what a lost worker could not do, because its next process checks again. Remember that it may return."""
+    """Drop a lost worker's exclusions, since its next process rechecks access, and record that it may return."""
     exclusions = job.exclusions
     denied = exclusions.denied.pop(session.id, None)
     if session.id in job.workers_used or denied or exclusions.has_any:
@@ -239,7 +239,7 @@ def forget_worker(state: MasterState, job: JobRecord, session: WorkerSession) ->
 
 
 def is_outcome_open(job: JobRecord) -> bool:
-    """Return whether the output may have been published, although no worker has reported that."""
+    """Return whether the output may have been published without any worker reporting it."""
     return job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) and _has_begun(job.commit_stages[_PUBLISH])
 
 
@@ -255,13 +255,13 @@ def _denials_of(job: JobRecord, needed: Requirement) -> list[tuple[DeniedWorker,
 
 
 def patience_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
-    """Return how long a stranded job should wait. It waits only if a worker or its storage may come back."""
+    """Return how long a stranded job should wait. The result is 0 unless a worker or its storage may recover."""
     rules = job.submit.rules
     if is_outcome_open(job):
         return rules.commit_timeout_ms
     if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
         if _has_begun(job.commit_stages[_CLEANUP]):
-            return 0  # Clean-up deletes the proof of access, so an attempt whose report was lost looks just like this.
+            return 0  # Cleanup deletes the proof of access, so a lost cleanup report is indistinguishable from this.
         if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
             return 0
     if _may_return(state, job, needed):
@@ -273,7 +273,7 @@ def patience_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
 
 
 def _may_return(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
-    """Return whether a worker that may meet a requirement is lost or drains, or has restarted before its mount."""
+    """Return whether a possibly eligible worker is lost, is draining, or restarted before its mount was ready."""
     exclusions = job.exclusions
     missing = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
     unmounted = {worker.session.directory for worker in missing}
@@ -283,14 +283,14 @@ def _may_return(state: MasterState, job: JobRecord, needed: Requirement) -> bool
 
 
 def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
-    """Return whether a job is stranded by broken links, and should try them again."""
+    """Return whether a job is stranded by broken links and has retries left."""
     exclusions = job.exclusions
     is_blocked = any(not exclusions.allows(id, Requirement(0, needed.fetches)) for id in exclusions.cut_off)
     return is_blocked and exclusions.network_retries + 1 < job.submit.faults_max
 
 
 def recheck(state: MasterState, job: JobRecord) -> None:
-    """Let the job's excluded workers try again."""
+    """Allow the job's excluded workers to retry."""
     exclusions, needed = job.exclusions, unmet_requirement(state, job)
     for worker in exclusions.denied.values():
         worker.may_retry = True
@@ -301,7 +301,7 @@ def recheck(state: MasterState, job: JobRecord) -> None:
 
 
 def give_up(state: MasterState, job: JobRecord) -> None:
-    """End a job, or its clean-up, if it is still stranded."""
+    """Abort a job, or its cleanup, if it is still stranded."""
     needed = unmet_requirement(state, job)
     if needed is None:
         return
@@ -320,7 +320,7 @@ def give_up(state: MasterState, job: JobRecord) -> None:
 
 
 def leave_outcome_open(state: MasterState, job: JobRecord, problem: str) -> None:
-    """Fail a job whose publication no worker can finish or undo. Its staged files stay."""
+    """Fail a job whose publication no worker can finish or roll back. Its staged files are kept."""
     advice = f"run `jobrunner recover {job.submit.output}` on a host that can access it"
     job.error = JobError(UNKNOWN_OUTCOME_ERROR, f"the output may or may not be published: {problem}; {advice}")
     state.move_job(job, JobEvent.GIVE_UP)
@@ -349,11 +349,11 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
     return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
 
 
-# --- for people ------------------------------------------------------------------------------------------------------
+# --- status messages --------------------------------------------------------------------------------------------------
 
 
 def describe_lacking(state: MasterState, job: JobRecord, needed: Requirement) -> str:
-    """Name some of the workers that do not meet a requirement, with their reasons."""
+    """List some of the workers that do not meet a requirement, each with its reason."""
     rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     rows += _network_rows(job) if needed.fetches or needed.serves else ()
@@ -362,7 +362,7 @@ def describe_lacking(state: MasterState, job: JobRecord, needed: Requirement) ->
 
 
 def describe_requirement(job: JobRecord, needed: Requirement) -> str:
-    """Name the parts of a requirement that some worker lacks, such as "access /data/out"."""
+    """Describe the parts of a requirement that some worker lacks, such as "access /data/out"."""
     paths = sorted({denial.path for _, denial in _denials_of(job, needed)})
     parts = [f"access {' and '.join(_url_of(job, path) for path in paths)}"] if paths else []
     parts += ["fetch the map output of the others"] if needed.fetches and job.exclusions.cut_off else []
@@ -370,7 +370,7 @@ def describe_requirement(job: JobRecord, needed: Requirement) -> str:
 
 
 def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
-    """Return up to LISTED_MAX exclusions. Those of clean-up are left out once it is over: it deletes their proof."""
+    """Return up to LISTED_MAX exclusions, omitting those of a finished cleanup, which deletes the proof of access."""
     if not job.exclusions.has_any:
         return ()
     workers = (one for one in job.exclusions.denied.values() if not (job.cleaned_up and one.attempt.stage == _CLEANUP))
@@ -379,7 +379,7 @@ def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
 
 
 def _row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
-    """Texts are truncated, so that LISTED_MAX rows fit one message."""
+    """Build a status row, truncating its strings so that LISTED_MAX rows fit in one message."""
     host, address = session.host.hostname[:_HOST_CHARS_MAX], session.address[:_HOST_CHARS_MAX]
     return ExcludedWorker(session.name, host, address, path and path[:_TEXT_CHARS_MAX], reason[:_TEXT_CHARS_MAX])
 
@@ -398,7 +398,7 @@ def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
 
 
 def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
-    """Describe a worker that stores no map output of the job."""
+    """Describe a worker that is excluded from storing the job's map output."""
     links = [(one.session, to) for one in job.exclusions.cut_off.values() for to in one.sources if to.id == source]
     return _row(links[0][1], None, f"is unreachable from {_names([reader for reader, _ in links])}")
 

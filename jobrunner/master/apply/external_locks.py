@@ -1,7 +1,8 @@
-"""Applies what guards say to the jobs whose outputs they protect.
+"""Rules that apply responses from external lock services to the jobs whose outputs they protect.
 
-While a job lacks its lock, no set-up, commit or publication begins. Its maps and reduces go on. If somebody else may
-have the lock, a publication that runs is stopped. It may have ended just before: then its report still counts.
+A job that does not hold its lock cannot start setup, commit or publication, but its map and reduce tasks continue. If
+another client may hold the lock, a running publication is stopped. If that publication had already finished, its report
+is still accepted.
 """
 
 from jobrunner.external_locks.table import ExternalLock, ExternalLockState
@@ -15,13 +16,13 @@ from jobrunner.protocol.values import EndCause, TaskKind
 
 
 def add_lock(state: MasterState, submit: SubmitJob) -> None:
-    """Let a new job wait for the lock of its output."""
+    """Make a new job wait for the external lock on its output."""
     state.guards.put(submit.job, ExternalLock(submit.guard, submit.output, state.at_ms))
     state.jobs[submit.job].lacks_lock = True
 
 
 def doubt_locks(state: MasterState) -> None:
-    """Let a new leader ask for all locks, because the old one may have been lost long ago."""
+    """Mark all held locks as in doubt after a leader change, since the old leader may have failed long ago."""
     for id, lock in list(state.guards.locks.items()):
         if lock.state == ExternalLockState.HELD:
             _change(state, id, lock, ExternalLockState.IN_DOUBT, "for which a new leader asks")
@@ -66,6 +67,6 @@ def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLock
 
 
 def stop_publication(state: MasterState, job: JobRecord, reason: str) -> None:
-    """Stop a publication that runs. It can be repeated, or found out about by a retraction."""
+    """Stop a running publication. It can be retried, or a retraction can determine its outcome."""
     for running in job.commit_stages[StageName(TaskKind.PUBLISH.value)].attempts():
         state.drop_attempt(running, EndCause.PREEMPTED, reason)

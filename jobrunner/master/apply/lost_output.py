@@ -1,19 +1,19 @@
-"""Runs tasks again when their output was lost, and then decides whether the tasks that read it may go on.
+"""Rules that rerun tasks whose output was lost and decide whether downstream tasks can continue.
 
-Map output lies on the disk of one worker, until all partitions that depend on it are sealed. The same holds for the
-output of merges. `accept_output` decides what happens when a task has output again:
+Map output is stored on one worker's disk until all partitions that depend on it are sealed, and so is merge output.
+`accept_output` decides what happens when a task produces output:
 
-    new output               sealed partitions depend on it    what happens
+    new output               sealed partitions depend on it    result
     -----------------------  --------------------------------  ---------------------------------------------------------
-    the first, or as before  yes or no                         The readers go on.
-    different                no                                All tasks that depend on it start again.
-    different                yes                               The job fails: a user's function is not deterministic.
-    different, of a merge    yes or no                         The reduce task that reads it starts again.
+    first, or identical      yes or no                         Readers continue.
+    different                no                                All dependent tasks restart.
+    different                yes                               The job fails: a user function is not deterministic.
+    different, from a merge  yes or no                         The reduce task that reads it restarts.
 
-A merge never invalidates a sealed partition, because the map output behind the partition is unchanged.
+A merge never invalidates a sealed partition, because the underlying map output is unchanged.
 
-A task may itself be the reason why its worker is lost. So each loss without notice counts against the tasks that ran
-there. After two of them a task runs alone, and at `losses_max` it fails the job.
+A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
+After two losses a task runs in isolation, and at `losses_max` it fails the job.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,15 +30,15 @@ from jobrunner.protocol.client import JobError
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone
 
-_NAMED_MAX = 10  # Workers in one message.
-_ANNOUNCED_MAX = 100  # From this attempt on SIGTERM counts as a loss: the task may cause it, as under earlyoom.
-_WAITING_MAX = 512  # Attempts that a lost worker may have started, although the masters saw them wait.
+_NAMED_MAX = 10  # Maximum number of workers listed in a message.
+_ANNOUNCED_MAX = 100  # From this attempt on, SIGTERM counts as a loss: the task may trigger it, as under earlyoom.
+_WAITING_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
 
-# --- different output ------------------------------------------------------------------------------------------------
+# --- changed output ---------------------------------------------------------------------------------------------------
 
 
 def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapDone | BlockOffer) -> bool:
-    """Decide by the table above. Return False if the job has failed."""
+    """Apply the decision table in the module docstring. Return False if the job failed."""
     partition = output.attempt.partition
     if not stage.done_token[partition] or stage.digest[partition] == output.digest:
         return True
@@ -70,7 +70,7 @@ def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, at
 
 
 def _restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) -> None:
-    """Start all tasks of a stage again, also those that are done."""
+    """Restart all tasks of a stage, including finished ones."""
     for running in stage.attempts():
         state.drop_attempt(running, EndCause.LOST_INPUT, reason)
     if not stage.spec.final:
@@ -83,14 +83,14 @@ def _restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) 
 
 
 def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_announced: bool = False) -> None:
-    """Drop the attempts of a worker whose session has ended, and make its map output again where it is needed."""
+    """Drop the attempts of a worker whose session has ended, and recompute its map output where still needed."""
     worker = f"worker {session.name} ({session.address})"
     state.chronicle.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
     is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
     counts = state.level >= HOSTS_LEVEL and not (is_announced or state.sessions.is_draining(session))
     culprit = _count_loss(state, session, attempts) if counts else None
-    # Followers come first, because they would be taken back with the attempt before them.
+    # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
     for running in reversed(attempts):
         cause = f"worker {session.name} was lost: {reason}"
         state.drop_attempt(running, EndCause.LOST_WORKER, cause, number=session.name)
@@ -109,7 +109,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
 
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[Stage, int]]:
-    """Reopen the tasks whose output is on this worker and still needed. Yield their number for each stage."""
+    """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
     for stage in job.stages.values():
         if not stage.spec.final and job.output_needed(stage.spec.name):
             lost = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
@@ -119,9 +119,9 @@ def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) ->
 
 
 def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
-    """Count a loss against the tasks that ran at a worker. Return the only one of them, if it has no loss left."""
+    """Count a worker loss against its tasks. Return the culprit if there is a single suspect at its loss limit."""
     waiting = state.assigned.waiting.get(session.id, ())
-    ran = {one.token: one for one in attempts if one.token not in waiting}  # Followers too: they report late.
+    ran = {one.token: one for one in attempts if one.token not in waiting}  # Chained attempts too: they report late.
     loss = WorkerLoss(session.directory, f"worker {session.name} on {session.host.hostname}")
     for one in attempts[: len(ran) + _WAITING_MAX]:
         task = one.attempt
@@ -157,8 +157,8 @@ def _give_up_culprit(state: MasterState, attempt: AttemptId) -> None:
 def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
     """Handle map output that `reader` could not read, and end `reader` without charging its task.
 
-    Missing and damaged output is made again. A task whose output is lost again and again fails the job. If the output's
-    worker is unreachable, access.py decides whether the reader or the output moves.
+    Missing or corrupt output is recomputed; repeated loss of the same output fails the job. If the output's worker is
+    unreachable, access.py decides whether to move the reader or the output.
     """
     job = state.jobs.get(reader.job)
     if job is None or job.phase != JobPhase.RUNNING:
@@ -174,7 +174,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         if not job.needed_outputs(attempt.stage, [attempt.partition]):
             continue
         owner = SessionId(stage.owner[attempt.partition])
-        # Output that is missing twice may mean that another worker answers at the owner's address.
+        # Output that is missing twice may mean that a different worker now listens at the owner's address.
         if kind == LossKind.UNREACHABLE or (kind == LossKind.MISSING and attempt.partition in stage.corruptions):
             broken.append(owner)
         if is_tracked and kind == LossKind.UNREACHABLE:
@@ -207,7 +207,7 @@ def leave_unreachable(state: MasterState, job: JobRecord) -> None:
 
 
 def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, kind: LossKind) -> bool:
-    """Count a damaged or missing output. Fail the job and return True if it was the last that is allowed."""
+    """Count a corrupt or missing output. If that reaches the limit, fail the job and return True."""
     partition, submit = attempt.partition, job.submit
     count = stage.corruptions[partition] = stage.corruptions.get(partition, 0) + 1
     if count < (submit.faults_max if kind == LossKind.CORRUPT else max(submit.faults_max, submit.rules.losses_max)):
@@ -228,7 +228,7 @@ def _some(lost: list[AttemptId]) -> str:
 
 
 def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int]) -> None:
-    """Open tasks again that are done, because their output is lost."""
+    """Reopen finished tasks whose output was lost."""
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         kept_max = job.submit.attempts_kept_max
@@ -236,14 +236,14 @@ def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[in
     if partitions:
         stage.version += len(partitions)
         job.version += len(partitions)
-        for reader in job.readers(stage.spec.name):  # The leader decides which of these attempts must end.
+        for reader in job.readers(stage.spec.name):  # The leader decides which of these attempts to stop.
             state.assigned.mark_changed(running.session for running in reader.attempts())
         rerun_inputs(state, job, stage, partitions)
 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: Sequence[int]) -> None:
-    """Make the input of reopened tasks again, as far as it was lost while no task needed it."""
-    if stage.spec.kind == TaskKind.MERGE:  # The input of merges is needed until the reduces are done.
+    """Recompute any input of reopened tasks that was lost while no task needed it."""
+    if stage.spec.kind == TaskKind.MERGE:  # Merge input stays needed until the reduces finish.
         return
     for partition in partitions:
         if partition in stage.splits:
@@ -255,7 +255,7 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: S
 
 
 def _rerun_lost(state: MasterState, job: JobRecord, source: Stage, partitions: Sequence[int]) -> None:
-    """Open those of these tasks again whose output went with a worker."""
+    """Reopen the given tasks if their output was on a lost worker."""
     gone = {owner for owner in source.outputs if owner not in state.sessions.live}
     if gone:
         lost = [p for p in partitions if source.owner[p] in gone and source.state_of(p) == TaskState.DONE]

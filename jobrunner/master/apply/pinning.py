@@ -1,7 +1,7 @@
-"""Rules of the replicated state for maps whose input splits have locations.
+"""State machine rules for map tasks whose input splits have locations.
 
-Locations only decide where a map runs first. access.py decides where it may run. `host_to_pin` is the rule that came
-before it: entries of log level 2 must still lead to the same state.
+Locations are only a placement preference; access.py decides where a map is allowed to run. `host_to_pin` is the older
+rule, kept so that level 2 log entries replay to the same state.
 """
 
 from jobrunner.ids import SessionId
@@ -34,7 +34,7 @@ def count_locality(state: MasterState, job: JobRecord, stage: Stage, partition: 
 
 
 def host_to_pin(state: MasterState, job: JobRecord, stage: Stage, partition: int, worker: SessionId) -> DataHost | None:
-    """Return the host where to try a map again that has not found its input at `worker`. None: the job fails."""
+    """Return the host on which to retry a map that did not find its input on `worker`, or None to fail the job."""
     host = state.blobs.locations(stage.spec.locations).private_host(partition) if stage.spec.locations else None
     sessions = state.sessions
     if host is None or _is_on(sessions.live[worker], host):

@@ -1,8 +1,9 @@
-"""The replicated state machine: applies the commands of the log to the state, in their order.
+"""The replicated state machine, which applies log commands to the state in order.
 
-    CommandEntry ──► apply_entry ──► result for whoever proposed the command: a value, or an error to raise
+    CommandEntry ──► apply_entry ──► result for the proposer: a value, or an error to raise
 
-`apply_entry` is a pure function of state and entry. So every master reaches the same state.
+`apply_entry` depends only on the state and the entry, so all masters reach the same state. `Containment` limits the
+effect of a bug to the job that triggered it.
 """
 
 import logging
@@ -65,34 +66,33 @@ from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Verdict
 
-# --- containment -----------------------------------------------------------------------------------------------------
-# The last line of defense: a bug that raises while one job is changed fails this job, and not the masters.
+# --- fault containment ------------------------------------------------------------------------------------------------
+# The last line of defense: an unexpected exception while a job is being updated fails that job instead of the masters.
+# Otherwise every master would crash at the same entry, and again after each restart.
 #
-# Without it, every master would end at the same entry, and again after each restart.
-#
-# The replicas stay equal, because `apply_entry` is deterministic also when it raises: each of them stops at the same
-# point and repairs the same damage. Nothing that the interrupted code may have left half done is trusted. The job's
-# tasks and winners are discarded, and the index of assignments is rebuilt from the other jobs.
+# Replicas stay identical because `apply_entry` is deterministic even when it raises: each one stops at the same point
+# and makes the same repairs. Partial updates are not trusted: the job's tasks and winners are discarded, and the
+# assignment index is rebuilt from the other jobs.
 #
 # The master still stops in these cases:
 #
-# - The exception depends on the machine, such as MemoryError. Other masters may have applied the entry.
-# - It comes from the index of assignments. A master that restored a snapshot has rebuilt that index, and may not raise.
-# - The job's output may be published. To call such a job failed could be wrong.
+# - The exception is machine-dependent, such as MemoryError. Other masters may have applied the entry.
+# - It comes from the assignment index. A master that restored a snapshot has rebuilt that index and might not raise.
+# - The job's output may have been published, so reporting the job as failed could be wrong.
 #
-# A contained exception is an outcome of its entry like any other. So a fix that avoids it needs a new log level.
+# A contained exception is part of its entry's outcome, so a fix that avoids the exception needs a new log level.
 
 logger = logging.getLogger(__name__)
 
-INTERNAL_ERROR = "internal"  # The kind of the JobError.
+INTERNAL_ERROR = "internal"  # A JobError kind.
 _NOT_CONTAINED = (JobrunnerError, MemoryError, RecursionError, OSError, ImportError, SystemError)
 _UNPUBLISHED = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.KILLED)
 
 
 class Containment:
-    """A context in which only one job is changed. A contained exception leaves it as Unavailable, which ends the entry.
+    """A context manager for changes to a single job. It converts an unexpected exception into Unavailable.
 
-    The proposer then repeats the command, so that its other jobs are not affected.
+    That aborts the entry. The proposer then retries the command, so the other jobs in it are unaffected.
     """
 
     __slots__ = ("_id", "_state")
@@ -111,7 +111,7 @@ class Containment:
             return
         logger.error("%s fails because of a bug in the masters", self._id, exc_info=error)
         _discard_tasks(self._state, job)
-        # The text of the exception may depend on the version of Python, so it must not enter the state.
+        # The exception message may vary between Python versions, so it must not enter the state.
         message = "this job triggered a bug in the masters; please report it with the traceback from their logs"
         self._state.fail_job(job, JobError(INTERNAL_ERROR, message))
         raise Unavailable(f"job {self._id} has failed because of a bug in the masters: repeat the request")
@@ -142,7 +142,7 @@ _SETUP = StageName(TaskKind.SETUP.value)
 
 
 def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
-    """Apply one entry. Return the command's result, or the error that refuses the command."""
+    """Apply one entry. Return the command's result, or the error if the command is rejected."""
     if entry.epoch < state.epoch:
         return NotLeader("proposed by a leader that has been replaced meanwhile", leader="")
     state.at_ms = entry.at_ms
@@ -169,7 +169,7 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
     def is_same_machine(other: WorkerSession) -> bool:
         if state.level < HOSTS_LEVEL:
             return other.host.hostname == command.host.hostname
-        # Cloned machines may have one host name.
+        # Cloned machines may share a hostname.
         return other.host == command.host and other.address.rpartition(":")[0] == command.address.rpartition(":")[0]
 
     number = state.sessions.free_number(command.directory, command.name, is_same_machine)
@@ -233,7 +233,7 @@ def _put_and_submit(state: MasterState, command: PutAndSubmit) -> Result:
 
 
 def _submit(state: MasterState, command: Submit) -> Result:
-    """Return whether the job was there already."""
+    """Add a job to the state. Return whether it already existed."""
     submit = command.job
     if submit.job in state.jobs:
         return True
@@ -242,7 +242,7 @@ def _submit(state: MasterState, command: Submit) -> Result:
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is not here; send it first")
     if submit.stages[0].locations:
-        state.blobs.locations(submit.stages[0].locations)  # Refuses a blob that cannot be read.
+        state.blobs.locations(submit.stages[0].locations)  # Rejects an undecodable blob.
     _reserve_output(state, submit)
     job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
     state.index_job(job)
@@ -265,7 +265,7 @@ def _check_submit(submit: SubmitJob) -> None:
 
 
 def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
-    """Give the output path and its lock to the job. Raises OutputBusy."""
+    """Reserve the output path and its lock for the job, or raise OutputBusy."""
     nested = state.locks.find_overlapping(submit.output)
     if nested is not None:
         path, other = nested
@@ -281,9 +281,9 @@ def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
 
 
 def _kill(state: MasterState, command: Kill) -> Result:
-    """Return the state after it. A job that has ended, or whose output is being published, stays as it is.
+    """Kill a job and return its resulting state. A job that has ended or is being published is left unchanged.
 
-    If the publication waits for a lock, a retraction finds out whether anything was published before.
+    If the publication is waiting for a lock, a retraction determines whether anything was already published.
     """
     job = state.job(command.job)
     waits = job.phase == JobPhase.COMMITTING and job.lacks_lock
@@ -329,7 +329,7 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
     for id in command.jobs:
         job = state.jobs.get(id)
         if job is not None and job.cleaned_up:
-            state.drop_attempts_of(job)  # Below HOSTS_LEVEL, a second attempt of its clean-up may be left.
+            state.drop_attempts_of(job)  # Below HOSTS_LEVEL, a speculative cleanup attempt may remain.
             state.locks.forget(id, list(job.stages))
             state.assigned.job_forgotten(id, job.workers_used)
             state.outbox.forget(id)
@@ -341,10 +341,10 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
 
 
 def _assign(state: MasterState, command: Assign) -> Result:
-    """Return how many attempts were started."""
+    """Start the placed attempts and return how many were started."""
     started = 0
-    open_stages: dict[JobId, list[Stage]] = {}  # Computed once a job: assigning a task opens no other stage.
-    chains: dict[tuple[JobId, StageName, SessionId], Token] = {}  # Attempts of this command that others may follow.
+    open_stages: dict[JobId, list[Stage]] = {}  # Cached per job: assigning a task never opens another stage.
+    chains: dict[tuple[JobId, StageName, SessionId], Token] = {}  # Possible predecessors within this command.
     for placement in command.placements:
         target = _find_target(state, placement)
         if target is None:
@@ -360,7 +360,7 @@ def _assign(state: MasterState, command: Assign) -> Result:
             continue
         with Containment(state, placement.job):
             token = transitions.assign(state, job, stage, placement, after=after)
-        # A chain begins with a set-up. Only then the tokens of its attempts are consecutive.
+        # A chain must start with a setup; only then are its tokens consecutive.
         is_in_chain = after or placement.stage == _SETUP or state.level < HOSTS_LEVEL
         if stage.spec.tasks == 1 and token and is_in_chain:
             chains[placement.job, stage.spec.name, placement.session] = token
@@ -369,7 +369,7 @@ def _assign(state: MasterState, command: Assign) -> Result:
 
 
 def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, Stage] | None:
-    """Return the job and stage of a placement, or None if it is out of date."""
+    """Return the job and stage of a placement, or None if the placement is stale."""
     job = state.active.get(placement.job)
     stage = job.stage(placement.stage) if job is not None else None
     session = state.sessions.live.get(placement.session)
@@ -379,7 +379,7 @@ def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, S
 
 
 def _speculate(state: MasterState, command: Speculate) -> Result:
-    """Return how many attempts were started."""
+    """Start speculative attempts and return how many were started."""
     started = 0
     for placement in command.placements:
         target = _find_target(state, placement)
@@ -396,7 +396,7 @@ def _speculate(state: MasterState, command: Speculate) -> Result:
 
 
 def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
-    """Return one verdict for each item."""
+    """Apply a worker's report and return one verdict per item."""
     is_live = command.session in state.sessions.live
     verdicts = []
     for item in command.items:
@@ -417,7 +417,7 @@ def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:
 
 
 def _offer(state: MasterState, command: Offer) -> Result:
-    """Return for each block whether to keep it."""
+    """Return, for each offered block, whether the worker should keep it."""
     if command.session not in state.sessions.live:
         raise SessionEnded(f"session {command.session} has ended")
     keep = []
@@ -433,7 +433,7 @@ def _lose_output(state: MasterState, command: LoseOutput) -> Result:
     return None
 
 
-# --- clients' sessions, locks and keys -------------------------------------------------------------------------------
+# --- client sessions, locks and keys ----------------------------------------------------------------------------------
 
 
 def _begin_client(state: MasterState, command: BeginClient) -> Result:
@@ -471,7 +471,7 @@ def _set_sinks(state: MasterState, command: SetSinks) -> Result:
 def _record_notification(state: MasterState, command: RecordNotification) -> Result:
     job = state.jobs.get(command.job)
     if state.outbox.record(command.job, command.sink, command.event, command.problem) and job is not None:
-        if job.cleaned_up:  # Such a record never changes: snapshots keep its bytes. So this is another record.
+        if job.cleaned_up:  # Snapshots cache the encoding of cleaned-up records, so modify a copy.
             job = state.jobs[command.job] = copy(job)
         job.add_event(state.at_ms, "notice given up", cause=f"{command.sink}: {command.problem}")
         job.version += 1
@@ -489,7 +489,7 @@ def _record_event(state: MasterState, command: RecordEvent) -> Result:
 
 
 def _change_nothing(state: MasterState, command: HashState | StopMaster) -> Result:
-    """Leave the state alone. The corruption check acts on these commands."""
+    """Leave the state unchanged. These commands are handled by the corruption check."""
     return None
 
 

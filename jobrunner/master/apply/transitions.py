@@ -1,8 +1,10 @@
-"""Applies the end of an attempt to its task and to its job.
+"""Task and job transitions: assigning attempts, applying their results, and committing a job.
 
-- A result counts whenever it arrives and whoever reports it, if its attempt was assigned and its task is not done.
-- Only failures of the task itself are charged to it. `faults_max` of them fail the job.
-- Map output can be lost and made again (see lost_output.py). A sealed partition keeps its winner.
+- A result is accepted whenever it arrives and from any reporter, if its attempt was assigned and its task is not done.
+- A task is charged only for its own failures. `faults_max` of them fail the job.
+- Map output can be lost and recomputed (see lost_output.py). A sealed partition keeps its winner.
+
+This module also unifies the schemas of output tables and limits the size of a job's counters.
 """
 
 from jobrunner import big_integers
@@ -20,18 +22,18 @@ from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKin
 from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Verdict
 from jobrunner.spec.column_types import merge_schemas
 
-# --- schemas ---------------------------------------------------------------------------------------------------------
-# Gives all tables of an output one schema, though each task writes its table without knowing the others.
+# --- schema unification -----------------------------------------------------------------------------------------------
+# All tables of an output end up with one schema, although each task writes its table independently.
 #
-#     seal a table ─► widen_schema ─► ... ─► all are sealed ─► reopen_narrow_tables ─► these tasks run again ─► commit
+#     seal a table ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_tables ─► rerun those tasks ─► commit
 #
-# An attempt starts with the schema of the tables that are sealed already. So a table is rewritten only if it had no
-# rows, only None, or narrower numbers, and was sealed before a wider one. A schema only widens, so this comes to an
-# end. No output is published before.
+# An attempt starts with the schema of the tables sealed so far. A table is therefore rewritten only if it had no rows,
+# only None, or narrower numeric types, and was sealed before a wider one. Schemas only widen, so the process
+# terminates. Nothing is published until it does.
 
 
 def widen_schema(job: JobRecord, item: OutputDone) -> bool:
-    """Widen the job's schema for the tables of an attempt. Return False if no schema holds the values of all tables."""
+    """Widen the job's schema to cover an attempt's tables. Return False if the schemas are incompatible."""
     for file in item.files:
         if file.schema and file.schema != job.schema:
             merged = merge_schemas(job.schema, file.schema)
@@ -43,7 +45,7 @@ def widen_schema(job: JobRecord, item: OutputDone) -> bool:
 
 
 def explain_misfit(job: JobRecord, item: OutputDone) -> str:
-    """Return the error message for tables that `widen_schema` has refused."""
+    """Return the error message for tables that `widen_schema` rejected."""
     misfit = next(file for file in item.files if file.schema and merge_schemas(job.schema, file.schema) is None)
     return (
         f"{misfit.file} has keys and values of types {misfit.schema}, other parts {job.schema}: a table has one type a "
@@ -52,9 +54,9 @@ def explain_misfit(job: JobRecord, item: OutputDone) -> str:
 
 
 def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage, list[int]]]:
-    """Reopen the sealed partitions whose table has another schema than the job. Return them by stage.
+    """Reopen the sealed partitions whose schema differs from the job's, and return them by stage.
 
-    Every partition must be sealed.
+    All partitions must be sealed.
     """
     if not job.has_mixed_schemas:
         return []
@@ -71,7 +73,7 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
             job.add_written(winners[partition].files, -1)
         state.locks.unseal(id, stage.spec.name, narrow)
         for partition, attempt in narrow.items():
-            stage.revoke(partition, attempt, state.locks.next_token())  # A late copy of its report must not win.
+            stage.revoke(partition, attempt, state.locks.next_token())  # A late duplicate report must not win.
             stage.move(partition, TaskEvent.OUTPUT_LOST)
         cause = f"{len(narrow)} of {stage.spec.tasks} parts had another schema than {job.schema}"
         job.add_event(state.at_ms, "written again", cause=cause)
@@ -80,15 +82,14 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     return reopened
 
 
-# --- counters --------------------------------------------------------------------------------------------------------
-# The limit on the counters of one job. A part of the replicated state machine.
+# --- counter limit ----------------------------------------------------------------------------------------------------
 
-# A job's status has all its counters, and so does the first page of its winners. Both must fit a frame.
+# The job status and the first page of winners both include all counters, and each must fit in a frame.
 COUNTER_BYTES_MAX = 500_000
 
 
 def counters_error(counters: dict[str, int]) -> str:
-    """Return the error message if a job has too many counters, else ""."""
+    """Return an error message if the counters exceed the size limit, otherwise ""."""
     size = len(big_integers.encode(counters))
     if size <= COUNTER_BYTES_MAX:
         return ""
@@ -114,9 +115,9 @@ _COMMIT_EVENTS = {
 def assign(
     state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, after: Token = Token(0), cause: str = ""
 ) -> Token:
-    """Start the next attempt of a task at a live worker, or when the attempt `after` has a result.
+    """Start a task's next attempt on a live worker, chained to the attempt `after` if given.
 
-    Return its token, or 0 if the task does not fit there or may not run there.
+    Return its token, or 0 if the task does not fit on that worker or is excluded from it.
     """
     partition, session = placement.partition, placement.session
     size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
@@ -133,11 +134,9 @@ def assign(
 
 
 def commit(state: MasterState, job: JobRecord) -> bool:
-    """Decide to publish the output, if every partition is sealed and the job has its lock, or needs none.
+    """Commit the job if all partitions are sealed and it holds its external lock, if any.
 
-    From then on the job can be killed only while it lacks its lock.
-
-    Return False if there was nothing to decide.
+    After that, the job can be killed only while it does not hold the lock. Return False if the job was not committed.
     """
     if job.phase == JobPhase.QUEUED:
         return False
@@ -152,14 +151,14 @@ def commit(state: MasterState, job: JobRecord) -> bool:
         return False
     job.add_event(state.at_ms, job.state, cause="every partition is sealed")
     for stage in job.stages.values():
-        for running in stage.attempts():  # Maps that ran again for a partition that is sealed by now.
+        for running in stage.attempts():  # Map reruns for a partition that has since been sealed.
             state.drop_attempt(running, EndCause.SUPERSEDED, "every partition is sealed")
     job.version += 1
     return True
 
 
 def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict | None:
-    """Apply what a worker reports. Return None if only a live session may report it."""
+    """Apply one item of a worker's report. Return None if it needs a live session and the reporter has none."""
     job = state.jobs.get(item.attempt.job)
     stage = job.stage(item.attempt.stage) if job is not None else None
     if job is None or stage is None or not _was_assigned(stage, item):
@@ -183,7 +182,7 @@ def _was_assigned(stage: Stage, item: Ended | BlockOffer) -> bool:
 
 
 def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: OutputDone) -> Verdict:
-    """Make an attempt the winner of its partition, unless there is one."""
+    """Make an attempt the winner of its partition, unless the partition already has one."""
     partition = item.attempt.partition
     winner = state.locks.winner(item.attempt.job, item.attempt.stage, partition)
     if winner is not None:
@@ -214,13 +213,13 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
 def _count(
     state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
 ) -> None:
-    """Add the counters of a task to those of the job. Fail the job if it has left out too many records."""
+    """Add a task's counters to the job's. Fail the job if it has skipped too many records."""
     names = len(job.counters)
     job.add_counters(item.counters)
     if state.level >= HOSTS_LEVEL and len(job.counters) > names and (text := counters_error(job.counters)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
     if stage.spec.locations:
-        from jobrunner.master.apply.pinning import count_locality  # A cluster on one host never needs it.
+        from jobrunner.master.apply.pinning import count_locality  # Not needed on single-host clusters.
 
         count_locality(state, job, stage, item.attempt.partition, worker)
     if text := job.bad_records_error():
@@ -228,7 +227,7 @@ def _count(
 
 
 def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone | BlockOffer) -> bool:
-    """Return whether the input that an attempt read is the output that is recorded now."""
+    """Return whether the input that an attempt read matches the currently recorded upstream output."""
     source = job.source(stage, item.attempt.partition)
     if source is None:
         return item.input_digest == 0
@@ -239,10 +238,10 @@ def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone |
 
 
 def _reject_old_input(state: MasterState, job: JobRecord, stage: Stage, item: OutputDone | MapDone) -> None:
-    """End an attempt whose input was replaced meanwhile.
+    """End an attempt whose input has since been replaced.
 
-    The worker will delete its files. So a late copy of its report must not win, even if the input becomes again what
-    the attempt has read.
+    The worker will delete the attempt's files, so a late duplicate of its report must not win, even if the input
+    reverts to what the attempt read.
     """
     _end_if_running(state, job, stage, item, EndCause.LOST_INPUT)
     stage.revoke(item.attempt.partition, item.attempt.attempt, state.locks.next_token())
@@ -266,9 +265,9 @@ def _end_map(state: MasterState, job: JobRecord, stage: Stage, reporter: Session
 
 
 def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
-    """Use a block file that a worker found on its disk when it started. Return whether to keep the file.
+    """Adopt a block file that a worker found on its disk at startup. Return whether to keep the file.
 
-    The file is used if its task is open and has no recorded output, or the same.
+    The file is adopted if its task is unfinished and the recorded output, if any, is identical.
     """
     job = state.jobs.get(block.attempt.job)
     stage = job.stages.get(block.attempt.stage) if job is not None else None
@@ -289,11 +288,11 @@ def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
 def _record_output(
     state: MasterState, job: JobRecord, stage: Stage, owner: SessionId, item: MapDone | BlockOffer
 ) -> bool:
-    """Finish an open task whose output others read. Return False if the job has failed instead."""
+    """Finish a task that produces intermediate output. Return False if the job failed instead."""
     if not lost_output.accept_output(state, job, stage, item):
         return False
     partition = item.attempt.partition
-    is_counted = stage.owner[partition] > 0  # Its task had output before, even if that output was forgotten.
+    is_counted = stage.owner[partition] > 0  # The task has produced output before, even if it was since discarded.
     running = _finish(state, job, stage, item)
     if isinstance(item, MapDone):
         _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes, written=item.bytes)
@@ -316,17 +315,17 @@ def _record_output(
 def _end_commit_task(
     state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: CommitTaskDone
 ) -> Verdict:
-    """Apply the outcome of a commit task. It holds whoever reports it and however late."""
+    """Apply the outcome of a commit task, regardless of which worker reports it or how late."""
     event = _COMMIT_EVENTS.get((stage.spec.kind, item.outcome))
-    # After the job's end only a clean-up still counts. The worker of a late set-up is told GONE, and then deletes the
-    # staging directory that it has made again.
+    # Once the job has ended, only cleanup results are accepted. A late setup gets GONE, which makes its worker delete
+    # the staging directory that it recreated.
     is_late = job.cleaned_up if stage.spec.kind == TaskKind.CLEANUP else job.ended
-    is_forged = item.attempt.partition > 0  # Older versions have accepted stages of any kind and size from clients.
+    is_forged = item.attempt.partition > 0  # Older versions accepted stages of any kind and size from clients.
     if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
     _note_run(state, job, stage, _finish(state, job, stage, item), 0, ran_ms=item.ran_ms)
-    owner = SessionId(max(0, reporter))  # Older versions have logged any number as the session.
+    owner = SessionId(max(0, reporter))  # Older versions logged unvalidated session ids.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
     if item.outcome == "refused" and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
@@ -341,7 +340,7 @@ def _end_commit_task(
 
 
 def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> Verdict:
-    """End an attempt that failed. Fail its job if the task has no try left, or further tries are useless."""
+    """End a failed attempt. Fail the job if the task is out of retries or retrying would be pointless."""
     partition = item.attempt.partition
     running = state.assigned.by_token.get(item.token)
     if running is None or running.session != reporter:
@@ -369,7 +368,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
         error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
                          item.place, item.record)  # fmt: skip
         state.give_up_task(job, stage, error)
-        if is_tracked and stage.spec.kind == TaskKind.RETRACT:  # Other workers try, and then the job waits for access.
+        if is_tracked and stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
             access.deny(
                 state, job, stage, item.attempt, session, [Denial(OUTPUT_PATH, DenialKind.TEMPORARY, item.message)]
             )
@@ -377,7 +376,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
 
 
 def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> bool:
-    """Return whether an attempt has missed input that another host may have. Only below log level 3."""
+    """Return whether an attempt failed to find input that another host may have. Used only below log level 3."""
     from jobrunner.master.apply.pinning import host_to_pin
 
     host = host_to_pin(state, job, stage, running.attempt.partition, running.session)
@@ -388,10 +387,10 @@ def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAtte
 
 
 def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:
-    """Return whether the task has failed before with the same error at the same record.
+    """Return whether the task has already failed with the same error on the same record.
 
-    Then the record or the function is at fault, and another try would fail too. If there are several workers, the
-    earlier failure must be from another one. Tasks that read map output have no position: their message names the key.
+    If so, the record or the function is at fault and a retry would fail too. With several workers, the earlier failure
+    must come from a different one. Tasks that read map output have no record position; their message contains the key.
     """
     if item.cause != EndCause.EXCEPTION or (item.place is None and not stage.spec.reads):
         return False
@@ -404,15 +403,15 @@ def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: Ses
     )
 
 
-# --- the task of an attempt ------------------------------------------------------------------------------------------
+# --- task bookkeeping -------------------------------------------------------------------------------------------------
 
 
 def _finish(
     state: MasterState, job: JobRecord, stage: Stage, item: MapDone | OutputDone | CommitTaskDone | BlockOffer
 ) -> AssignedAttempt | None:
-    """Mark the task of this attempt as done. Other attempts of the task are superseded.
+    """Mark the attempt's task as done and supersede the task's other attempts.
 
-    Return the attempt if it was known to run.
+    Return the attempt if it was still recorded as running.
     """
     own = None
     for running in stage.attempts_of(item.attempt.partition):
@@ -436,7 +435,7 @@ def _finish(
 
 
 def _began_ms(state: MasterState, running: AssignedAttempt | None, ran_ms: int) -> int:
-    """Return when an attempt began that has just ended, as far as the masters' clock can tell."""
+    """Estimate the start time, on the masters' clock, of an attempt that has just ended."""
     began_ms = state.at_ms - ran_ms
     return began_ms if running is None or began_ms > running.at_ms else running.at_ms
 
@@ -445,9 +444,9 @@ def _note_run(
     state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt | None, partition: int,
     *, ran_ms: int, read: int = 0, written: int = 0,
 ) -> None:  # fmt: skip
-    """Note how the attempt went whose output counts now. `running` is None if the attempt had seemed lost."""
+    """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
     began_ms = _began_ms(state, running, ran_ms) - job.submitted_ms
-    if running is not None and running.token != stage.last_token[partition]:  # Another one began later, elsewhere.
+    if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.
         session = state.sessions.live.get(running.session)
         if session is not None:
             stage.note_begun(partition, began_ms, session.name)

@@ -1,1 +1,1 @@
-"""The leader's control loop. It compares the state with what workers report, and returns commands to propose."""
+"""The leader's control loop, which reconciles the state with worker reports and returns commands to propose."""

@@ -1,6 +1,6 @@
-"""Decides, on the leader, when excluded workers try again and when a stranded job is given up (see apply/access.py).
+"""The leader's timers for retrying excluded workers and aborting stranded jobs (see apply/access.py).
 
-Only this leader knows since when a job is stranded. The next one starts the time again.
+The timers are not replicated: a new leader restarts them.
 """
 
 from collections.abc import Iterator
@@ -15,15 +15,15 @@ from jobrunner.master.state.commands import AnyCommand, GiveUp, Recheck
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 
-_SCAN_S = 0.1  # Between two looks at all jobs.
+_SCAN_S = 0.1  # Interval between scans of all jobs.
 _RECHECK_S_MIN, _RECHECK_S_MAX = 1.0, 60.0
-_BACKOFF = 0.25  # A stranded job checks again after this part of the time that it has waited.
+_BACKOFF = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
 
 
 class _Timer(msgspec.Struct):
     checked_at: float
     stranded_at: float | None = None
-    unreachable: set[SessionId] = set()  # Workers that `health` was told about.
+    unreachable: set[SessionId] = set()  # Workers already reported to `health`.
 
 
 class AccessWatch:
@@ -33,7 +33,7 @@ class AccessWatch:
         self._scan_at = 0.0
 
     def proposals(self, state: MasterState, now: float) -> Iterator[tuple[str, AnyCommand]]:
-        """Yield the commands that are due. Each has a key that names its subject."""
+        """Yield the commands that are due, each with a deduplication key."""
         if now < self._scan_at:
             return
         self._scan_at = now + _SCAN_S
@@ -46,7 +46,7 @@ class AccessWatch:
                 yield f"access {job.submit.job}", command
 
     def _update_health(self, state: MasterState, job: JobRecord, timer: _Timer, now: float) -> None:
-        """Spare other jobs the timeouts of an unreachable worker, but avoid no worker that a job cannot do without."""
+        """Report unreachable workers to spare other jobs the timeouts, but release workers that a job depends on."""
         for id in job.exclusions.unreachable:
             if id not in timer.unreachable:
                 timer.unreachable.add(id)
@@ -70,7 +70,7 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
         if access.has_network_retries(job, needed):
             has_news, pause_s = True, min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6))
         elif waited_s * 1000 >= access.patience_ms(state, job, needed):
-            # No more checks: on a hung mount they would overlap, and one would always be running.
+            # Stop rechecking: on a hung mount the checks would overlap, so one would always be running.
             return None if _is_retrying(job) else GiveUp(job.submit.job, job.phase)
     if not has_news or now - timer.checked_at < pause_s:
         return None
@@ -79,6 +79,6 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
 
 
 def _is_retrying(job: JobRecord) -> bool:
-    """Return whether an attempt runs at a worker that may have its access back."""
+    """Return whether an attempt is running on a worker that may have regained access."""
     retrying = {id for id, worker in job.exclusions.denied.items() if worker.may_retry}
     return bool(retrying) and any(one.session in retrying for stage in job.all_stages() for one in stage.attempts())

@@ -1,8 +1,8 @@
-"""Decides, on the leader, what to do next: end lost workers, assign tasks, publish outputs, instruct workers.
+"""The leader's controller, which expires lost workers, assigns tasks, commits jobs and instructs workers.
 
-Each tick compares the state with what workers say that they have, and sends or proposes what is missing. So a new
-leader need not know what the old one has sent. All that is kept here is lost with the leadership. What must survive
-goes through the log as a command.
+Each tick compares the state with what workers report, then sends instructions or proposes commands to close the gap. A
+new leader therefore does not need to know what its predecessor sent. Controller state is lost with leadership; anything
+durable must go through the log as a command.
 """
 
 from collections.abc import Callable, Iterator
@@ -48,17 +48,17 @@ from jobrunner.protocol.values import CHARGED, EndCause, TaskKind, WorkerLoad
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, WorkerHeartbeat
 from jobrunner.spec.settings import NotificationEvent, SessionSection
 
-# --- follow ups ------------------------------------------------------------------------------------------------------
-# Predicts the commands that will be due when a command is applied.
+# --- follow-up commands -----------------------------------------------------------------------------------------------
+# Follow-ups are the commands that are predicted to be due once a given command has been applied:
 #
-#     Submit ──► Assign set-up (of a tiny job: and all its tasks)
-#     set-up done ──► Assign maps      last map ──► Assign reduces
-#     last seal ──► CommitJob, Assign publish      published ──► Assign clean-up
+#     Submit ──► Assign setup (and, for a tiny job, all its tasks)
+#     setup done ──► Assign maps       last map ──► Assign reduces
+#     last seal ──► CommitJob, Assign publish      published ──► Assign cleanup
 #
-# They are proposed right behind the command, which saves the job a round of the log. If a prediction is wrong, the
-# command does nothing when it is applied, and the next tick proposes what is missing.
+# Proposing them immediately after the command saves the job one round of log replication. A mispredicted command is a
+# no-op, and the next tick proposes whatever is missing.
 
-FollowUp = tuple[str, AnyCommand]  # Has the key that the controller's own proposal would have.
+FollowUp = tuple[str, AnyCommand]  # The key matches that of the controller's equivalent proposal.
 
 
 def follow_up_commands(
@@ -70,10 +70,10 @@ def follow_up_commands(
     set_ups: int,
     may_assign: bool,
 ) -> Iterator[FollowUp]:
-    """Yield the commands in the order in which to propose them.
+    """Yield the follow-ups of `command` in proposal order.
 
-    `worker` chooses who gets a commit task. `set_ups` is the number of open proposals to set up a job. `may_assign`
-    tells whether no other proposal assigns tasks.
+    `worker` chooses the worker for a commit task. `set_ups` is the number of pending setup proposals. `may_assign` is
+    true if no pending proposal assigns tasks.
     """
     if isinstance(command, Submit):
         placer = new_placer()
@@ -96,7 +96,7 @@ def follow_up_commands(
                 if opened := _stages_opened_by(job, stage):
                     slots = 0 if stage.spec.kind in COMMIT_KINDS else _count_ending(command, job, stage)
                     placer.open_stages(job, opened, slots)
-        if placer is not None and placer.place_all():  # Other jobs get the room that is left.
+        if placer is not None and placer.place_all():  # Other jobs get the remaining capacity.
             yield "assign", Assign(placer.placements)
 
 
@@ -125,7 +125,7 @@ def _count_ending(command: EndAttempts, job: JobRecord, stage: Stage) -> int:
 
 
 def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
-    """Return the stages whose tasks may begin when `stage` is complete."""
+    """Return the stages that become runnable when `stage` completes."""
     if stage.spec.kind == TaskKind.SETUP:
         opened = [first for first in job.stages.values() if not first.spec.reads]
         return [first for first in opened if first.open_count] if job.phase == JobPhase.QUEUED else []
@@ -134,66 +134,67 @@ def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
 
 # --- controller ------------------------------------------------------------------------------------------------------
 
-LONG_MS = 50.0  # If attempts take longer, none waits at a worker: another worker may have a free slot sooner.
-AHEAD_MS = 200.0  # Work that may wait at a worker. It must last until reports are gathered and applied.
-ORPHAN_BLOB_S = 600.0  # A blob that no job uses is dropped after this time without a question for it.
-_BLOBS_S = 1.0  # Time between searches for such blobs.
-LOST_KEPT_MAX = 100  # Lost workers that `cluster status` shows.
-FORGET_MAX = 1_000  # Jobs in one command. There may be tens of thousands after jobs_kept_max was lowered.
-GAP_S = 0.5  # Ticks are further apart only if this process was stopped or starved. Leases do not count this time.
+LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may have a free slot sooner.
+AHEAD_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.
+ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
+_BLOBS_S = 1.0  # Interval between scans for orphaned blobs.
+LOST_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
+FORGET_MAX = 1_000  # Jobs per command. Lowering jobs_kept_max can leave tens of thousands to drop.
+GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
 
 
 class LeaderLimits(msgspec.Struct, frozen=True):
     ttl_s: float
-    queue_max: int  # Attempts that may wait at a worker, for each slot.
+    queue_max: int  # Prefetched attempts per slot.
     jobs_kept_max: int
     placements_max: int = 1024
-    instructions_max: int = 2048  # In one message to a worker, because it must fit a frame.
+    instructions_max: int = 2048  # Per message to a worker, which must fit in a frame.
     gap_s: float = GAP_S
     slow_ms_min: float = SLOW_MS_MIN
     avoid_s: float = 60.0
-    locks: LockLimits | None = None  # None: leave the limits in the state as they are.
+    locks: LockLimits | None = None  # None keeps the limits in the state unchanged.
     sharing: SharingRules = SharingRules()
-    sinks: dict[str, tuple[NotificationEvent, ...]] = {}  # Events that each sink is told.
-    # For the time between heartbeats, which grows with the number of workers.
+    sinks: dict[str, tuple[NotificationEvent, ...]] = {}  # The events that each sink subscribes to.
+    # Determines the heartbeat interval, which grows with the number of workers.
     times: SessionSection = msgspec.field(default_factory=SessionSection)
-    master: str = ""  # Name of this master for people. "": nobody records that it leads.
+    master: str = ""  # Display name of this master. If empty, its election is not recorded in the event log.
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """A command to propose. While a proposal is open, no other one with the same `key` is made."""
+    """A command to propose. At most one proposal per `key` is pending at a time."""
 
     key: str
     command: AnyCommand
 
 
 class Controller:
-    """Decides for one leadership.
+    """The decision logic for one leadership term.
 
-    The caller proposes what `tick` returns, sends the instructions, and calls `settled` when a proposal has ended.
+    The caller proposes the commands that `tick` returns, sends the instructions, and calls `settled` when a proposal
+    completes.
 
-    A tick must not look at every worker. So the controller keeps what it needs:
+    A tick must not scan every worker, so the controller caches what it needs:
 
-        kept          content                                   stale after             updated by
-        workers       attempts that each live worker has        a heartbeat             beat
-        _crowded      workers where attempts wait for a slot    a heartbeat             beat
-        _room         attempts of workers that may get more     an attempt starts/ends  _update_capacity
-        _watch        what each job needs                       an entry of the log     _watch.update
+        cache         content                                   invalidated by          updated by
+        workers       attempts on each live worker              a heartbeat             on_heartbeat
+        _crowded      workers with attempts queued for a slot   a heartbeat             on_heartbeat
+        _capacity     load of each schedulable worker           attempt start or end    _update_capacity
+        _watch        pending work of each job                  a log entry             _watch.update
 
-    `_reconcile` looks at the workers in `_changed` and in `state.assigned.changed`. When a session begins or ends, all
-    of this is stale, and `_track_sessions` updates it.
+    `_reconcile` visits only the workers in `_changed` and `state.assigned.changed`. A session starting or ending
+    invalidates all of these caches, and `_track_sessions` refreshes them.
     """
 
     def __init__(self, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
         self.epoch = epoch
-        self.level = 1  # Log level that every master understands.
+        self.level = 1  # The highest log level that all masters support.
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
         self.workers: dict[SessionId, WorkerReconciler] = {}
         self._limits = limits
         self._ticked_at = now
-        self._proposed: set[str] = set()  # Keys of open proposals.
-        self._is_recorded = False  # The chronicle says, or will say, that this master leads.
+        self._proposed: set[str] = set()  # Keys of pending proposals.
+        self._is_recorded = False  # This master's election has been proposed for the cluster event log.
         self._sessions_seen: tuple[AssignmentIndex, int] | None = None
         self._changed: dict[SessionId, None] = {}
         self._room = WorkerCapacity()
@@ -208,15 +209,15 @@ class Controller:
         self._preemptor = Preemptor(self._room, self._sharing, self._failures)
         self.health = WorkerHealth(limits.avoid_s)
         self._access = AccessWatch(self._room, self.health)
-        self.loads: dict[SessionId, WorkerLoad] = {}  # What workers have said last about their hosts.
-        self._blob_seen: dict[Hash, float] = {}  # When each unused blob came, or was asked for.
+        self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
+        self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = now
-        self._unreachable: dict[SessionId, dict[SessionId, int]] = {}  # Source -> who could not reach it, how often.
+        self._unreachable: dict[SessionId, dict[SessionId, int]] = {}  # Source -> reporter -> failure count.
 
-    # --- what comes in -----------------------------------------------------------------------------------------------
+    # --- inputs -------------------------------------------------------------------------------------------------------
 
     def beat(self, beat: WorkerHeartbeat, now: float) -> None:
-        """Take in a heartbeat."""
+        """Process a worker heartbeat."""
         self.leases.renew(beat.session, now)
         worker = self.workers.setdefault(beat.session, WorkerReconciler())
         worker.beat(beat, self.epoch)
@@ -230,7 +231,7 @@ class Controller:
         self._changed[beat.session] = None
 
     def reported(self, session: SessionId, items: list[Ended], run_us: int, now: float) -> None:
-        """Take in a report that was answered. `run_us` is the run time of all its attempts, without commit tasks."""
+        """Process an acknowledged report. `run_us` is the total run time of its attempts, excluding commit tasks."""
         worker = self.workers.get(session)
         if worker is not None:
             worker.reported(items)
@@ -243,7 +244,7 @@ class Controller:
                 usual = self._run_ms.get(key, ms)
                 self._run_ms[key] = update_median(usual, ms)
                 self._stragglers.record(*key, ms)
-                if max(ms, usual) > LONG_MS:  # Shorter ones may just have waited for a processor.
+                if max(ms, usual) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:
             if isinstance(item, Failed):
@@ -256,9 +257,9 @@ class Controller:
                 self.health.failed(other, str(task.task), now)
 
     def unreachable(self, source: SessionId, reporter: SessionId) -> bool:
-        """Take in that `reporter` could not read output at `source`, a live worker.
+        """Record that `reporter` could not read output from the live worker `source`.
 
-        Return True if the caller should have the output made again. This needs a second report.
+        Return True if the output should be recomputed, which takes two reports.
         """
         reports = self._unreachable.setdefault(source, {})
         reports[reporter] = reports.get(reporter, 0) + 1
@@ -268,26 +269,26 @@ class Controller:
         return believed
 
     def blobs_asked(self, hashes: list[Hash], now: float) -> None:
-        """Keep these blobs for a while, because a client has asked for them and will rely on them."""
+        """Postpone the expiry of these blobs, because a client has queried them and will rely on them."""
         for hash in hashes:
             if hash in self._blob_seen:
                 self._blob_seen[hash] = now
 
     def settled(self, key: str) -> None:
-        """Allow new proposals with this key, because the last one is applied or has failed."""
+        """Mark a proposal as applied or failed, which allows a new one with the same key."""
         self._proposed.discard(key)
 
-    # --- what goes out -----------------------------------------------------------------------------------------------
+    # --- outputs ------------------------------------------------------------------------------------------------------
 
     def tick(self, state: MasterState, now: float) -> tuple[list[Proposal], list[Instruct]]:
-        """Return the commands to propose, and the instructions to send."""
+        """Return the commands to propose and the instructions to send."""
         self._count_gap(now)
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
         drops: Drops = {}
         instructs = self._reconcile(state, drops, now)
         lost = self.leases.lost(now)
-        for id, _ in lost:  # Their end is being proposed, so they get nothing more.
+        for id, _ in lost:  # Stop scheduling on them while EndSession is pending.
             self._room.remove(id)
         proposals = [Proposal(f"end {id}", EndSession(id, reason)) for id, reason in lost]
         proposals += self._take_back(state, drops)
@@ -297,9 +298,9 @@ class Controller:
         return proposals, instructs
 
     def _count_gap(self, now: float) -> None:
-        """Add the time in which this process was stopped to all deadlines.
+        """Extend all deadlines by the time for which this process was paused.
 
-        This must happen in the tick, which may be the first thing that the process runs when it continues.
+        This must happen in the tick, which may be the first thing to run after the process resumes.
         """
         gap, self._ticked_at = now - self._ticked_at, now
         if gap > self._limits.gap_s:
@@ -307,7 +308,7 @@ class Controller:
             self.lock_timers.add_gap(gap)
 
     def _track_sessions(self, state: MasterState, now: float) -> None:
-        """Add new sessions to what is kept for each worker, and drop those that have ended."""
+        """Add new sessions to the per-worker caches and drop ended ones."""
         seen, version = self._sessions_seen, state.assigned.sessions_version
         if seen is not None and seen[0] is state.assigned and seen[1] == version:
             return
@@ -326,7 +327,7 @@ class Controller:
             self._room.remove(id)
 
     def _reconcile(self, state: MasterState, drops: Drops, now: float) -> list[Instruct]:
-        """Compare state and workers where something has changed, and update what is kept for these workers."""
+        """Reconcile the workers that have changed, and refresh their cache entries."""
         changed, self._changed = self._changed | state.assigned.changed, {}
         state.assigned.changed.clear()
         instructs = []
@@ -347,7 +348,7 @@ class Controller:
         return instructs
 
     def _update_capacity(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
-        """Take in how many attempts a worker has, without those that are `ending`."""
+        """Update a worker's load, excluding the `ending` slots that are about to be released."""
         session = state.sessions.live[id]
         is_avoided = self.health.is_avoided(id) and any(other != id for other in self._room.slots_of)
         if state.sessions.is_draining(session) or is_avoided:
@@ -358,7 +359,7 @@ class Controller:
     def _take_back(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
             key = f"drop {cause}"
-            if key in self._proposed:  # `tick` leaves this proposal out: compare these workers again in the next one.
+            if key in self._proposed:  # `tick` will skip this proposal, so revisit these workers in the next tick.
                 self._changed |= {state.assigned.by_token[token].session: None for token in tokens}
             yield Proposal(key, DropAttempts(tokens, cause, reason))
 
@@ -377,7 +378,7 @@ class Controller:
             elif movable := self._movable(state, placer.waiting):
                 yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it waited behind a long attempt"))
             elif "move" not in self._proposed and (preemption := self._preemptor.choose(state, now)):
-                yield Proposal("assign", preemption)  # With this key, nothing is assigned until the slots are free.
+                yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
             elif self._stragglers and (extras := self._second_attempts(state)):
                 yield Proposal("speculate", Speculate(extras))
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
@@ -385,16 +386,16 @@ class Controller:
         yield from self._housekeeping(state, now)
 
     def _second_attempts(self, state: MasterState) -> list[Placement]:
-        """Give idle slots to the tasks of slow attempts."""
+        """Place speculative attempts for stragglers in idle slots."""
         if not self._room.free or "speculate" in self._proposed:
             return []
         limits = self._limits
         return self._stragglers.place(state, self._room, limits.sharing, self._failures, limits.placements_max)
 
     def _movable(self, state: MasterState, next: JobRecord | None) -> list[Token]:
-        """Return attempts that wait behind a long one, as many as other workers have free slots.
+        """Return attempts queued behind a long one, up to the number of free slots on other workers.
 
-        If it is the turn of another job, `next`, return all of them: they must not get the next free slot.
+        If it is the turn of another job, `next`, return all of them so that they do not take the next free slot.
         """
         if not self._crowded:
             return []
@@ -406,7 +407,7 @@ class Controller:
         return movable[:room]
 
     def _may_move(self, state: MasterState, token: Token, next: JobRecord | None) -> bool:
-        """Return whether another worker may run the task. A task that has failed stays where it is."""
+        """Return whether a queued attempt can move to another worker. Previously failed tasks are not moved."""
         running = state.assigned.by_token.get(token)
         if running is None or running.size.slots > 1 or running.size.gpus or running.kind in COMMIT_KINDS:
             return False
@@ -426,20 +427,20 @@ class Controller:
         )  # fmt: skip
 
     def _placer_after(self, state: MasterState, command: AnyCommand, now: float) -> Placer:
-        """Return a Placer that counts on what will be true when `command` is applied."""
-        for id in state.assigned.changed:  # The last tick has not seen these.
+        """Return a Placer that assumes `command` has been applied."""
+        for id in state.assigned.changed:  # Changed since the last tick.
             if id in self._room.slots_of:
                 self._update_capacity(state, id)
         if isinstance(command, EndAttempts) and command.session in self._room.slots_of:
             running = {item.token: state.assigned.by_token.get(item.token) for item in command.items}
             ending = sum(one.size.slots for one in running.values() if one and one.kind not in COMMIT_KINDS)
             self._update_capacity(state, command.session, ending)
-            self._changed[command.session] = None  # If the command fails, nothing has ended.
+            self._changed[command.session] = None  # Recompute the load in case the command fails.
         self._watch.update(state)
         return self._placer(state, now)
 
     def follow_ups(self, state: MasterState, command: AnyCommand, now: float) -> list[Proposal]:
-        """Return what to propose right behind `command`."""
+        """Return the proposals to submit immediately after `command`."""
         self._track_sessions(state, now)  # Sessions may have ended since the last tick.
         if not self._room.slots_of:
             return []
@@ -459,9 +460,10 @@ class Controller:
         return proposals
 
     def _attempts_ahead(self, job: JobRecord, stage: Stage) -> int:
-        """Return how many attempts of a stage may wait for each slot: about AHEAD_MS of work, if attempts are short.
+        """Return a stage's prefetch depth per slot: about AHEAD_MS of work if attempts are short, otherwise 0.
 
-        None may wait while tasks of a lost worker run again: the masters must know which ones run at the next loss.
+        Prefetching is off while tasks from a lost worker rerun, so that the masters know exactly which tasks were
+        running if another worker is lost.
         """
         ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
         if ms > LONG_MS or stage.spec.name in job.losses:
@@ -507,6 +509,6 @@ class Controller:
                 yield Proposal("drop blobs", DropBlobs(old))
 
     def _is_forgotten(self, job: JobRecord) -> bool:
-        """Return whether all live workers that may have data of the job know that they may delete it."""
+        """Return whether every live worker that may hold data of the job has acknowledged its deletion."""
         workers = (self.workers.get(session) for session in job.workers_used)
         return all(worker is None or worker.has_forgotten(job.submit.job) for worker in workers)

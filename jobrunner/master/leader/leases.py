@@ -1,9 +1,9 @@
-"""Leases of workers and clients, and delays of locks: all that ends with time.
+"""Timers for worker leases, client leases and lock delays.
 
-Only the leader keeps these deadlines. When one has passed, the leader ends the session or delay through the log.
+Only the leader tracks these deadlines. When one expires, the leader ends the session or delay through the log.
 
-A new leader does not know the deadlines of the old one, so it starts each of them again. Time counts only while this
-process runs. If the process was stopped for a while, every deadline moves by this time.
+Deadlines are not replicated, so a new leader restarts them all. If the leader's process is paused, every deadline is
+extended by the length of the pause.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping
@@ -18,24 +18,21 @@ from jobrunner.spec.settings import SessionSection
 
 
 def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
-    """Return the time between two heartbeats of a worker.
-
-    It grows with the number of workers, to limit the leader's load.
-    """
+    """Return the worker heartbeat interval, which grows with the number of workers to limit the leader's load."""
     return max(times.beat_ms, workers * 1000 // times.beats_per_s_max)
 
 
 class Leases:
-    """Deadlines of workers' sessions, in seconds of the caller's monotonic clock."""
+    """Worker session deadlines, in seconds on the caller's monotonic clock."""
 
     def __init__(self, ttl_s: float) -> None:
-        self.ttl_s = ttl_s  # For leases that begin or are renewed from now on.
+        self.ttl_s = ttl_s  # Applies to future grants and renewals.
         self._deadlines: dict[SessionId, float] = {}
         self._gone: dict[SessionId, str] = {}
-        self._earliest = -inf  # No deadline is earlier. Renewals do not update it, so `lost` may look once in vain.
+        self._earliest = -inf  # A lower bound. Renewals do not update it, which costs `lost` one extra scan.
 
     def follow(self, sessions: Iterable[SessionId], now: float) -> None:
-        """Watch exactly these sessions. New ones get a full lease."""
+        """Track exactly these sessions. New ones get a full lease."""
         self._deadlines = {id: self._deadlines.get(id, now + self.ttl_s) for id in sessions}
         self._earliest = -inf
         self._gone = {id: reason for id, reason in self._gone.items() if id in self._deadlines}
@@ -46,7 +43,7 @@ class Leases:
             self._gone.pop(session, None)
 
     def give_up(self, session: SessionId, reason: str) -> None:
-        """Treat a session as lost before its lease ends, because its process is gone."""
+        """Mark a session as lost before its lease expires, because its process has exited."""
         if session in self._deadlines:
             self._gone[session] = reason
 
@@ -54,7 +51,7 @@ class Leases:
         self._deadlines = {id: deadline + seconds for id, deadline in self._deadlines.items()}
 
     def lost(self, now: float) -> list[tuple[SessionId, str]]:
-        """Return the sessions to end, each with a reason for people."""
+        """Return the sessions to end, each with a human-readable reason."""
         verdicts = list(self._gone.items())
         if now < self._earliest:
             return verdicts
@@ -72,14 +69,14 @@ K = TypeVar("K", bound=Hashable)
 
 
 class Deadlines(Generic[K]):
-    """Deadlines with different durations, in seconds of the caller's monotonic clock."""
+    """Deadlines with per-key durations, in seconds on the caller's monotonic clock."""
 
     def __init__(self) -> None:
         self._at: dict[K, float] = {}
-        self._first = float("inf")  # No deadline is earlier. So most calls of `due` cost nothing.
+        self._first = float("inf")  # A lower bound that lets most calls of `due` return immediately.
 
     def follow(self, durations_ms: Mapping[K, int], now: float) -> None:
-        """Watch exactly these keys. New ones get their full time."""
+        """Track exactly these keys. New ones get their full duration."""
         self._at = {key: self._at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
         self._first = min(self._at.values(), default=float("inf"))
 
@@ -99,9 +96,9 @@ class Deadlines(Generic[K]):
 
 
 class LockTimers:
-    """Deadlines of clients' sessions and of lock delays.
+    """Deadlines of client sessions and lock delays.
 
-    `limits` are those of the leader's settings. With None, the limits in the state stay as they are.
+    `limits` come from the leader's settings. None keeps the limits in the state unchanged.
     """
 
     def __init__(self, limits: LockLimits | None = None) -> None:
@@ -113,13 +110,13 @@ class LockTimers:
         self._ending: set[ClientId] = set()
 
     def renew(self, service: LockService, client: ClientId, now: float) -> None:
-        """Renew the lease of a client that was heard."""
+        """Renew a client's lease, unless its expiry has already been proposed."""
         session = service.clients.live.get(client)
         if session is not None and client not in self._ending:
             self._clients.renew(client, session.ttl_ms, now)
 
     def is_ending(self, client: ClientId) -> bool:
-        """Return whether the end of this client is proposed. Then nobody may tell the client that its session lives."""
+        """Return whether the client's expiry has been proposed. If so, its session must not be reported as alive."""
         return client in self._ending
 
     def add_gap(self, seconds: float) -> None:
@@ -127,7 +124,7 @@ class LockTimers:
         self._delays.add_gap(seconds)
 
     def proposals(self, service: LockService, now: float) -> Iterator[tuple[str, AnyCommand]]:
-        """Yield the commands that are due. Each has a key that names its subject."""
+        """Yield the commands that are due, each with a deduplication key."""
         self._follow(service, now)
         for client in self._clients.due(now):
             self._ending.add(client)

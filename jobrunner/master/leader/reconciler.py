@@ -1,10 +1,10 @@
-"""Compares what a worker should have with what it has, and tells it the difference.
+"""Reconciliation of a worker's desired attempts with its actual ones.
 
-Any instruction may get lost. So the difference is computed anew each time, and nothing depends on one instruction.
-`sent`, `stopped`, `forgotten` and `asked` hold what the worker was told, with the sequence number of the instruction.
+Any instruction can be lost, so the difference is recomputed each time and correctness never depends on a single
+instruction. `sent`, `stopped`, `forgotten` and `asked` record what was sent, with the instruction's sequence number.
 
-If map output is lost, the reduces that read it must end, unless they have read all of it already. The last heartbeat
-may be too old to tell. So the worker is asked first, because restarting a reduce throws its work away.
+When map output is lost, the reduces that read it must be stopped unless they have already fetched all of it. The last
+heartbeat may be stale, and restarting a reduce discards its work, so the worker is queried first.
 """
 
 from collections.abc import Container, Mapping
@@ -37,26 +37,26 @@ Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
 
 _START_BYTES = 256  # Size of a Start without its schema.
-RESEND_HEARTBEATS = 2  # Instructions are repeated after so many heartbeats that do not acknowledge them.
-FOLLOWED_MS_MAX = 200  # No attempt waits at a worker for the result of one that has run longer.
-STUCK_HEARTBEATS = 2  # An attempt that had no slot in so many heartbeats may go to another worker.
+RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
+FOLLOWED_MS_MAX = 200  # Chained attempts are revoked once their predecessor has run this long.
+STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats may move to another worker.
 
 
 class WorkerReconciler(msgspec.Struct):
-    heard: bool = False  # True if the worker has sent a heartbeat in this epoch. Before that, `held` is unknown.
+    heard: bool = False  # The worker has sent a heartbeat in this epoch. Until then, `held` is unknown.
     sequence: int = 0
     received: int = 0
-    void: int = 0  # Instructions up to this number are given up if they have not arrived. Their content is sent again.
+    void: int = 0  # Undelivered instructions up to this sequence number are abandoned; their content is resent.
     held: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)
     sent: dict[Token, int] = msgspec.field(default_factory=dict)
     stopped: dict[Token, int] = msgspec.field(default_factory=dict)
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
-    # Reduces whose input is lost, asked whether they have read all of it.
+    # Reduces with lost input, for which the worker was queried whether they have fetched all of it.
     asked: dict[Token, int] = msgspec.field(default_factory=dict)
     beats_unreceived: int = 0
-    # Number of heartbeats in which an attempt had no slot.
+    # Number of heartbeats for which each attempt has been queued.
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
-    # Jobs of which the worker has finished a task, so it has checked their paths.
+    # Jobs whose paths the worker has checked, as shown by a finished task.
     checked: dict[JobId, None] = msgspec.field(default_factory=dict)
 
     def beat(self, beat: WorkerHeartbeat, epoch: Epoch) -> None:
@@ -75,25 +75,25 @@ class WorkerReconciler(msgspec.Struct):
             self.beats_unreceived = 0
 
     def reported(self, items: list[Ended]) -> None:
-        """Remove attempts whose reports were answered. The worker does not have them any more."""
+        """Remove attempts whose reports were acknowledged, since the worker no longer holds them."""
         for item in items:
             self.held.pop(item.token, None)
             if isinstance(item, MapDone | OutputDone):
                 self.checked[item.attempt.job] = None
 
     def stuck(self) -> list[Token]:
-        """Return the attempts that have waited long for a slot."""
+        """Return the attempts that have been queued for too long."""
         return [token for token, beats in self.waited.items() if beats >= STUCK_HEARTBEATS and token in self.held]
 
     def has_forgotten(self, job: JobId) -> bool:
-        """Return whether the worker knows that it may delete the data of a job."""
+        """Return whether the worker has acknowledged the instruction to delete a job's data."""
         return job in self.forgotten and self.forgotten[job] <= self.received
 
     def drops(self, state: MasterState, session: SessionId, drops: Drops) -> None:
-        """Add the attempts of this worker that must be taken back to `drops`.
+        """Add this worker's attempts that must be revoked to `drops`.
 
-        These are attempts that the worker has lost, and reduces whose input is lost. `instruct` asks about reduces that
-        may have read all their input.
+        These include attempts that the worker has lost and reduces whose input is lost. For reduces that may have
+        fetched all their input, `instruct` queries the worker first.
         """
         for running in state.assigned.by_session[session].values():
             token = running.token
@@ -103,7 +103,7 @@ class WorkerReconciler(msgspec.Struct):
                 if sent is not None and sent <= self.received:
                     drops.setdefault((EndCause.PREEMPTED, "the worker does not have it"), []).append(token)
             elif state.assigned.follows(running):
-                self.waited.pop(token, None)  # It does not wait for a slot yet.
+                self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
                 if running.after in self.held and self.held[running.after].run_ms > FOLLOWED_MS_MAX:
                     drops.setdefault((EndCause.PREEMPTED, "the attempt before it takes long"), []).append(token)
             elif running.after and self._is_overlooked(state, running):
@@ -114,15 +114,15 @@ class WorkerReconciler(msgspec.Struct):
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
 
     def _is_overlooked(self, state: MasterState, running: AssignedAttempt) -> bool:
-        """Return whether a follower has input and a slot, but waits. Workers of older versions begin only three."""
+        """Return whether a chained attempt has input and a slot but has not started. Old workers start only three."""
         has_slot = running.token not in state.assigned.waiting.get(running.session, ())
         is_far = running.token - running.after > OLD_CHAINED_MAX
         return is_far and has_slot and self.waited.get(running.token, 0) >= STUCK_HEARTBEATS
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
-        """Return the next instruction, or None if the worker knows everything.
+        """Return the next instruction, or None if the worker is up to date.
 
-        If the instruction has `items_max` items, there may be more: call again.
+        If the instruction has `items_max` items, more may be pending and the caller should call again.
         """
         assigned = state.assigned.by_session[session]
         _keep_only(self.sent, assigned)
@@ -134,7 +134,7 @@ class WorkerReconciler(msgspec.Struct):
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)
-            items_max -= len(start.schema.encode()) // _START_BYTES  # A wide table takes the room of other items.
+            items_max -= len(start.schema.encode()) // _START_BYTES  # A large schema counts as several items.
             if items and len(items) >= items_max:
                 break
             items.append(start)
@@ -148,7 +148,7 @@ class WorkerReconciler(msgspec.Struct):
         return Instruct(epoch, session, sequence, items, self.void, ask)
 
     def _forgets(self, forgettable: Mapping[JobId, None], sequence: int, count_max: int) -> list[Forget]:
-        if self.forgotten.keys() == forgettable.keys():  # The usual case. This check is quick.
+        if self.forgotten.keys() == forgettable.keys():  # Fast path for the common case.
             return []
         _keep_only(self.forgotten, forgettable)
         self.checked = dict.fromkeys(filterfalse(forgettable.__contains__, self.checked))

@@ -1,7 +1,7 @@
-"""Knows which workers may get attempts, and finds the least loaded one.
+"""Worker capacity accounting and worker selection, for single-slot tasks and for wide tasks.
 
-Short attempts are assigned ahead: they wait at a worker, so that its slots need not wait for the masters. `depth` is
-how many of them may wait for each slot. With depth 0, an attempt is only assigned to a free slot.
+Short attempts are prefetched: they are queued at a worker so that its slots do not sit idle waiting for the masters.
+`depth` is the number of queued attempts allowed per slot. At depth 0, attempts are assigned only to free slots.
 """
 
 from collections.abc import Callable, Container, Iterable, Set
@@ -18,18 +18,18 @@ from jobrunner.master.state.resources import WorkerShape, slots_for, task_resour
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.values import ResourceRequest
 
-AHEAD_MAX = 8_192  # Attempts that wait at one worker. Its heartbeats list all of them, and must fit a frame.
+AHEAD_MAX = 8_192  # Queued attempts per worker. A heartbeat lists them all and must fit in a frame.
 
 
 def ahead_at(slots: int, depth: int) -> int:
-    """Return how many attempts may wait at a worker, with `depth` for each slot."""
+    """Return how many attempts may be queued at a worker, at `depth` per slot."""
     return min(slots * depth, AHEAD_MAX)
 
 
 def refill_at(slots: int, depth: int) -> int:
-    """Return how many attempts a worker has at most when it gets more.
+    """Return the low-water mark, in attempts, at which a worker's queue is refilled.
 
-    Then half of those that waited have begun. So one entry of the log can assign many.
+    By then half of the queued attempts have started, so one log entry can assign many at once.
     """
     return slots - 1 + ahead_at(slots, depth) // 2
 
@@ -37,13 +37,13 @@ def refill_at(slots: int, depth: int) -> int:
 def workers_to_avoid(
     failed: set[SessionId], *, among: Iterable[SessionId], barred: Set[SessionId] = frozenset()
 ) -> set[SessionId]:
-    """Return where a task must not run: at `barred` workers, and where it has `failed` unless no other one is left."""
+    """Return the `barred` workers, plus those on which the task has `failed` unless no other worker remains."""
     has_other = bool(failed) and any(id not in failed and id not in barred for id in among)
     return failed | barred if has_other else set(barred)
 
 
 class HeldWorker(msgspec.Struct, frozen=True):
-    """The task that a worker is held for: it gets nothing else until this task fits."""
+    """The task for which a worker is reserved. The worker gets no other task until this one fits."""
 
     job: JobId
     stage: StageName
@@ -51,17 +51,17 @@ class HeldWorker(msgspec.Struct, frozen=True):
 
 
 class WorkerCapacity:
-    """Workers that may get attempts, and how many slots their attempts need. Commit tasks need none.
+    """The schedulable workers and the slots that their attempts need. Commit tasks need none.
 
-    A placement counts at once. What the state says replaces this when it has changed.
+    A placement is counted immediately; the count is overwritten from the state when the state changes.
     """
 
     def __init__(self) -> None:
         self.slots_of: dict[SessionId, int] = {}
-        self.slots = 0  # Of all these workers.
-        self.free: dict[SessionId, int] = {}  # Attempts of workers with a free slot.
-        self.full: dict[SessionId, int] = {}  # Attempts of the others.
-        self.held: dict[SessionId, HeldWorker] = {}  # Workers that wait until a task fits that needs several slots.
+        self.slots = 0  # Total across these workers.
+        self.free: dict[SessionId, int] = {}  # Load of each worker that has a free slot.
+        self.full: dict[SessionId, int] = {}  # Load of the other workers.
+        self.held: dict[SessionId, HeldWorker] = {}  # Workers reserved for a wide task.
 
     def update(self, id: SessionId, slots: int, attempts: int) -> None:
         if id not in self.slots_of:
@@ -75,14 +75,14 @@ class WorkerCapacity:
             self.free.pop(id, None)
 
     def remove(self, id: SessionId) -> None:
-        """Remove a worker that has ended, or that drains."""
+        """Remove a worker that is lost or draining."""
         self.slots -= self.slots_of.pop(id, 0)
         self.free.pop(id, None)
         self.full.pop(id, None)
         self.held.pop(id, None)
 
     def free_slots(self) -> dict[SessionId, int]:
-        """Return the number of free slots of each worker that has some and is not held."""
+        """Return the number of free slots on each unreserved worker that has any."""
         return {id: self.slots_of[id] - used for id, used in self.free.items() if id not in self.held}
 
     def is_held_for(self, job: JobId) -> bool:
@@ -94,15 +94,15 @@ class WorkerCapacity:
 
 
 class LeastLoaded:
-    """Gives out places for attempts: for each one, the least loaded worker with room for it.
+    """A selector that picks the least loaded worker with spare capacity for each attempt.
 
-    Several of these, with other depths, may look at one WorkerCapacity.
+    Selectors with different depths can share one WorkerCapacity.
     """
 
     def __init__(self, room: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
-        """Attempts wait only at workers for which `runs_short` is true: elsewhere no slot may be free for hours."""
+        """Queue attempts only on workers for which `runs_short` is true; others may have no free slot for hours."""
         self._room, self._depth, self._runs_short = room, depth, runs_short
-        self.fills = False  # When no slot is free, one worker gets all that may wait there before the next gets any.
+        self.fills = False  # When no slot is free, fill one worker's queue before starting on the next.
         slots_of = room.slots_of
         self._heap = [(used - slots_of[id], id) for id, used in room.free.items()]
         if depth:
@@ -114,23 +114,23 @@ class LeastLoaded:
         heapify(self._heap)
 
     def __bool__(self) -> bool:
-        """Return whether there may be room."""
+        """Return whether there may be spare capacity."""
         return bool(self._heap)
 
     def count(self) -> int:
-        """Return how many attempts there is room for, at most."""
+        """Return an upper bound on the number of attempts that can be placed."""
         return sum(ahead_at(self._room.slots_of[id], self._depth) - over for over, id in self._heap)
 
     def take(
         self, refuses: Callable[[SessionId], bool] | None = None, *, first: SessionId | None = None
     ) -> SessionId | None:
-        """Return the worker for one more attempt, or None. `refuses` tells at which workers it must not run.
+        """Return the worker for one more attempt, or None. Skip workers for which `refuses` is true.
 
-        If `first` has a free slot, it comes before all others.
+        The worker `first` is preferred if it has a free slot.
         """
         heap, room, passed = self._heap, self._room, []
         if first in room.free and first not in room.held and not (refuses is not None and refuses(first)):
-            room.update(first, room.slots_of[first], room.free[first] + 1)  # `heap` is corrected when it is looked at.
+            room.update(first, room.slots_of[first], room.free[first] + 1)  # `heap` is updated lazily.
             return first
         chosen = None
         while heap and chosen is None:
@@ -140,7 +140,7 @@ class LeastLoaded:
                 continue
             slots, used = room.slots_of[id], room.attempts(id)
             most = ahead_at(slots, self._depth)
-            if used - slots != over:  # It got an attempt from another one of these.
+            if used - slots != over:  # Another selector placed an attempt on this worker.
                 if used - slots < most:
                     heapreplace(heap, (used - slots, id))
                 else:
@@ -163,31 +163,30 @@ class LeastLoaded:
         return chosen
 
 
-# --- wide tasks ------------------------------------------------------------------------------------------------------
-# Finds workers for tasks that need more than one slot, or a GPU.
+# --- wide tasks -------------------------------------------------------------------------------------------------------
+# A wide task needs more than one slot, or a GPU.
 #
-# - A task goes to the worker with the most free slots, if it fits there.
-# - If it fits nowhere now, one worker is held for it: this worker gets nothing else until the task fits. Otherwise,
-# short
-#   tasks of others would take each slot that becomes free, and the task would wait for ever.
-# - Only a part of the workers is held at once, and one for each job. So the other jobs go on.
-# - An overdue job, which has long had no slot, ignores what is held for jobs that are not overdue. So it does not
-# starve.
-# - No worker is held for a task that would pass the limit of its job or queue.
-# - No worker is held for GPUs that the same job uses: the attempt that ends frees all that the next one needs.
+# - It goes to the worker with the most free slots, if it fits there.
+# - If it fits nowhere, one worker is reserved ("held") and gets no other task until it fits. Otherwise short tasks of
+#   other jobs would take each slot as it became free, and the wide task would starve.
+# - Only a fraction of the workers can be reserved, and at most one per job, so other jobs keep making progress.
+# - To prevent starvation, an overdue job (one that has long had no slot) overrides the reservations of jobs that are
+#   not overdue.
+# - No worker is reserved for a task that would exceed its job's or queue's limit.
+# - No worker is reserved for GPUs that the same job is using: a finishing attempt frees all that the next one needs.
 #
-# Only this leader knows which workers are held. The next one holds others: no harm.
+# Reservations are not replicated. A new leader simply makes its own.
 
-_HELD_PART = 4  # At most every fourth worker is held, and at least one.
+_HELD_PART = 4  # At most a quarter of the workers are reserved, but one is always allowed.
 Refuses = Callable[[SessionId], bool]
 
 
 def unfit_workers(
     state: MasterState, job: JobRecord, stage: Stage, partition: int, room: WorkerCapacity
 ) -> set[SessionId]:
-    """Return the workers that are excluded from a task, and those that were lost under it if there are others.
+    """Return the workers excluded from a task, plus those lost while running it if there are alternatives.
 
-    Otherwise a host that keeps crashing could use up all losses that the task is allowed.
+    Otherwise a host that keeps crashing could exhaust the task's loss limit.
     """
     barred = barred_workers(job, stage, partition)
     if not (job.losses and job.runs_alone(stage, partition)):
@@ -199,23 +198,23 @@ def unfit_workers(
 
 
 class FittingWorkers:
-    """Gives out places for the tasks of one tick. Workers of one shape are in one heap, those with free slots first."""
+    """A selector for the wide tasks of one tick. It keeps one heap per worker shape, ordered by free slots."""
 
     def __init__(self, state: MasterState, room: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
         self._state, self._room, self._is_overdue = state, room, is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
-        self._gpus: dict[SessionId, int] = {}  # That were given out in this tick.
-        self.wanted: dict[JobId, int] = {}  # The most slots that a job's waiting task takes at any worker.
+        self._gpus: dict[SessionId, int] = {}  # GPUs allocated in this tick.
+        self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
 
     def resource_request_of(self, job: JobRecord, stage: Stage, partition: int) -> ResourceRequest:
         return task_resource_request(job, stage, partition, self._state.assigned.shapes)
 
     def take(self, needs: ResourceRequest, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
-        """Return a worker where the task fits now, and the slots that it takes there. Return None if there is none.
+        """Return a worker on which the task fits now and the slots it takes there, or None.
 
-        The task may take at most `slots_max` slots. `refuses` tells at which workers it must not run.
+        The task may take at most `slots_max` slots. Workers for which `refuses` is true are skipped.
         """
-        for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Large workers are kept for large tasks.
+        for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Save large workers for large tasks.
             slots = slots_for(needs, shape)
             id = self._take_of(shape, slots, needs.gpus, refuses) if 0 < slots <= slots_max else None
             if id is not None:
@@ -224,7 +223,7 @@ class FittingWorkers:
         return None
 
     def take_at(self, id: SessionId, needs: ResourceRequest, slots_max: float) -> int:
-        """Return the slots that the task takes at this worker, or 0 if it does not fit there now."""
+        """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
         room = self._room
         if id not in room.free or id in room.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
             return 0
@@ -273,10 +272,10 @@ class FittingWorkers:
         if gpus:
             self._gpus[id] = self._gpus.get(id, 0) + gpus
 
-    # --- held workers ------------------------------------------------------------------------------------------------
+    # --- reservations -------------------------------------------------------------------------------------------------
 
     def hold(self, task: HeldWorker, needs: ResourceRequest, slots_max: float, barred: Container[SessionId]) -> None:
-        """Hold the worker where the task will probably fit first, unless its job has one or too many are held."""
+        """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
         held, assigned = self._room.held, self._state.assigned
         widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
         self.wanted[task.job] = max(widths.values(), default=0)
@@ -305,12 +304,12 @@ class FittingWorkers:
             self._room.held[chosen] = task
 
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
-        """Return whether a job has GPUs of a worker, or may have got some in this tick."""
+        """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
         attempts = self._state.assigned.by_session[id].values() if id in self._state.assigned.gpus else ()
         return id in self._gpus or any(one.size.gpus and one.attempt.job == job for one in attempts)
 
     def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
-        """Return the tasks that fit now at the workers that are held for them. Free workers whose task cannot run."""
+        """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
         for id, task in list(self._room.held.items()):
             needs = self._open_needs(task, id)
@@ -325,7 +324,7 @@ class FittingWorkers:
         return placed
 
     def _open_needs(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
-        """Return what a task needs, or None if it cannot be assigned to this worker now."""
+        """Return a task's resource request, or None if the task cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
         stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None) if job else None
         if job is None or stage is None or stage.state_of(task.partition) != TaskState.OPEN:

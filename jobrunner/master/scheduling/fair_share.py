@@ -1,14 +1,14 @@
-"""Decides whose turn it is to get the next slot. Reads no clock: the leader passes the time.
+"""Hierarchical fair sharing, which decides the job that gets the next slot. The caller supplies the time.
 
     queue ──► user ──► job        at each level, the lowest turn comes first: turn = (slots + 1) / weight
 
-So each gets slots in proportion to its weight. A queue's weight is its share in the configuration. The users of a queue
-have equal weights. A job has four times the weight of one with the next lower priority.
+Slots are thus divided in proportion to weight. A queue's weight is its configured share. Users within a queue have
+equal weights. Each priority level multiplies a job's weight by four.
 
-- Equal turns: whoever has used the least lately comes first. So short jobs pass long ones even if there is one slot. Of
-  jobs that have used about the same, the first to begin comes first. So the jobs of a user do not all begin at once.
-- Aging: of those who have waited for `aging_s` without any slot, the one that has waited longest comes first, once in
-  that time. So nobody starves, and many that wait do not hold up a job of high priority.
+- Ties go to the claimant with the lowest recent usage, so short jobs overtake long ones even with a single slot. Among
+  jobs with similar usage, the earliest wins, so a user's jobs do not all start at once.
+- Aging: once every `aging_s`, the claimant that has gone longest without a slot (at least `aging_s`) goes first. This
+  prevents starvation without letting a large backlog delay a high-priority job.
 """
 
 from collections.abc import Hashable, Iterable, Mapping
@@ -27,14 +27,13 @@ from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
 from jobrunner.spec.settings import QueueSection, Settings
 
-# --- job watch -------------------------------------------------------------------------------------------------------
-# Tells what the jobs that have begun need now. Looks again only at jobs that have changed.
-#
-# There may be a thousand of them, and the controller asks in every tick.
+# --- pending work -----------------------------------------------------------------------------------------------------
+# There may be a thousand started jobs and the controller queries them on every tick, so only changed jobs are
+# rescanned.
 
 
 class OpenJob(msgspec.Struct, eq=False):
-    """A job with tasks to assign. `number` grows with every job that begins."""
+    """A job with tasks to assign. `number` is its position in start order."""
 
     number: int
     job: JobRecord
@@ -42,16 +41,16 @@ class OpenJob(msgspec.Struct, eq=False):
 
 
 class JobWatch:
-    """Each dict lists the jobs that fit it."""
+    """An index of started jobs by the kind of work they have pending."""
 
     def __init__(self) -> None:
         self._versions: dict[JobId, int] = {}
         self._numbers: dict[JobId, int] = {}
-        self.newest = 0  # The highest number of a job.
+        self.newest = 0  # The highest job number so far.
         self.open: dict[JobId, OpenJob] = {}
-        self.fresh: dict[JobId, None] = {}  # None of the job's tasks was ever assigned.
-        self.sealed: dict[JobId, None] = {}  # Every partition is sealed: the output can be committed.
-        self.commit_tasks: dict[JobId, tuple[JobRecord, Stage]] = {}  # A commit task is due.
+        self.fresh: dict[JobId, None] = {}  # Jobs that have never had a task assigned.
+        self.sealed: dict[JobId, None] = {}  # Jobs that are ready to commit.
+        self.commit_tasks: dict[JobId, tuple[JobRecord, Stage]] = {}  # Jobs with a commit task due.
 
     def update(self, state: MasterState) -> None:
         versions = self._versions
@@ -91,12 +90,12 @@ class JobWatch:
 # --- fair share ------------------------------------------------------------------------------------------------------
 
 PRIORITY_WEIGHTS = {priority: 4.0**level for level, priority in enumerate(reversed(Priority), -2)}
-_HALF_LIFE_S = 300.0  # What was used so long ago counts half.
+_HALF_LIFE_S = 300.0  # Half-life of recorded usage.
 _RESCALE_AT = 1e100
 
 
 class QueueRule(msgspec.Struct, frozen=True):
-    """`weight` is the guaranteed share. `share_max` is the highest share of all slots, from 0 to 1."""
+    """A queue's guaranteed share (`weight`) and its maximum fraction of all slots (`share_max`, from 0 to 1)."""
 
     weight: float
     share_max: float = 1.0
@@ -105,24 +104,24 @@ class QueueRule(msgspec.Struct, frozen=True):
 class SharingRules(msgspec.Struct, frozen=True):
     queues: Mapping[str, QueueRule] = {}
     aging_s: float = 300.0
-    preempt_s: float = 0.0  # 0: never.
+    preempt_s: float = 0.0  # 0 disables preemption.
 
     def of(self, queue: str) -> QueueRule:
-        """Return the rule of a queue. One that is no longer in the configuration has a small weight."""
+        """Return a queue's rule. A queue that was removed from the configuration gets a small weight."""
         return self.queues.get(queue, _UNKNOWN_QUEUE)
 
     def slots_max(self, queue: str, slots: int) -> float:
-        """Return how many of all `slots` a queue may have."""
+        """Return a queue's slot limit in a cluster with `slots` slots."""
         share = self.of(queue).share_max
         return inf if share >= 1 else max(1, int(share * slots))
 
 
-_SHARE_MIN = 0.01  # Of a queue for which the others leave nothing.
+_SHARE_MIN = 0.01  # The share of a queue when the others add up to the whole cluster.
 _UNKNOWN_QUEUE = QueueRule(_SHARE_MIN)
 
 
 def sharing_rules(settings: Settings) -> SharingRules:
-    """Return the rules for the queues in the settings. Those without a share get equal parts of the rest."""
+    """Return the rules for the configured queues. Queues without a share split the remainder equally."""
     queues = {DEFAULT_QUEUE: QueueSection()} | settings.queues
     rest = 1 - sum(queue.share for queue in queues.values())
     part = max(_SHARE_MIN, rest / max(1, sum(not queue.share for queue in queues.values())))
@@ -131,26 +130,27 @@ def sharing_rules(settings: Settings) -> SharingRules:
 
 
 class ShareMemory:
-    """What queues, users and jobs have used lately, and since when they wait without a slot.
+    """Recent usage and wait times of queues, users and jobs.
 
-    Only this leader knows it. The next one begins anew: no harm.
+    This is not replicated. A new leader simply starts with an empty history.
     """
 
     def __init__(self, rules: SharingRules, now: float) -> None:
         self.rules = rules
         self._began = now
-        self.used: dict[Hashable, float] = {}  # Seconds. Later ones weigh more, so that the earlier need not shrink.
+        self.used: dict[Hashable, float] = {}  # Seconds, with forward decay: later usage is weighted up.
         self.waits_since: dict[Hashable, float] = {}
-        self.aged_at: dict[Hashable, float] = {}  # When one of a queue or user last came first because of its age.
-        self.spared_jobs: set[Hashable] = set()  # Their oldest attempt is not preempted, so that they do not starve.
-        self.reserved: dict[Hashable, int] = {}  # In the latest FairOrder: by each queue, and before a job's turn.
+        self.aged_at: dict[Hashable, float] = {}  # When aging last promoted a member of each queue or user.
+        self.spared_jobs: set[Hashable] = set()  # Jobs whose oldest attempt is exempt from preemption.
+        # Slots reserved in the last FairOrder, per queue and ahead of each job.
+        self.reserved: dict[Hashable, int] = {}
 
     def factor(self, now: float) -> float:
-        """Return what a second of now weighs in `used`."""
+        """Return the weight in `used` of one second of usage at time `now`."""
         return float(2.0 ** ((now - self._began) / _HALF_LIFE_S))
 
     def add_run(self, submit: SubmitJob, seconds: float, now: float) -> None:
-        """Remember that attempts of a job have run for some seconds."""
+        """Add run time to the usage of a job, its user and its queue."""
         factor = self.factor(now)
         if factor > _RESCALE_AT:
             self.used = {key: used / factor for key, used in self.used.items()}
@@ -159,7 +159,7 @@ class ShareMemory:
             self.used[key] = self.used.get(key, 0.0) + seconds * factor
 
     def reserved_before(self, submit: SubmitJob) -> int:
-        """Return the slots that a job's queue keeps for wide tasks whose turn comes before that of the job."""
+        """Return the slots that a job's queue reserves for wide tasks ahead of the job."""
         return self.reserved.get(submit.job, self.reserved.get(submit.queue, 0))
 
     def is_overdue(self, job: JobId, now: float) -> bool:
@@ -167,7 +167,7 @@ class ShareMemory:
         return self.waits_since.get(job, inf) <= now - self.rules.aging_s
 
     def keep_only(self, jobs: Mapping[JobId, JobRecord]) -> None:
-        """Forget all other jobs, and their users and queues."""
+        """Drop the records of all other jobs, users and queues."""
         submits = [job.submit for job in jobs.values()]
         kept = {_ROOT} | {key for one in submits for key in (one.job, (one.queue, one.user), one.queue)}
         self.used = {key: used for key, used in self.used.items() if key in kept}
@@ -175,22 +175,22 @@ class ShareMemory:
         self.spared_jobs &= kept
 
 
-_ROOT = ""  # Stands for the whole cluster, whose claimants are the queues.
+_ROOT = ""  # The whole cluster, whose claimants are the queues.
 Turn = tuple[float, float, int]
 
 
 class Claimant(msgspec.Struct, eq=False):
-    """A queue, a user or a job that wants more slots. Only a job has `job`, and only the others have `heap`."""
+    """A queue, user or job that competes for slots. Jobs have `job`; queues and users have `heap`."""
 
     key: Hashable
-    number: int  # Tells claimants with equal turns apart.
+    number: int  # The final tie-breaker.
     slots: float
     slots_max: float
     weight: float
-    used: float  # Lately. Of a job, the number of hexadecimal digits of its seconds.
+    used: float  # Recent usage. For a job, it is bucketed: the number of hexadecimal digits in its seconds.
     job: OpenJob | None = None
-    heap: list[tuple[Turn, "Claimant"]] = []  # Those who share its slots.
-    reserved: int = 0  # The part of a queue's `slots_max` that is kept for tasks that wait.
+    heap: list[tuple[Turn, "Claimant"]] = []  # The claimants that share its slots.
+    reserved: int = 0  # The part of a queue's `slots_max` that is reserved for waiting tasks.
 
     @property
     def turn(self) -> Turn:
@@ -198,29 +198,29 @@ class Claimant(msgspec.Struct, eq=False):
 
 
 def _assigned_slots(job: JobRecord) -> int:
-    """Return the slots that all attempts of a job need, also those that wait at a worker."""
+    """Return the slots needed by all of a job's attempts, including queued ones."""
     if job.submit.needs == DEFAULT_REQUEST:
         return job.running_count
     return sum(one.size.slots for stage in job.stages.values() for one in stage.attempts())
 
 
 def slots_left(*, used: float, limit: float) -> float:
-    """Return the slots that one more task of a job or queue may take.
+    """Return how many slots the next task of a job or queue may take.
 
-    A task that runs alone may pass the limit. Otherwise a task that is wider than the limit would never run.
+    A sole task may exceed the limit; otherwise a task wider than the limit could never run.
     """
     return limit - used if used else inf
 
 
 class SlotLimits:
-    """Keeps jobs and queues within their limits, for attempts that do not go by a FairOrder."""
+    """Job and queue slot limits for attempts that are placed outside a FairOrder."""
 
     def __init__(self, counts: SlotCounts, rules: SharingRules, slots: int) -> None:
         self._counts, self._rules, self._slots = counts, rules, slots
         self.given = SlotCounts()  # Slots that are not in the state yet.
 
     def allows(self, job: JobRecord, slots: int) -> bool:
-        """Return whether the job may start an attempt of so many slots."""
+        """Return whether the job may start an attempt that takes `slots` slots."""
         submit = job.submit
         of_queue = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
         if slots > slots_left(used=of_queue, limit=self._rules.slots_max(submit.queue, self._slots)):
@@ -230,7 +230,7 @@ class SlotLimits:
 
 
 class FairOrder:
-    """The order in which jobs get slots now. It changes with each slot that is given."""
+    """The current order in which jobs get slots, updated as each slot is allocated."""
 
     def __init__(
         self,
@@ -242,9 +242,9 @@ class FairOrder:
         now: float,
         once: bool = False,
     ) -> None:
-        """Take the jobs that want slots. `slots` are those of all workers.
+        """Order the jobs that need slots. `slots` is the cluster's total.
 
-        `once`: each job gets only one slot, and none comes first because of its age.
+        With `once`, each job gets a single slot and aging is disabled.
         """
         self._counts, self._memory, self._slots, self._now, self._once = counts, memory, slots, now, once
         self._factor = memory.factor(now)
@@ -288,7 +288,7 @@ class FairOrder:
         slots = self._counts.jobs.get(submit.job, 0)
         most = slots + 1 if self._once else inf
         weight = PRIORITY_WEIGHTS[submit.priority]
-        if submit.slots_max and not self._once:  # Attempts that wait at a worker may get a slot at any time.
+        if submit.slots_max and not self._once:  # Queued attempts may get a slot at any time.
             slots, most = _assigned_slots(open.job), submit.slots_max
         used = int(self._memory.used.get(submit.job, 0.0) / self._factor)
         return Claimant(submit.job, open.number, slots, most, weight, (used.bit_length() + 3) // 4, open)
@@ -297,7 +297,7 @@ class FairOrder:
         return self._memory.used.get(key, 0.0) / weight
 
     def _order(self, parent: Hashable, heap: list[tuple[Turn, Claimant]]) -> None:
-        """Make a heap of claimants. The one that has waited longest comes first, if it is time for one."""
+        """Heapify the claimants, promoting the longest waiter if an aging promotion is due."""
         if self._once:
             heapify(heap)
             return
@@ -323,7 +323,7 @@ class FairOrder:
 
     @property
     def is_capped(self) -> bool:
-        """Return whether the first job, or its queue, may have only a certain number of slots."""
+        """Return whether the first job or its queue has a slot limit."""
         queue = self._heap[0][1]
         return queue.slots_max < inf or queue.heap[0][1].heap[0][1].slots_max < inf
 
@@ -334,7 +334,7 @@ class FairOrder:
         return slots_left(used=queue.slots + queue.reserved, limit=queue.slots_max)
 
     def give(self, slots: float = 1) -> None:
-        """Give slots to the first job."""
+        """Allocate slots to the first job."""
         queue = self._heap[0][1]
         user = queue.heap[0][1]
         job = user.heap[0][1]
@@ -353,9 +353,9 @@ class FairOrder:
                 heapreplace(heap, (claimant.turn, claimant))
 
     def dismiss(self, reserved: int = 0) -> None:
-        """Leave out the first job from now on, because it needs no more slots or can use none.
+        """Remove the first job from the order, because it needs no more slots or cannot use any.
 
-        The other jobs of its queue must stay `reserved` slots below the queue's limit.
+        The other jobs in its queue must stay `reserved` slots below the queue's limit.
         """
         queue = self._heap[0][1]
         user = queue.heap[0][1]

@@ -1,9 +1,8 @@
-"""Locality: finds the worker that has most of a task's input on its disk. If it has a free slot, the task goes there.
+"""Data locality: a task prefers the worker that stores most of its input, if that worker has a free slot.
 
-- A map of a later step reads the output of one task, which lies at one worker.
-- A reduce reads a part of every map output. Mostly each worker has a similar share, and then any worker will do.
-
-For maps that read the job's own input, see locality.py.
+- A map in a later step reads the output of one task, which is stored on one worker.
+- A reduce reads part of every map output. Workers usually hold similar shares, in which case any worker will do.
+- A map that reads the job's input prefers the hosts of its split (see `DataLocalMaps`).
 """
 
 from collections.abc import Container, Iterator
@@ -27,14 +26,14 @@ from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.spec.plan_values import DataHost
 
-_OUTPUTS_MAX = 10_000  # A stage with more outputs has them on many workers, and counting them takes long.
+_OUTPUTS_MAX = 10_000  # Larger stages are spread over many workers and too expensive to scan.
 
 
 class InputLocator:
-    """Only this leader remembers the answers. The next one counts again."""
+    """A leader-local cache of where task inputs are stored."""
 
     def __init__(self) -> None:
-        self._holders: dict[tuple[JobId, StageName], tuple[int, SessionId]] = {}  # With the version of the outputs.
+        self._holders: dict[tuple[JobId, StageName], tuple[int, SessionId]] = {}  # Tagged with the stage's version.
         self._hosts: HostDirectory | None = None
 
     def hosts(self, state: MasterState) -> "HostDirectory":
@@ -45,7 +44,7 @@ class InputLocator:
         return self._hosts
 
     def nearest(self, job: JobRecord, stage: Stage, partition: int) -> SessionId:
-        """Return the worker with more than half of a task's input, or 0. That worker may be lost."""
+        """Return the worker that stores more than half of a task's input, or 0. The worker may no longer be live."""
         source = job.source(stage, partition)
         if source is None:
             return SessionId(0)
@@ -59,14 +58,14 @@ class InputLocator:
         return holder
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Forget all other jobs."""
+        """Drop the entries of all other jobs."""
         self._holders = {key: known for key, known in self._holders.items() if key[0] in jobs}
         if self._hosts is not None:
             self._hosts.keep_only(jobs)
 
 
 def _main_holder(source: Stage) -> SessionId:
-    """Return the worker with more than half of the bytes of a stage's output, or 0."""
+    """Return the worker that stores more than half of a stage's output bytes, or 0."""
     held: dict[int, int] = {}
     if len(source.owner) <= _OUTPUTS_MAX:
         for owner, size in zip(source.owner, source.bytes, strict=True):
@@ -75,32 +74,32 @@ def _main_holder(source: Stage) -> SessionId:
     return SessionId(most if most and 2 * held[most] > sum(held.values()) else 0)
 
 
-# --- nearby maps -----------------------------------------------------------------------------------------------------
-# Chooses a map and a worker for a job whose input splits have locations. The scheduler has decided whose turn it is.
+# --- data-local maps --------------------------------------------------------------------------------------------------
+# Once the scheduler has picked a job whose input splits have locations, a map and a worker are chosen as follows:
 #
-# 1. A map that has failed goes first, so that a job with a bug fails early.
-# 2. A worker with a free slot gets a map whose input lies on its host.
+# 1. Previously failed maps go first, so that a buggy job fails early.
+# 2. A worker with a free slot gets a map whose input is stored on its host.
 # 3. Otherwise the least loaded worker gets the next map.
 #
-# No map goes to a worker that cannot access its input (see apply/access.py).
+# A map is never assigned to a worker that cannot access its input (see apply/access.py).
 #
-# Only the next WINDOW open maps are looked at. So neither a tick nor the rows of a stage grow with the size of the job.
+# Only the next WINDOW open maps are considered, so neither the cost of a tick nor a stage's rows grow with job size.
 # Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
 
 WINDOW = 4_096
-_REOPENED_PART = 64  # The window is filled again when this part of its size has been reopened.
-_PASSED_MAX = 256  # Maps of a job that are skipped in one tick, because they cannot run at the workers with room.
+_REOPENED_PART = 64  # The window is rebuilt once 1/64 of its size has been reopened.
+_PASSED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
 Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
 Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
 
 
 class MapWindow:
-    """The next open maps of a stage by host, the next one last. Some may have been assigned since."""
+    """A stage's next open maps by host, in reverse order. Some may have been assigned since."""
 
     def __init__(self, stage: Stage, locations: SplitLocations) -> None:
         self._stage, self._started, self._open = stage, stage.started - stage.extras_started, stage.open_count
         self.by_host: dict[DataHost, list[int]] = {}
-        self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists. None: workers have changed.
+        self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists; None when stale.
         for partition in reversed(stage.next_open(WINDOW)):
             for host in locations.of(partition):
                 self.by_host.setdefault(host, []).append(partition)
@@ -113,17 +112,17 @@ class MapWindow:
 
 
 class HostDirectory:
-    """The workers and the open maps of each host. Only this leader knows them. The next one looks again."""
+    """A leader-local index of the workers and open maps on each host."""
 
     def __init__(self) -> None:
         self._version = -1
         self._keys: dict[SessionId, list[str]] = {}
-        self._workers: dict[str, list[SessionId]] = {}  # By the key of their host.
+        self._workers: dict[str, list[SessionId]] = {}  # By host key.
         self._windows: dict[JobId, MapWindow] = {}
-        self.has_several = False  # Not all workers are on one host.
+        self.has_several = False  # The workers span more than one host.
 
     def follow(self, state: MasterState) -> None:
-        """Take in the sessions that have begun or ended."""
+        """Refresh the index if sessions have started or ended."""
         if self._version == state.assigned.sessions_version:
             return
         self._version, self._workers = state.assigned.sessions_version, {}
@@ -151,12 +150,12 @@ class HostDirectory:
         return window.by_worker
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Forget all other jobs."""
+        """Drop the windows of all other jobs."""
         self._windows = {id: window for id, window in self._windows.items() if id in jobs}
 
 
 class DataLocalMaps:
-    """Gives out the maps of one job in one tick."""
+    """Map placement for one job during one tick."""
 
     def __init__(
         self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerCapacity, fitting: FittingWorkers,
@@ -174,7 +173,7 @@ class DataLocalMaps:
         self._rest = self._in_order()
         self._next = next(self._rest, None)
         self._passed = 0
-        self._blocked = range(0)  # Maps that are excluded from all workers with room.
+        self._blocked = range(0)  # Maps that are excluded from all workers with capacity.
         self._has_held = False
 
     @property
@@ -182,9 +181,9 @@ class DataLocalMaps:
         return len(self._placed) >= self._stage.open_count
 
     def take(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
-        """Give a worker to one more map, which may take at most `slots_max` slots. Return None if there is no room.
+        """Place one more map, using at most `slots_max` slots. Return None if there is no capacity.
 
-        `places` is None if the job's tasks may need several slots or GPUs.
+        `places` is None if the job may have wide tasks.
         """
         taken = None
         while self._retries and taken is None:
@@ -204,18 +203,18 @@ class DataLocalMaps:
             yield from more
 
     def _local_map(self, id: SessionId) -> int | None:
-        """Return the next map whose input lies on a worker's host."""
+        """Return the next map whose input is stored on a worker's host."""
         for partitions in self._local.get(id, ()):
             while partitions:
                 if self._is_open(partitions[-1]) and self._is_ordinary(partitions[-1]):
                     if allows(self._job, self._stage, partitions[-1], id):
                         return partitions[-1]
-                    break  # Another worker of the same host may have access.
+                    break  # Another worker on the same host may have access.
                 partitions.pop()  # If its placement is never applied, `_take_next` still finds the map.
         return None
 
     def _take_local(self, slots_max: float) -> Taken | None:
-        """Give a local map to the least loaded worker that has one."""
+        """Place a data-local map on the least loaded worker that has one."""
         while self._free:
             over, id = self._free[0]
             partition = self._local_map(id)
@@ -228,7 +227,7 @@ class DataLocalMaps:
         return None
 
     def _take_next(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
-        """Place the first open map for which there is room."""
+        """Place the first open map that fits."""
         while (partition := self._next) is not None and self._passed < _PASSED_MAX:
             if partition in self._blocked:
                 self._passed += 1
@@ -236,7 +235,7 @@ class DataLocalMaps:
                 taken = self._take_task(partition, places, slots_max)
                 is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
                 if taken and places is not None and is_ordinary and (local := self._local_map(taken[1])) is not None:
-                    return local, taken[1], 1  # The map will wait at that worker.
+                    return local, taken[1], 1  # The map will be queued at that worker.
                 if taken or (places is not None and not places):
                     return taken
                 if is_ordinary:
@@ -251,7 +250,7 @@ class DataLocalMaps:
         return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
 
     def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
-        """Find a worker for this map, first on its hosts. Avoid workers where it has failed, if there are others."""
+        """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
         room, fitting = self._room, self._fitting
         needs = fitting.resource_request_of(self._job, self._stage, partition)
         near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]

@@ -1,14 +1,14 @@
-"""Chooses running attempts that must give their slots to jobs below their share. This is off by default.
+"""Preemption of running attempts in favor of jobs below their fair share. It is disabled by default.
 
-At the first level where somebody is above their share (queue, user, job), the one furthest above gives its youngest
-attempts: they lose the least work. No attempt should end in vain:
+At the first level (queue, user, job) where a claimant exceeds its share, the one furthest over loses its youngest
+attempts, which wastes the least work. These rules avoid needless preemption:
 
-- A slot is only taken if the other side would not take it back at once.
-- A slot is only taken where the waiting task may run. A task of several slots gets all of them at one worker.
-- Attempts that were assigned ahead to this worker are taken back first. Otherwise they would get the slot.
-- A job keeps its oldest attempt if it came first by its age, or has lost all its slots before. So no job starves.
+- A slot is preempted only if the victim would not immediately reclaim it.
+- A slot is preempted only where the waiting task can run. A wide task gets all its slots on one worker.
+- Attempts prefetched to that worker are revoked first; otherwise they would take the slot.
+- To prevent starvation, a job keeps its oldest attempt if it was promoted by aging or has lost all its slots before.
 
-Only this leader knows since when a job is below its share. The next one begins to count anew.
+The timers are not replicated: a new leader restarts them.
 """
 
 from collections import Counter
@@ -29,12 +29,12 @@ from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause, ResourceRequest
 
 _Path = tuple[str, ...]  # A queue, then a user, then a job. The empty path is the cluster.
-_SEARCH_S_MAX = 1.0  # Time between searches. A search reads all jobs, which is too much for every tick.
-_TAKEN_MAX = 256  # A search ends when it has chosen so many attempts.
+_SEARCH_S_MAX = 1.0  # Interval between searches. A search scans all jobs, which is too expensive for every tick.
+_TAKEN_MAX = 256  # Maximum number of victims per search.
 
 
 class Preemptor:
-    """Knows since when each job is below its share."""
+    """The preemption policy, which tracks how long each job has been below its share."""
 
     def __init__(self, room: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
         self._room, self._memory, self._failures = room, memory, failures
@@ -42,7 +42,7 @@ class Preemptor:
         self._search_at = -inf
 
     def choose(self, state: MasterState, now: float) -> DropAttempts | None:
-        """Return the command that makes room for all jobs that have waited long enough. May change the held workers."""
+        """Return a command that frees slots for jobs that have waited long enough. May change worker reservations."""
         wait_s = self._memory.rules.preempt_s
         if not wait_s or now < self._search_at:
             return None
@@ -63,19 +63,19 @@ def _paths_of(job: JobRecord) -> tuple[_Path, _Path, _Path]:
 
 
 class VictimSearch:
-    """One search for attempts to take back. Counts slots as they will be afterwards."""
+    """A single search for attempts to preempt. Its slot counts reflect the preemptions chosen so far."""
 
     def __init__(self, state: MasterState, room: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
         self._state, self._room, self._memory, self._failures = state, room, memory, failures
         self._slots: Counter[_Path] = Counter()
         self._weights: dict[_Path, float] = {}
-        self._members: dict[_Path, list[_Path]] = {}  # Who shares the slots of the cluster, a queue or a user.
-        self._ranked: set[_Path] = set()  # Their members are sorted.
-        self._open: dict[JobId, int] = {}  # Number of tasks that could be assigned.
-        self._ahead: dict[JobId, list[Token]] = {}  # Attempts that wait at a worker.
-        self._running: dict[JobId, dict[Token, AssignedAttempt]] = {}  # Attempts that may be taken, youngest first.
+        self._members: dict[_Path, list[_Path]] = {}  # Children of the cluster, each queue and each user.
+        self._ranked: set[_Path] = set()  # Paths whose members are currently sorted.
+        self._open: dict[JobId, int] = {}  # Number of assignable tasks.
+        self._ahead: dict[JobId, list[Token]] = {}  # Attempts queued at a worker.
+        self._running: dict[JobId, dict[Token, AssignedAttempt]] = {}  # Preemptible attempts, youngest first.
         self._spare = sum(room.free_slots().values())
-        self._promised: set[SessionId] = set()  # Workers that this search holds for a task.
+        self._promised: set[SessionId] = set()  # Workers that this search has reserved.
         for job in state.begun.values():
             if job.phase == JobPhase.RUNNING:
                 self._add(job)
@@ -94,11 +94,11 @@ class VictimSearch:
         self._open[submit.job] = sum(job.assignable(stage) for stage in job.open_stages())
 
     def below_share(self) -> list[JobId]:
-        """Return the jobs that want a slot, and have a better right to it than somebody who has one."""
+        """Return the jobs that need a slot and have a stronger claim than a current holder."""
         return [id for id in self._open if self._is_below(self._state.jobs[id])]
 
     def serve(self, jobs: list[JobId]) -> dict[JobId, list[Token]]:
-        """Make room for tasks of these jobs, by their turn. Return the attempts to take back for each job."""
+        """Free slots for these jobs in fair-share order. Return the attempts to preempt for each job."""
         heap = [(self._turn(id), id) for id in jobs]
         heapify(heap)
         taken: dict[JobId, list[Token]] = {}
@@ -133,7 +133,7 @@ class VictimSearch:
         return wants and self._may_have(job, 1) and any(self._rivals(job))
 
     def _may_have(self, job: JobRecord, more: int) -> bool:
-        """Return whether a job may have more slots: not those that its queue keeps for wide tasks before it."""
+        """Return whether a job may take more slots, excluding those reserved for wide tasks ahead of it."""
         queue, reserved = job.submit.queue, self._memory.reserved_before(job.submit)
         if reserved and self._slots[queue,] + reserved + more > self._queue_slots_max(job):
             return False
@@ -152,7 +152,7 @@ class VictimSearch:
         return self._members[parent]
 
     def _rivals(self, job: JobRecord) -> Iterator[tuple[_Path, _Path]]:
-        """Yield each queue, user and job that owes this job a slot, with the job's own path of the same level."""
+        """Yield each queue, user and job that owes this job a slot, with the job's own path at the same level."""
         for mine in _paths_of(job)[1 if self._is_queue_full(job) else 0 :]:
             for rival in self._furthest_first(mine[:-1]):
                 if self._use(rival) <= self._use(mine, 1):
@@ -162,9 +162,9 @@ class VictimSearch:
     # --- attempts ----------------------------------------------------------------------------------------------------
 
     def _make_space(self, job: JobRecord) -> list[Token] | None:
-        """Return the attempts to take back for the next task of a job, or None if the task can get no room."""
+        """Return the attempts to preempt for a job's next task, or None if no capacity can be freed."""
         id, shapes = job.submit.job, self._state.assigned.shapes
-        if self._open[id] <= 0:  # The task waits at a worker, maybe not at the one that gets a free slot.
+        if self._open[id] <= 0:  # The task is queued, possibly not at the worker that will have the free slot.
             tokens = None if needs_more(job, shapes) or job.exclusions.has_any else self._free_one_slot(job, set())
             return None if tokens is None else [self._ahead[id].pop(), *tokens]
         stage = job.open_stages()[0]
@@ -175,7 +175,7 @@ class VictimSearch:
         if not needs_more(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)
-        self._open[id] = 0  # A job may hold only one worker at a time.
+        self._open[id] = 0  # A job can reserve only one worker at a time.
         task = HeldWorker(id, stage.spec.name, partition)
         return self._free_worker(job, task, task_resource_request(job, stage, partition, shapes), avoided)
 
@@ -194,7 +194,7 @@ class VictimSearch:
     def _free_worker(
         self, job: JobRecord, task: HeldWorker, needs: ResourceRequest, avoided: set[SessionId]
     ) -> list[Token] | None:
-        """Make room for a task of several slots or with GPUs, and hold the worker for the task."""
+        """Free enough capacity on one worker for a wide task, and reserve the worker."""
         victims = self._find_victims(job, needs, avoided)
         if not victims:
             return None
@@ -207,7 +207,7 @@ class VictimSearch:
     def _find_victims(
         self, job: JobRecord, needs: ResourceRequest, avoided: Container[SessionId]
     ) -> list[AssignedAttempt]:
-        """Return attempts of one worker, without which a task fits there. Return [] if there is no such worker."""
+        """Return attempts on one worker whose preemption lets a task fit there, or [] if there is no such worker."""
         chosen: dict[SessionId, list[AssignedAttempt]] = {}
         for rival, mine in self._rivals(job):
             given: Counter[SessionId] = Counter()
@@ -217,7 +217,7 @@ class VictimSearch:
                 if not slots or session in avoided or session in self._promised or not self._may_have(job, slots):
                     continue
                 if self._use(rival, 1 - given[session] - one.size.slots) <= self._use(mine, slots):
-                    continue  # The rival would take the slots back.
+                    continue  # The rival would reclaim the slots.
                 given[session] += one.size.slots
                 victims = chosen.setdefault(session, [])
                 victims.append(one)
@@ -228,7 +228,7 @@ class VictimSearch:
     def _only_needed(
         self, job: JobRecord, victims: list[AssignedAttempt], *, slots: int, gpus: int
     ) -> list[AssignedAttempt]:
-        """Spare the attempts that are not in the way. The last one always is."""
+        """Remove unnecessary victims from the list. The last one is always necessary."""
         for one in reversed(victims[:-1]):
             others = [other for other in victims if other is not one]
             if self._is_enough(job, others, slots=slots, gpus=gpus):
@@ -236,7 +236,7 @@ class VictimSearch:
         return victims
 
     def _is_enough(self, job: JobRecord, victims: list[AssignedAttempt], *, slots: int, gpus: int) -> bool:
-        """Return whether a task of the job fits its queue's limit and the worker of these attempts without them."""
+        """Return whether preempting these attempts lets a task fit both on their worker and in its queue's limit."""
         queue = job.submit.queue
         freed = sum(one.size.slots for one in victims if self._state.jobs[one.attempt.job].submit.queue == queue)
         if slots > slots_left(used=self._slots[queue,] - freed, limit=self._queue_slots_max(job)):
@@ -249,7 +249,7 @@ class VictimSearch:
         return free_slots >= slots and free_gpus >= gpus
 
     def _take(self, victims: list[AssignedAttempt]) -> list[Token]:
-        """Count attempts of one worker as ended. Return their tokens, after those of the attempts that wait there."""
+        """Mark attempts on one worker as preempted. Return the tokens queued there, followed by theirs."""
         session = victims[0].session
         self._room.held.pop(session, None)
         for one in victims:
@@ -261,7 +261,7 @@ class VictimSearch:
         return [*map(Token, self._state.assigned.waiting.get(session, ())), *(one.token for one in victims)]
 
     def _attempts_of(self, path: _Path) -> Iterator[AssignedAttempt]:
-        """Yield the attempts that a queue, user or job may lose, in the order in which it loses them."""
+        """Yield the preemptible attempts of a queue, user or job, in preemption order."""
         if path in self._members:
             for member in self._furthest_first(path):
                 yield from self._attempts_of(member)

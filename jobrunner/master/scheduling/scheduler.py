@@ -1,17 +1,17 @@
-"""Assigns tasks to workers.
+"""The scheduler, which assigns tasks to workers.
 
-- The next free slot goes to the job whose turn it is (see fair_share.py). In a job, maps come before the reduces.
-- Short attempts may also wait at a worker that runs short ones, but never while a job whose turn came before needs a
-  free slot.
-- The largest partitions are reduced first, so that none of them is left alone at the end.
-- A job is set up only when workers will soon have room for it, because then they import its modules. Until then it
-  waits at the masters, where it costs nothing.
-- Commit tasks need no slot. So a job can be published while another one fills the cluster.
-- A task goes to the worker that has most of its input, if that worker has a free slot. No slot stays idle for that.
-- A task that has failed on a worker goes to another one, if there is any.
-- No task goes to a worker that cannot access its paths, or the workers that it depends on (see apply/access.py).
+- The next free slot goes to the first job in fair-share order (see fair_share.py). Within a job, maps precede reduces.
+- Short attempts may be queued at a worker that is running short attempts, but not while a job earlier in the order is
+  waiting for a free slot.
+- The largest partitions are reduced first, so that they do not become stragglers.
+- A job is set up only when workers will soon have capacity for it, because they then import its modules. Until then it
+  waits on the masters, at no cost.
+- Commit tasks need no slot, so a job can be published while another one fills the cluster.
+- A task prefers the worker that stores most of its input, but no slot is left idle for the sake of locality.
+- A failed task is retried on a different worker if there is one.
+- A task is never assigned to a worker that cannot access its paths or the workers it depends on (see apply/access.py).
 
-Only this leader knows on which workers a task has failed. The next one may try the same worker again: no harm.
+The record of where tasks have failed is not replicated, so a new leader may retry on the same worker. That is harmless.
 """
 
 from collections.abc import Callable, Container
@@ -47,25 +47,25 @@ from jobrunner.protocol.worker import CHAINED_MAX, OLD_CHAINED_MAX
 if TYPE_CHECKING:
     from jobrunner.master.scheduling.locality import DataLocalMaps
 
-# --- chains ----------------------------------------------------------------------------------------------------------
-# Chains: all attempts of a tiny job, assigned at once to one worker.
+# --- chains -----------------------------------------------------------------------------------------------------------
+# A chain consists of all attempts of a tiny job, assigned to one worker at once:
 #
-#     set-up ──► map ──► reduces          Each one follows the attempt before it.
+#     setup ──► map ──► reduces          Each attempt is chained to its predecessor.
 #
-# A follower begins when its worker has the result of the attempt before it. So the worker need not wait for the masters
-# in between, and reports several results together. That saves a tiny job most of its rounds of the log.
+# A chained attempt starts as soon as its worker has the predecessor's result. The worker does not wait for the masters
+# in between and reports several results together, which saves a tiny job most of its rounds of log replication.
 #
-# A follower needs no slot until then. If the attempt before it ends without a result, the follower is taken back and
-# not charged (see `MasterState.end_running`). The same happens if that attempt takes long: then the tasks behind it are
-# no longer worth a place at the same worker.
+# A chained attempt needs no slot until it starts. If its predecessor ends without a result, it is revoked without being
+# charged (see `MasterState.end_running`). It is also revoked if the predecessor runs long, since keeping the remaining
+# tasks on that worker no longer pays off.
 
-# So many reduces may wait for each other at one worker, and one more if no other worker has a free slot. If there are
-# more, each needs a free slot there.
+# This many reduces may queue at one worker, plus one if no other worker has a free slot. Beyond that, each needs its
+# own free slot.
 _FEW_REDUCES = 3
 
 
 def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: bool) -> bool:
-    """Return whether all tasks of a job may be one chain at a worker. Each of them takes one slot."""
+    """Return whether a job's tasks can run as one chain on a worker. Each task must take a single slot."""
     tasks = [spec.tasks for spec in job.stages]
     few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
     reduces_max = min(max(few, free_slots), CHAINED_MAX) if level >= TINY_JOBS_LEVEL else OLD_CHAINED_MAX
@@ -73,7 +73,7 @@ def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: boo
 
 
 def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
-    """Return the rest of the chain that begins with the set-up of a tiny job."""
+    """Return the placements that follow the setup in a tiny job's chain."""
     return [
         Placement(job.job, spec.name, partition, set_up.session, is_chained=True)
         for spec in job.stages
@@ -83,14 +83,14 @@ def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
 
 # --- scheduler -------------------------------------------------------------------------------------------------------
 
-TASKS_MAX = 10_000  # Failed tasks that are remembered for each job. A job with more of them will fail anyway.
+TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
 _PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0
 
 
 class TaskFailures(msgspec.Struct):
     sessions: set[SessionId] = msgspec.field(default_factory=set)
     count: int = 0
-    pause_until: float = 0.0  # A commit task is not tried again before this time.
+    pause_until: float = 0.0  # A commit task is not retried before this time.
 
 
 class FailureTracker:
@@ -98,7 +98,7 @@ class FailureTracker:
         self._jobs: dict[JobId, dict[tuple[StageName, int], TaskFailures]] = {}
 
     def add(self, session: SessionId, attempt: AttemptId, now: float) -> None:
-        """Remember that an attempt has failed by its own fault. After a second failure, a commit task also pauses."""
+        """Record a charged failure. From the second failure on, a commit task also backs off."""
         tasks = self._jobs.setdefault(attempt.job, {})
         if len(tasks) >= TASKS_MAX and (attempt.stage, attempt.partition) not in tasks:
             return
@@ -123,35 +123,35 @@ class FailureTracker:
         return {key[1]: failed.sessions for key, failed in self._jobs.get(job, {}).items() if key[0] == stage}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Forget all other jobs."""
+        """Drop the records of all other jobs."""
         for job in [job for job in self._jobs if job not in jobs]:
             del self._jobs[job]
 
 
-_PASSED_MAX = 1_000  # Tasks of a job that are skipped in one tick, because they must not run at the workers with room.
-JOBS_AHEAD = 4  # Jobs for each worker that are being set up, or have not had a task assigned since.
-JOBS_BEGUN = 32  # Jobs for each worker that have begun. Each has a process at every worker that runs its tasks.
+_PASSED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on any worker with capacity.
+JOBS_AHEAD = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
+JOBS_BEGUN = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
 _SETUP = StageName(TaskKind.SETUP.value)
 AttemptsAhead = Callable[[JobRecord, Stage], int]
 
 
 class OpenTasks:
-    """The tasks of a job that can be assigned now, in their order."""
+    """A cursor over a job's assignable tasks, in scheduling order."""
 
     def __init__(self, job: JobRecord, stages: list[Stage]) -> None:
         self._job, self._stages = job, iter(stages)
         self.stage: Stage | None = next(self._stages, None)
         self._tasks: list[int] = []
         self._position = self._asked = 0
-        self.passed = 0  # Tasks that must not run at the workers with room.
-        self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with room.
+        self.passed = 0  # Tasks skipped because they cannot run on any worker with capacity.
+        self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with capacity.
 
     def next(self, wanted: int = 1) -> int | None:
-        """Return the next task of `stage`, or None if no stage has another one. `wanted` are as many as may follow."""
+        """Return the next task, or None once all stages are exhausted. `wanted` is a hint for the batch size."""
         while self._position == len(self._tasks):
             if self.stage is None:
                 return None
-            if len(self._tasks) < self._asked:  # The stage has no more.
+            if len(self._tasks) < self._asked:  # The stage is exhausted.
                 self.leave_stage()
                 continue
             self._asked = max(2 * self._asked, self._asked + wanted)
@@ -164,14 +164,14 @@ class OpenTasks:
         self._position = self._asked = 0
 
     def put_back(self) -> None:
-        """Let `next` return the last task again."""
+        """Rewind the cursor by one task."""
         self._position -= 1
 
 
 class Placer:
-    """Places tasks of one tick.
+    """Task placement for one tick.
 
-    `attempts_ahead` returns how many attempts of a stage may wait at a worker for each slot.
+    `attempts_ahead` returns a stage's prefetch depth per slot.
     """
 
     def __init__(
@@ -193,15 +193,15 @@ class Placer:
         self._max = placements_max
         self._places: dict[int, LeastLoaded] = {}  # By depth.
         self._fitting = FittingWorkers(state, room, lambda job: memory.is_overdue(job, now))
-        self._sized: dict[JobId, bool] = {}  # Answers of `_needs_more`.
+        self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_more`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[JobId, DataLocalMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
-        self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by their number of attempts.
+        self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
         self._with_short: set[SessionId] = set()  # Workers for which `_runs_short` is known to be true.
-        self._placements_seen = 0  # By `_runs_short`.
+        self._placements_seen = 0  # Placements already scanned by `_runs_short`.
         self.placements: list[Placement] = []
-        self.waiting: JobRecord | None = None  # It is the turn of this job, and there is no free slot.
+        self.waiting: JobRecord | None = None  # The job that is next in order but found no free slot.
 
     def place_all(self) -> list[Placement]:
         if not self._room.slots_of:
@@ -217,9 +217,9 @@ class Placer:
     # --- tasks that need a slot --------------------------------------------------------------------------------------
 
     def open_stages(self, job: JobRecord, stages: list[Stage], slots: int) -> None:
-        """Count on stages that will be open when the command before this one is applied.
+        """Treat these stages as open, as they will be once the preceding command is applied.
 
-        The job keeps the `slots` that become free with that command: a short job need not wait twice.
+        The job keeps the `slots` that the command frees, so that a short job does not have to wait twice.
         """
         id = job.submit.job
         known = self._watch.open.get(id)
@@ -230,17 +230,17 @@ class Placer:
             slots -= 1
 
     def _place_tasks(self) -> None:
-        """Give free slots to jobs by their turn. Then let short attempts wait at workers, also by turn."""
+        """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
         if self._room.held and self._serve_held():
-            return  # The next tick goes on, when these slots count for turns and limits.
+            return  # Continue in the next tick, when these slots count toward shares and limits.
         jobs = [*{**self._watch.open, **self._opened}.values()]
         full = not (self._room.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
         if full and not any(self._attempts_ahead(one.job, one.stages[0]) for one in jobs):
-            return  # All slots run long attempts.
-        # A job that fits no worker would always have waited longest. Then no other one would come first by its age.
+            return  # All slots are running long attempts.
+        # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
         jobs = [one for one in jobs if fits_any(one.job.submit.needs, self._state.assigned.shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._room.slots, now=self._now)
-        may_wait = True  # Attempts may wait at a worker.
+        may_wait = True  # Prefetching is allowed.
         while (first := order.first()) is not None and len(self.placements) < self._max:
             assert first.job is not None
             job = first.job.job
@@ -261,10 +261,10 @@ class Placer:
             elif tasks.stage is None:
                 order.dismiss()
             elif self._places_of(0):
-                may_wait = False  # The free slots are at workers where its tasks failed. Another worker must get free.
+                may_wait = False  # Its tasks failed on the workers with free slots, so let another worker free up.
                 order.dismiss()
             elif not (depth and may_wait):
-                self.waiting = job  # Nobody may get ahead of this job: else no slot would ever be free.
+                self.waiting = job  # No job may prefetch ahead of this one, or no slot would ever become free.
                 return
             elif self._place_many(job, tasks, depth, depth):
                 order.give()
@@ -272,16 +272,16 @@ class Placer:
                 order.dismiss()
 
     def _serve_held(self) -> bool:
-        """Place the tasks that fit now at the workers that are held for them. Return whether there were any."""
+        """Place the tasks that now fit on their reserved workers. Return whether there were any."""
         served = self._fitting.serve_held(SlotLimits(self._state.assigned.slots, self._memory.rules, self._room.slots))
         self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
         return bool(served)
 
     def _serve_sized(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
-        """Give the turn to a job whose tasks need several slots or GPUs.
+        """Schedule the next task of a job with wide tasks.
 
-        A task that waits for its queue's limit, or for a held worker, keeps its part of this limit. Otherwise narrower
-        tasks of the queue would take each slot that the limit allows.
+        A task that is blocked by its queue's limit, or is waiting for a reserved worker, reserves its part of that
+        limit. Otherwise narrower tasks in the queue would take every slot that the limit allows.
         """
         if slots := self._place_sized(job, tasks, min(job_slots_left, order.queue_slots_left)):
             order.give(slots)
@@ -300,9 +300,9 @@ class Placer:
         return known
 
     def _place_sized(self, job: JobRecord, tasks: OpenTasks, most: float) -> int:
-        """Place the next task of a job whose tasks need several slots or GPUs. Return its slots, or 0 if none fits now.
+        """Place the next task of a job with wide tasks. Return the slots it takes, or 0 if no task fits now.
 
-        The task may take at most `most` slots. A worker is held for the first task that does not fit.
+        The task may take at most `most` slots. A worker is reserved for the first task that does not fit.
         """
         if tasks.stage is not None and tasks.stage.spec.locations:
             return self._place_map(job, tasks, None, most)
@@ -316,7 +316,7 @@ class Placer:
             )
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._room)
             taken = self._fitting.take(needs, most, self._refuses(failed, barred))
-            if taken is None and failed is not None:  # No other worker may be large enough.
+            if taken is None and failed is not None:  # The other workers may all be too small.
                 taken = self._fitting.take(needs, most, barred.__contains__)
             if taken is not None:
                 self.placements.append(Placement(id, name, partition, taken[0]))
@@ -330,10 +330,10 @@ class Placer:
         return 0
 
     def _place_rest(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
-        """Give all room that is left to one job.
+        """Allocate all remaining capacity to one job.
 
-        If this takes several entries of the log, each entry fills a few workers. Otherwise every worker would need a
-        message after every entry. Tasks that are too few to fill all workers are spread evenly.
+        If that takes several log entries, each entry fills a few workers, so that not every worker needs a message
+        after every entry. If there are too few tasks to fill all workers, they are spread evenly.
         """
         assert tasks.stage is not None
         places = self._places_of(depth)
@@ -342,7 +342,7 @@ class Placer:
         self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
-        """Place tasks as long as there is room for them. Return their number."""
+        """Place tasks while there is capacity, and return how many were placed."""
         count_max = min(count_max, self._max - len(self.placements))
         placed = 0
         while placed < count_max and self._place(job, tasks, depth, count_max - placed):
@@ -356,7 +356,7 @@ class Placer:
         return places
 
     def _runs_short(self, id: SessionId) -> bool:
-        """Return whether a short attempt has a slot of a worker, or got one in this tick."""
+        """Return whether a worker is running a short attempt or was assigned one in this tick."""
         if id in self._with_short:
             return True
         new, self._placements_seen = self.placements[self._placements_seen :], len(self.placements)
@@ -374,7 +374,7 @@ class Placer:
         return stage is not None and self._attempts_ahead(job, stage) > 0
 
     def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
-        """Place the next task of a job. Return False if it has none, or if there is no room for it."""
+        """Place a job's next task. Return False if there is no task or no capacity."""
         places, id = self._places_of(depth), job.submit.job
         if tasks.stage is not None and tasks.stage.spec.locations:
             return bool(places and self._place_map(job, tasks, places, inf))
@@ -403,11 +403,11 @@ class Placer:
         return False
 
     def _place_map(self, job: JobRecord, tasks: OpenTasks, places: LeastLoaded | None, most: float) -> int:
-        """Place a map of a stage with locations. Return its slots, or 0. Arguments: see `DataLocalMaps.take`."""
+        """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
         id, name = job.submit.job, job.first_stage.spec.name
         maps = self._data_local.get(id)
         if maps is None:
-            from jobrunner.master.scheduling.locality import DataLocalMaps  # A cluster on one host never needs it.
+            from jobrunner.master.scheduling.locality import DataLocalMaps  # Not needed on single-host clusters.
 
             hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
             maps = self._data_local[id] = DataLocalMaps(self._state, job, hosts, self._room, self._fitting, failures)
@@ -427,12 +427,12 @@ class Placer:
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
 
     def _begin_jobs(self) -> None:
-        """Set up the next jobs, in the order of their turn."""
+        """Set up the next jobs in fair-share order."""
         state, set_ups = self._state, self._state.assigned.set_ups
         if len(state.queued) == len(set_ups):
             return
         room, lines = self._capacity_for_jobs(), list(state.lines.items())
-        if room <= 0:  # A line without any job that has begun still gets one, up to a limit.
+        if room <= 0:  # A line with no started job may still start one, up to a limit.
             begun = {line_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
             lines = [(name, line) for name, line in lines if name not in begun]
             ready = len(self._watch.fresh) + len(set_ups)
@@ -448,24 +448,24 @@ class Placer:
         while room > 0 and (first := order.first()) is not None:
             assert first.job is not None
             job = first.job.job
-            # Followers report late, so the masters could not tell which task runs when a worker is lost.
+            # Chained attempts report late, which would hide the task that was running if a worker is lost again.
             if self._place_commit_task(job, first.job.stages[0]) and not job.losses:
                 self._place_chained(job.submit)
             room -= 1
             order.give()
 
     def place_set_up(self, job: SubmitJob, session: SessionId) -> None:
-        """Place the set-up of a job that may not be in the state yet."""
+        """Place the setup of a job that may not be in the state yet."""
         self.placements.append(Placement(job.job, _SETUP, 0, session))
         self._place_chained(job)
 
     def _place_chained(self, job: SubmitJob) -> None:
-        """Let the tasks of a tiny job follow its set-up, which was placed last, if nobody else wants the slot.
+        """Chain a tiny job's tasks to the setup just placed, if no other job needs the slot.
 
-        A job or queue that may soon have too many slots gets each one by its turn.
+        A job or queue that could exceed its slot limit gets its slots in fair-share order instead.
         """
         if job.stages and job.stages[0].locations and self._locator.hosts(self._state).has_several:
-            return  # The map goes to the host of its input.
+            return  # The map should run on the host that stores its input.
         set_up, room = self.placements[-1], self._room
         is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
         is_free = set_up.session in room.free and set_up.session not in room.held
@@ -483,7 +483,7 @@ class Placer:
         return not self._room.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
 
     def may_begin(self, proposed: int) -> bool:
-        """Return whether a new job may be set up at once. `proposed` set-ups may not be in the state yet."""
+        """Return whether a new job can be set up immediately. `proposed` counts setups not yet in the state."""
         waiting = len(self._state.queued) - len(self._state.assigned.set_ups)
         return waiting + proposed < self._capacity_for_jobs()
 
@@ -494,12 +494,12 @@ class Placer:
         return min(JOBS_AHEAD * workers - ready, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
 
     def _is_paused(self, job: JobRecord, stage: StageName) -> bool:
-        """Return whether a commit task has failed so often that it has to wait."""
+        """Return whether a commit task is backing off after repeated failures."""
         failed = self._failures.of(job.submit.job, stage, 0)
         return failed is not None and failed.pause_until > self._now
 
     def _place_commit_task(self, job: JobRecord, stage: Stage) -> bool:
-        """Place a commit task at the least loaded worker that may run it. Return False if there is none."""
+        """Place a commit task on the least loaded eligible worker. Return False if there is none."""
         failed, by_session = self._failures.of(job.submit.job, stage.spec.name, 0), self._state.assigned.by_session
         if not self._commit_places:
             self._commit_places = [(len(by_session[id]), id) for id in self._room.slots_of]
@@ -518,7 +518,7 @@ class Placer:
         return True
 
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
-        """Return the workers on the hosts of the job's first split. If others lack access, these may have it."""
+        """Return the workers on the hosts of the job's first split, which may have access when others do not."""
         blob = job.first_stage.spec.locations
         hosts = self._state.blobs.locations(blob).of(0) if blob else []
         return {id for host in hosts for id in self._locator.hosts(self._state).workers_on(host)}

@@ -1,14 +1,13 @@
-"""Speculation: finds slow attempts, and starts a second attempt of their tasks at another worker.
+"""Speculative execution: detects stragglers and starts a duplicate attempt on another worker.
 
-An attempt is slow if it has run SLOW_FACTOR times as long as its stage usually takes. Where attempts usually take long,
-it counts as slow sooner. The usual time is the median of the latest run times. It is trusted when DONE_MIN tasks of the
-stage are done, or half of a smaller stage. The first result counts, whichever attempt it comes from (see
-state/tasks.py). Commit tasks take part too, such as the publication of many files: any number of workers may do them at
-once.
+An attempt is a straggler once it has run SLOW_FACTOR times its stage's typical run time, or sooner on a worker that is
+known to be slow. The typical run time is the median of recent run times, and is used once DONE_MIN tasks (or half of a
+smaller stage) have finished. The first attempt to finish wins (see state/tasks.py). Commit tasks, such as the
+publication of many files, are eligible too, since any number of workers can run them concurrently.
 
-Second attempts only get idle slots, and a job may start `extras_max` of them.
+Speculative attempts use only idle slots, and a job can start at most `extras_max` of them.
 
-All this is known to this leader only. The next one learns it again from heartbeats and reports.
+None of this state is replicated. A new leader rebuilds it from heartbeats and reports.
 """
 
 from collections import deque
@@ -30,36 +29,36 @@ from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import HeldAttempt
 
 SLOW_FACTOR = 2.0
-SLOW_MS_MIN = 1_000.0  # An attempt that has run for less is not slow. A second one would hardly save time.
-COMMIT_FACTOR = 2.5  # A commit task usually takes less than this many times SLOW_MS_MIN.
+SLOW_MS_MIN = 1_000.0  # Minimum run time of a straggler. Below it, speculation would save little.
+COMMIT_FACTOR = 2.5  # The typical run time of a commit task is assumed to be this multiple of SLOW_MS_MIN.
 DONE_MIN = 10
-_RUN_TIMES_MAX = 31  # Latest run times that are kept for each stage.
+_RUN_TIMES_MAX = 31  # Number of recent run times kept per stage.
 
 
 class StragglerFinder:
-    """Knows the long attempts of all workers, and which of them are slow."""
+    """A tracker of long-running attempts that identifies the stragglers among them."""
 
     def __init__(self, slow_ms_min: float = SLOW_MS_MIN) -> None:
         self._slow_ms_min = slow_ms_min
         self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
-        self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of attempts that may be slow.
-        self._slow: dict[Token, float] = {}  # How many times the usual time each slow attempt has run.
-        # First attempts of tasks that got a second one, by worker.
+        self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
+        self._slow: dict[Token, float] = {}  # Each straggler's run time as a multiple of the typical one.
+        # Original attempts that are racing a speculative one, by worker.
         self._raced: dict[SessionId, dict[Token, AssignedAttempt]] = {}
 
     def __bool__(self) -> bool:
-        """Return whether there are slow attempts."""
+        """Return whether there are any stragglers."""
         return bool(self._slow)
 
     def record(self, job: JobId, stage: StageName, run_ms: float) -> None:
-        """Learn from the run time of an attempt that has finished."""
+        """Record the run time of a finished attempt."""
         run_times = self._run_ms.get((job, stage))
         if run_times is None:
             run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
         run_times.append(run_ms)
 
     def hear(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
-        """Take in a heartbeat. `judge` must follow."""
+        """Record the run times in a heartbeat. The caller must then call `judge`."""
         for token in self._long.pop(session, ()):
             self._slow.pop(token, None)
         long = {one.token: one.run_ms for one in held if one.run_ms >= self._slow_ms_min}
@@ -67,7 +66,7 @@ class StragglerFinder:
             self._long[session] = long
 
     def judge(self, state: MasterState, session: SessionId, pace: float) -> None:
-        """Find the slow attempts of a worker. Attempts there usually take `pace` times as long as elsewhere."""
+        """Identify a worker's stragglers. `pace` is its typical run time relative to other workers."""
         for token, run_ms in self._long.get(session, {}).items():
             running = state.assigned.by_token.get(token)
             times = self._times_usual(state, running, run_ms) * max(1.0, pace) if running is not None else 0.0
@@ -77,7 +76,7 @@ class StragglerFinder:
                 self._slow.pop(token, None)
 
     def _times_usual(self, state: MasterState, running: AssignedAttempt, run_ms: int) -> float:
-        """Return how many times the usual time an attempt has run, or 0.0 if its task cannot have a second attempt."""
+        """Return an attempt's run time as a multiple of the typical one, or 0.0 if it is not eligible."""
         job, partition = state.jobs[running.attempt.job], running.attempt.partition
         stage = job.stage(running.attempt.stage)
         assert stage is not None
@@ -98,7 +97,7 @@ class StragglerFinder:
         failures: FailureTracker,
         placements_max: int,
     ) -> list[Placement]:
-        """Place second attempts of the slowest tasks, as far as there are idle slots."""
+        """Place speculative attempts in idle slots, slowest task first."""
         free = dict(sorted(room.free_slots().items(), key=lambda item: (-item[1], item[0])))
         limits = SlotLimits(state.assigned.slots, rules, room.slots)
         budgets: dict[JobId, int] = {}
@@ -106,7 +105,7 @@ class StragglerFinder:
         for token in sorted(self._slow, key=lambda token: (-self._slow[token], token)):
             if not free or len(placements) >= placements_max:
                 break
-            del self._slow[token]  # The next heartbeat of its worker finds it again if it gets no second attempt now.
+            del self._slow[token]  # If it is not placed now, its worker's next heartbeat adds it back.
             running = state.assigned.by_token.get(token)
             if running is None or running.size.gpus:
                 continue
@@ -139,7 +138,7 @@ class StragglerFinder:
         return placements
 
     def overtaken(self, state: MasterState, session: SessionId) -> Iterator[AttemptId]:
-        """Yield attempts of this worker that have ended because a second attempt was faster. Yield each only once."""
+        """Yield, once each, this worker's attempts that lost to a speculative attempt."""
         raced = self._raced.get(session)
         if raced is None:
             return
@@ -155,18 +154,18 @@ class StragglerFinder:
             self._raced.pop(session, None)
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Forget the run times of all other jobs."""
+        """Drop the run times of all other jobs."""
         self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
 
     def follow(self, sessions: Container[SessionId]) -> None:
-        """Forget all other workers."""
+        """Drop the records of all other workers."""
         for id in [id for id in self._long if id not in sessions]:
             self.hear(id, ())
         self._raced = {id: raced for id, raced in self._raced.items() if id in sessions}
 
 
 def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
-    """Return how many times the average a partition is, if it is known as a large one, else 1.0."""
+    """Return a partition's size relative to the average if it is known to be large, otherwise 1.0."""
     maps = job.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
     if maps is None or maps.sizes is None or partition in stage.splits:
         return 1.0
@@ -174,5 +173,5 @@ def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
 
 
 def _budget_left(job: JobRecord) -> int:
-    """Return how many more second attempts a job may start."""
+    """Return how many more speculative attempts a job may start."""
     return job.submit.extras_max - sum(stage.extras_started for stage in job.stages.values())

@@ -1,14 +1,14 @@
-"""Finds workers on which tasks fail or crawl. They get no new attempts for a while.
+"""Detection of faulty or slow workers, which are temporarily excluded from scheduling.
 
-A worker is blamed only for what another one has done better:
+A worker is blamed only by comparison with other workers:
 
-- Tasks failed there and finished elsewhere.
-- A second attempt of a task that ran there was faster.
+- Tasks failed on it and succeeded elsewhere.
+- A speculative attempt beat one of its attempts.
 - Other workers cannot fetch its map output.
-- Attempts usually take SLOW_PACE times as long there as elsewhere.
+- Its attempts typically take SLOW_PACE times as long as elsewhere.
 
-So a job with a bug, or with a large partition, keeps no worker from working. At most a third of the workers are avoided
-at once. Each time in a row lasts twice as long as the one before.
+A buggy job or a large partition therefore never gets a worker excluded. At most a third of the workers are avoided at a
+time, and each consecutive exclusion lasts twice as long as the previous one.
 """
 
 import math
@@ -21,26 +21,26 @@ from jobrunner.ids import SessionId
 
 SLOW_PACE = 3.0
 FAULTS_MAX = 3.0
-_FORGIVEN = 0.2  # Part of the blame for failed tasks that each finished task takes away.
+_FORGIVEN = 0.2  # The fraction by which each finished task reduces the fault score.
 _DOUBLED_MAX = 4
 
 
 class WorkerRecord(msgspec.Struct):
-    pace: float = 1.0  # Usual run time of its attempts, relative to that of all attempts of their stage.
-    faults: float = 0.0  # Tasks that failed there and finished elsewhere.
+    pace: float = 1.0  # Typical run time of its attempts, relative to all attempts of the same stage.
+    faults: float = 0.0  # Decaying count of tasks that failed here and succeeded elsewhere.
     doubled: int = 0
-    avoided_s: float = 0.0  # How long it was avoided the last time.
+    avoided_s: float = 0.0  # Duration of the last exclusion.
     until: float = -math.inf
 
 
 class WorkerHealth:
     def __init__(self, avoid_s: float) -> None:
-        """`avoid_s` is how long a worker is avoided the first time. With 0 no worker is ever avoided."""
+        """Avoid a worker for `avoid_s` seconds the first time. 0 disables avoidance."""
         self._avoid_s = avoid_s
         self._workers = 0
         self._records: dict[SessionId, WorkerRecord] = {}
-        self._reasons: dict[SessionId, str] = {}  # Of avoided workers.
-        self._earliest = math.inf  # No avoided worker may get attempts again before.
+        self._reasons: dict[SessionId, str] = {}  # Why each worker is currently avoided.
+        self._earliest = math.inf  # No exclusion expires before this time.
         self._changed: dict[SessionId, None] = {}
 
     def is_avoided(self, session: SessionId) -> bool:
@@ -51,7 +51,7 @@ class WorkerHealth:
         return bool(self._reasons)
 
     def release(self, sessions: Iterable[SessionId]) -> None:
-        """Stop avoiding these workers, because a job can run on no other."""
+        """Stop avoiding these workers, because a job cannot run anywhere else."""
         for id in filter(self.is_avoided, sessions):
             self._end(id)
 
@@ -60,14 +60,14 @@ class WorkerHealth:
         return record.pace if record is not None else 1.0
 
     def reasons(self, now: float) -> dict[SessionId, str]:
-        """Tell people why workers are avoided, and for how long."""
+        """Describe why each avoided worker is excluded, and for how long."""
         return {
             id: f"{reason}; gets no new tasks for {max(0, round(self._records[id].until - now))} s"
             for id, reason in self._reasons.items()
         }
 
     def changes(self, now: float) -> dict[SessionId, None]:
-        """Return the workers that are avoided or not avoided any more, since the last call."""
+        """Return the workers whose exclusion has started or ended since the last call."""
         if now >= self._earliest:
             for id in [id for id in self._reasons if self._records[id].until <= now]:
                 self._end(id)
@@ -76,17 +76,17 @@ class WorkerHealth:
         return changed
 
     def follow(self, sessions: Collection[SessionId]) -> None:
-        """Forget all other workers. If too few are left, avoid fewer."""
+        """Drop the records of all other workers, and lift exclusions that now exceed the limit."""
         self._workers = len(sessions)
         self._records = {id: record for id, record in self._records.items() if id in sessions}
         self._reasons = {id: reason for id, reason in self._reasons.items() if id in sessions}
         for id in list(self._reasons)[self._workers // 3 :]:
             self._end(id)
 
-    # --- what happened -----------------------------------------------------------------------------------------------
+    # --- observations -------------------------------------------------------------------------------------------------
 
     def finished(self, session: SessionId, pace: float, now: float) -> None:
-        """Take in that an attempt took `pace` times as long as usual."""
+        """Record an attempt's duration relative to the typical one."""
         record = self._records.setdefault(session, WorkerRecord())
         record.pace = min(SLOW_PACE, update_median(record.pace, pace))
         record.faults *= 1 - _FORGIVEN
@@ -94,13 +94,13 @@ class WorkerHealth:
             self._avoid(session, record, "tasks take several times as long there", now)
 
     def overtaken(self, session: SessionId, task: str, now: float) -> None:
-        """Take in that a second attempt of a task was faster than the one at this worker."""
+        """Record that a speculative attempt beat this worker's attempt."""
         record = self._records.setdefault(session, WorkerRecord())
         record.pace = SLOW_PACE
         self._avoid(session, record, f"another worker overtook it at {task}", now)
 
     def failed(self, session: SessionId, task: str, now: float) -> None:
-        """Take in that a task finished at another worker after it had failed here."""
+        """Record that a task succeeded on another worker after failing on this one."""
         record = self._records.setdefault(session, WorkerRecord())
         record.faults += 1
         if record.faults >= FAULTS_MAX:

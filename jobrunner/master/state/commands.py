@@ -1,7 +1,7 @@
-"""Commands: all that may enter the Raft log.
+"""The commands that can appear in the Raft log.
 
-A command may be refused when it is applied. Then every master refuses it. Times in commands come from the leader's
-clock. They are only for display, and decide nothing.
+A command can be rejected when it is applied, in which case every master rejects it. Timestamps come from the leader's
+clock and are for display only.
 """
 
 import msgspec
@@ -17,21 +17,21 @@ from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
 from jobrunner.spec.settings import NotificationEvent
 
-# The highest log level that this version writes and understands. A change needs a new level if older versions would not
-# know a command, or would apply it differently. The leader uses a new level once every master understands it.
+# The highest log level that this version supports. A change needs a new level if older versions would not recognize a
+# command or would apply it differently. The leader raises the level once all masters support it.
 LEVEL = 3
-LOCATIONS_LEVEL = 2  # From this level on, a job may have `StageSpec.locations`.
-TINY_JOBS_LEVEL = 2  # From this level on, there is PutAndSubmit, and an attempt may have more than three followers.
-LATE_KILL_LEVEL = 2  # From this level on, a job that is killed while committing ends as killed, not as failed.
-HOSTS_LEVEL = 3  # From this level on, the masters track what each host can access, and limit every retry.
+LOCATIONS_LEVEL = 2  # Adds `StageSpec.locations`.
+TINY_JOBS_LEVEL = 2  # Adds PutAndSubmit, and allows more than three attempts to be chained to one predecessor.
+LATE_KILL_LEVEL = 2  # A job that is killed while committing ends as killed instead of failed.
+HOSTS_LEVEL = 3  # The masters track each host's access to paths, and all retries are bounded.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
-    """The tag of a command is its class name. So a class can be renamed only with a new level."""
+    """The base class of commands. The wire tag defaults to the class name, so a renamed class must keep its old tag."""
 
 
 class RegisterSession(Command, frozen=True):
-    """Start a session for a worker's process. End the session of another process of the same directory."""
+    """Start a session for a worker process, ending that of any other process with the same directory."""
 
     directory: str
     process: str
@@ -44,14 +44,14 @@ class RegisterSession(Command, frozen=True):
 
 
 class EndSession(Command, frozen=True):
-    """End the session of a worker. The leader has decided that the worker is lost."""
+    """End the session of a worker that the leader considers lost."""
 
     session: SessionId
     reason: str
 
 
 class LeaveSession(EndSession, frozen=True):
-    """End the session of a worker that has announced its stop. The loss counts against no task."""
+    """End the session of a worker that announced its shutdown. The loss is not charged to any task."""
 
 
 class PutChunk(Command, frozen=True, tag="PutPiece"):
@@ -62,7 +62,7 @@ class PutChunk(Command, frozen=True, tag="PutPiece"):
 
 
 class DropBlobs(Command, frozen=True):
-    """Forget blobs, unless a job uses them."""
+    """Delete these blobs, except those that a job references."""
 
     hashes: list[Hash]
 
@@ -72,13 +72,13 @@ class Submit(Command, frozen=True):
 
 
 class PutAndSubmit(Submit, frozen=True):
-    """Store small blobs, and submit the job that uses them. No clean-up can drop them in between."""
+    """Atomically store small blobs and submit the job that uses them, so that they cannot be collected in between."""
 
     blobs: dict[Hash, bytes]
 
 
 def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
-    """Return the job without what masters of this log level do not know."""
+    """Return the job without the fields that this log level does not support."""
     if level < HOSTS_LEVEL:
         job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
     is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
@@ -102,9 +102,8 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     stage: StageName
     partition: int
     session: SessionId
-    is_chained: bool = (
-        False  # The same command assigns the task before it to the same worker. See scheduling/scheduler.py.
-    )
+    # The same command assigns its predecessor to the same worker. See scheduling/scheduler.py.
+    is_chained: bool = False
 
 
 class Assign(Command, frozen=True):
@@ -114,20 +113,20 @@ class Assign(Command, frozen=True):
 
 
 class Speculate(Command, frozen=True):
-    """Start second attempts of slow tasks. Skip tasks that do not run, have two attempts, or run at the same worker."""
+    """Start speculative attempts. Skip tasks that are not running, have two attempts, or run on the same worker."""
 
     placements: list[Placement]
 
 
 class EndAttempts(Command, frozen=True):
-    """Apply what a worker reports. The result has a verdict for each item."""
+    """Apply a worker's report. The result has one verdict per item."""
 
     session: SessionId
     items: list[Ended]
 
 
 class DropAttempts(Command, frozen=True):
-    """Take attempts back, without charging their tasks."""
+    """Revoke attempts without charging their tasks."""
 
     tokens: list[Token]
     cause: EndCause
@@ -135,14 +134,14 @@ class DropAttempts(Command, frozen=True):
 
 
 class Offer(Command, frozen=True):
-    """Use block files that a worker found on its disk. The result says for each block whether to keep the file."""
+    """Adopt block files that a worker found on its disk. The result indicates which files to keep."""
 
     session: SessionId
     blocks: list[BlockOffer]
 
 
 class LoseOutput(Command, frozen=True):
-    """Make map output again that `reader` could not read, and end `reader` without charging its task."""
+    """Recompute map output that `reader` could not read, and end `reader` without charging its task."""
 
     reader: AttemptId
     lost: list[AttemptId]
@@ -150,26 +149,26 @@ class LoseOutput(Command, frozen=True):
 
 
 class CommitJob(Command, frozen=True):
-    """Publish the output, if every partition is sealed. From then on the job cannot be killed."""
+    """Commit the job if all partitions are sealed. After that, the job cannot be killed."""
 
     job: JobId
 
 
 class Recheck(Command, frozen=True):
-    """Let the workers that are excluded from a job try again."""
+    """Allow the workers that are excluded from a job to retry."""
 
     job: JobId
 
 
 class GiveUp(Command, frozen=True):
-    """End a job, or its clean-up, if still no live worker may run one of its tasks."""
+    """Abort a job, or its cleanup, if one of its tasks still has no eligible live worker."""
 
     job: JobId
-    phase: JobPhase  # In which the leader has decided it. Other phases wait for different times.
+    phase: JobPhase  # The phase in which the leader decided. Other phases have different timeouts.
 
 
 class ForgetJobs(Command, frozen=True):
-    """Drop cleaned-up jobs, because more of them exist than are kept."""
+    """Drop cleaned-up jobs that exceed the retention limit."""
 
     jobs: list[JobId]
 
@@ -181,10 +180,10 @@ class ForgetWorkers(Command, frozen=True):
 
 
 class DrainWorkers(Command, frozen=True):
-    """Give these workers no new attempts, or give them some again (`on` is False).
+    """Stop assigning attempts to these workers, or resume if `on` is False.
 
-    The workers drain even if their processes start again, because this holds for their directories. The result has the
-    sessions that drain now.
+    Draining is recorded per worker directory, so it survives restarts. The result lists the sessions that are now
+    draining.
     """
 
     sessions: list[SessionId]
@@ -193,7 +192,7 @@ class DrainWorkers(Command, frozen=True):
 
 
 class BeginClient(Command, frozen=True):
-    """Start a client's session, unless `key` has one. The result is its id."""
+    """Start a client session, unless one exists for `key`. The result is the session's id."""
 
     key: str
     owner: str
@@ -201,7 +200,7 @@ class BeginClient(Command, frozen=True):
 
 
 class RunOperation(Command, frozen=True):
-    """Carry out a client's operation once. A repeat gets the result of the first time."""
+    """Execute a client operation exactly once. A duplicate returns the original result."""
 
     client: ClientId
     sequence: int
@@ -210,7 +209,7 @@ class RunOperation(Command, frozen=True):
 
 
 class EndClient(Command, frozen=True):
-    """End a client's session. If the client has failed, its locks stay closed for their delay."""
+    """End a client session. If the client failed, its locks stay unavailable for their lock delay."""
 
     client: ClientId
     failed: bool
@@ -218,13 +217,13 @@ class EndClient(Command, frozen=True):
 
 
 class EndDelay(Command, frozen=True):
-    """Open a lock whose delay after a failure is over."""
+    """Make a lock available after its lock delay has expired."""
 
     token: Token
 
 
 class TakeLock(Command, frozen=True):
-    """Take a lock from its holder, because an operator asked for it."""
+    """Forcibly release a lock at an operator's request."""
 
     name: str
     token: Token
@@ -238,13 +237,13 @@ class SetLockLimits(Command, frozen=True):
 
 
 class SetSinks(Command, frozen=True):
-    """Tell these sinks, and no others, about these events of jobs. They follow from the leader's settings."""
+    """Replace the notification sinks and their event subscriptions with those in the leader's settings."""
 
     wanted: dict[str, tuple[NotificationEvent, ...]]
 
 
 class RecordNotification(Command, frozen=True, tag="RecordNotice"):
-    """Record that a sink has taken a notice, or that it was sent in vain because of a `problem`."""
+    """Record that a notification was delivered to a sink, or that delivery failed with `problem`."""
 
     job: JobId
     sink: str
@@ -253,7 +252,7 @@ class RecordNotification(Command, frozen=True, tag="RecordNotice"):
 
 
 class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
-    """Record what a guard says about locks of jobs, and the session that holds them there."""
+    """Record an external lock service's responses about job locks, and the session that holds those locks."""
 
     guard: str
     session: str
@@ -264,7 +263,7 @@ class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
 
 
 class HashState(Command, frozen=True):
-    """Let every master hash a part of its state (see group/corruption_check.py). This changes nothing."""
+    """Make every master hash part of its state (see group/corruption_check.py). The state is not modified."""
 
     source: str
     row: int
@@ -272,21 +271,21 @@ class HashState(Command, frozen=True):
 
 
 class StopMaster(Command, frozen=True):
-    """Stop `member` for good, because its state differs from a majority's."""
+    """Stop `member` permanently, because its state has diverged from the majority's."""
 
     member: MemberId
-    index: int  # Of the HashState that has shown the difference.
+    index: int  # Log index of the HashState that revealed the divergence.
     reason: str
 
 
 class RaiseLevel(Command, frozen=True):
-    """Allow entries of `level`, because every master understands them."""
+    """Allow entries of `level`, which all masters now support."""
 
     level: int
 
 
 class RecordEvent(Command, frozen=True):
-    """Add an event of a master to the chronicle of the cluster. Those of workers follow from other commands."""
+    """Add a master event to the cluster event log. Worker events are derived from other commands."""
 
     who: str
     what: str
@@ -332,10 +331,10 @@ AnyCommand = (
 
 
 class CommandEntry(msgspec.Struct, frozen=True, array_like=True):
-    """An entry of the log. It is refused if a leader of a later epoch has applied an entry before."""
+    """A log entry. It is rejected if an entry from a later epoch has already been applied."""
 
     level: int
-    at_ms: int  # Unix milliseconds of the leader, only for display.
+    at_ms: int  # The leader's Unix time in milliseconds, for display only.
     epoch: Epoch
     command: AnyCommand
 
@@ -354,7 +353,7 @@ def encode_entry(entry: CommandEntry) -> bytes:
 
 
 def decode_entry(data: bytes) -> CommandEntry:
-    """Raises LogTooNew if the entry has a level that this version does not understand."""
+    """Decode a log entry. Raise LogTooNew if this version does not support its level."""
     level = _head_decoder.decode(data).level
     if level > LEVEL:
         raise LogTooNew(f"the log holds an entry of level {level}; this version understands up to {LEVEL}: upgrade it")

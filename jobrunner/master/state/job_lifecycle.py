@@ -1,4 +1,4 @@
-"""Phases of a job, as a table: (phase, event) -> phase.
+"""The job lifecycle, as a transition table: (phase, event) -> phase.
 
         SET_UP            COMMIT               PUBLISHED              CLEANED_UP
  QUEUED ──────► RUNNING ─────────► COMMITTING ───────────► COMMITTED ────────────► COMMITTED_CLEAN
@@ -9,16 +9,16 @@
     └──────────────┴───────────────────┴──► FAILED | KILLED ──────────────────────► FAILED_CLEAN | KILLED_CLEAN
        SET_UP_REFUSED, FAIL, KILL
 
-COMMIT is the point of no return. Before COMMIT nothing is published. After it, FAIL and KILL are refused. So the order
-of the log decides which came first. Only a publication that waits for a lock is given up for a kill: it counts as
-refused, and the retraction decides between KILLED and COMMITTED. GIVE_UP fails a job in any phase before its end, when
-no worker can access its paths: see apply/access.py for what the error then says about the output.
+COMMIT is the point of no return: nothing is published before it, and FAIL and KILL are rejected after it, so log order
+decides any race. The exception is a publication that is waiting for a lock. A kill treats it as refused, and the
+retraction decides between KILLED and COMMITTED. GIVE_UP fails an unfinished job in any phase when no worker can access
+its paths; see apply/access.py for what the error then reports about the output.
 
-In COMMITTED, FAILED and KILLED the job has ended, and those who wait for it are told. The job keeps its output path
-until it is cleaned up, so that the next job at this path finds nothing of the old one.
+In COMMITTED, FAILED and KILLED, the job has ended and waiting clients are notified. The job holds its output path until
+it is cleaned up, so that the next job with that path finds no leftovers.
 
-Some pairs of phase and event are IGNORED, because commit tasks may be repeated, be late, or run twice at once. Others
-are REFUSED, because a person may ask too late. All other pairs are bugs and raise ImpossibleEvent.
+Some (phase, event) pairs are IGNORED, because commit tasks can be retried, delayed or run concurrently. Others are
+REFUSED, because a user's request can arrive too late. All other pairs are bugs and raise ImpossibleEvent.
 """
 
 from enum import StrEnum
@@ -29,12 +29,12 @@ from jobrunner.protocol.values import TaskKind
 
 
 class JobPhase(StrEnum):
-    """The phase of a job. In the phases with `_CLEAN` it has left nothing beside the output, and its path is free."""
+    """The phase of a job. In the `_CLEAN` phases, its temporary files are gone and its output path is released."""
 
-    QUEUED = "queued"  # The staging directory is not there yet.
+    QUEUED = "queued"  # The staging directory does not exist yet.
     RUNNING = "running"
-    COMMITTING = "committing"  # The winners are fixed. The output will be published, or publishing is refused.
-    RETRACTING = "retracting"  # Publishing was refused. A worker must make sure that nothing was published.
+    COMMITTING = "committing"  # The winners are final, and publication is pending.
+    RETRACTING = "retracting"  # Publication was refused. A worker must verify that nothing was published.
     COMMITTED = "committed"
     FAILED = "failed"
     KILLED = "killed"
@@ -44,24 +44,24 @@ class JobPhase(StrEnum):
 
 
 class JobEvent(StrEnum):
-    """An event that concerns a job as a whole."""
+    """A job-level event."""
 
-    SET_UP = "set_up"  # A worker has made the staging directory.
-    SET_UP_REFUSED = "set_up_refused"  # The staging directory cannot be made.
+    SET_UP = "set_up"  # A worker created the staging directory.
+    SET_UP_REFUSED = "set_up_refused"  # The staging directory could not be created.
     COMMIT = "commit"  # CommitJob was applied: every final partition is sealed.
     PUBLISHED = "published"  # The output has its final name, and is synced.
-    PUBLISH_REFUSED = "publish_refused"  # Foreign files at the output path, no permission, or a disk that stays full.
-    WITHDRAWN = "withdrawn"  # The retraction found nothing published, and nothing can be published any more.
-    WITHDRAWN_AFTER_KILL = "withdrawn_after_kill"  # The same, if a kill has caused the retraction.
-    PUBLISHED_AFTER_ALL = "published_after_all"  # The retraction found a _SUCCESS of this job.
-    FAIL = "fail"  # A task has no try left, or a rule of the job was broken.
-    KILL = "kill"  # A person asked for it.
+    PUBLISH_REFUSED = "publish_refused"  # Foreign files at the output path, no permission, or a persistently full disk.
+    WITHDRAWN = "withdrawn"  # The retraction found nothing published and prevented any later publication.
+    WITHDRAWN_AFTER_KILL = "withdrawn_after_kill"  # Like WITHDRAWN, but the retraction was caused by a kill.
+    PUBLISHED_AFTER_ALL = "published_after_all"  # The retraction found this job's _SUCCESS file.
+    FAIL = "fail"  # A task ran out of retries, or the job violated a constraint.
+    KILL = "kill"  # A user killed the job.
     GIVE_UP = "give_up"  # No worker can run the task that is due.
-    CLEANED_UP = "cleaned_up"  # The staging directory is deleted.
+    CLEANED_UP = "cleaned_up"  # The staging directory was deleted.
 
 
 class ImpossibleEvent(Exception):
-    """A pair of phase and event that cannot happen. It is a bug."""
+    """An invalid combination of phase and event, which indicates a bug."""
 
 
 TRANSITIONS: dict[tuple[JobPhase, JobEvent], JobPhase] = {
@@ -93,21 +93,21 @@ _RETRACTED = (JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLIS
 
 def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
     pairs: set[tuple[JobPhase, JobEvent]] = set()
-    # Several workers may set up one job. Only the first answer counts.
+    # Several workers may set up the same job. Only the first result counts.
     for phase in JobPhase:
         if phase is not JobPhase.QUEUED:
             pairs |= {(phase, JobEvent.SET_UP), (phase, JobEvent.SET_UP_REFUSED)}
-    # CommitJob may be proposed twice, by an old and a new leader, or right behind a KILL or FAIL.
+    # CommitJob may be proposed twice, by an old and a new leader, or immediately after a KILL or FAIL.
     pairs |= {(phase, JobEvent.COMMIT) for phase in _ENDED | {JobPhase.COMMITTING, JobPhase.RETRACTING}}
-    # A second publisher reports late. During a retraction only the retraction decides, and it sees what was published.
+    # A duplicate publisher may report late. Once a retraction has started, it alone decides the outcome.
     for phase in _ENDED | {JobPhase.RETRACTING}:
         pairs |= {(phase, JobEvent.PUBLISHED), (phase, JobEvent.PUBLISH_REFUSED)}
-    # A second retraction reports late.
+    # A duplicate retraction may report late.
     pairs |= {(phase, event) for phase in _ENDED for event in _RETRACTED}
-    # A job that has ended can be killed without effect. Late failures have no effect either.
+    # Kills and late failures have no effect on a job that has ended.
     for phase in _ENDED:
         pairs |= {(phase, JobEvent.FAIL), (phase, JobEvent.KILL), (phase, JobEvent.GIVE_UP)}
-    # A second clean-up reports late.
+    # A duplicate cleanup may report late.
     pairs |= {(phase, JobEvent.CLEANED_UP) for phase in _CLEAN}
     return frozenset(pairs)
 
@@ -140,14 +140,14 @@ _DUE: dict[JobPhase, TaskKind] = {
     JobPhase.KILLED: TaskKind.CLEANUP,
 }
 
-# What must not begin while a job lacks its lock at a guard. Retraction and clean-up touch only what the job has made.
+# Tasks that require the job's external lock. Retraction and cleanup touch only the job's own files.
 NEEDS_LOCK = frozenset({TaskKind.SETUP, TaskKind.PUBLISH})
 
 
 def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
-    """Return the phase after `event`. An ignored event leaves `phase` as it is.
+    """Return the phase after `event`. An ignored event leaves the phase unchanged.
 
-    Raises Refused for a pair in REFUSED, and ImpossibleEvent for a pair in none of the tables.
+    Raise Refused for a pair in REFUSED, and ImpossibleEvent for a pair that is in none of the tables.
     """
     following = TRANSITIONS.get((phase, event))
     if following is not None:
@@ -160,20 +160,20 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
 
 
 def public_state(phase: JobPhase) -> JobState:
-    """Return the state that `status` shows. RETRACTING shows as committing, because its outcome is open."""
+    """Return the state that `status` shows. RETRACTING appears as committing, because the outcome is undecided."""
     return _PUBLIC[phase]
 
 
 def commit_task_due(phase: JobPhase) -> TaskKind | None:
-    """Return the commit task that a worker must run now, or None if map and reduce tasks run, or nothing is left."""
+    """Return the commit task that is due in this phase, or None if there is none."""
     return _DUE.get(phase)
 
 
 def is_ended(phase: JobPhase) -> bool:
-    """Return whether those who wait for the job can be answered. The job may still keep its output path."""
+    """Return whether the job's outcome is final. The job may still hold its output path."""
     return phase in _ENDED
 
 
 def is_cleaned_up(phase: JobPhase) -> bool:
-    """Return whether the output path is free and the job may be forgotten."""
+    """Return whether the output path is released and the job's record can be dropped."""
     return phase in _CLEAN

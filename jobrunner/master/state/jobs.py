@@ -1,4 +1,4 @@
-"""One job in the masters' state: its stages, counters and errors, and which tasks may run now."""
+"""The replicated state of one job: its stages, worker exclusions, counters, errors and event history."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
@@ -32,10 +32,10 @@ from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import Denial
 from jobrunner.spec.file_counts import too_many_bad_records
 
-# --- exclusions ------------------------------------------------------------------------------------------------------
-# The workers that must not run some tasks of one job. This is data: apply/access.py has the rules that change it.
+# --- exclusions -------------------------------------------------------------------------------------------------------
+# Exclusions record the workers that must not run some of a job's tasks. The rules are in apply/access.py.
 #
-# A task needs paths, and may need the network:
+# A task requires access to paths, and possibly to the network:
 #
 #     task                            paths                       network
 #     map that reads the job's input  the inputs of its split
@@ -43,14 +43,14 @@ from jobrunner.spec.file_counts import too_many_bad_records
 #     task that stores map output                                 is reachable
 #     final task, commit task         the output
 #
-# A path that no worker has confirmed counts as needed by every task. So no work starts on a job that cannot finish.
+# Every task also requires the paths that no worker has confirmed yet, so no work starts on a job that cannot finish.
 
-LISTED_MAX = 100  # Workers in a status, and workers that a job remembers after its end or after their loss.
-SOURCES_MAX = 16  # A worker that cannot reach more workers than this is cut off, whichever they are.
+LISTED_MAX = 100  # Limit on workers shown in a status, and on those remembered after they are lost or the job ends.
+SOURCES_MAX = 16  # A worker that fails to reach more than this many sources is considered cut off from all.
 
 
 class Requirement(msgspec.Struct, frozen=True):
-    """What a task needs of its worker. `paths` is a bit mask (see OUTPUT_PATH)."""
+    """The access that a task requires of its worker. `paths` is a bit mask (see OUTPUT_PATH)."""
 
     paths: int
     fetches: bool = False
@@ -58,31 +58,31 @@ class Requirement(msgspec.Struct, frozen=True):
 
 
 class DeniedWorker(msgspec.Struct, array_like=True):
-    """A worker with the paths that it cannot access, and the attempt that has last reported one."""
+    """A worker, the paths that it cannot access, and the last attempt that reported a denial."""
 
     session: WorkerSession
     attempt: AttemptId
     denials: dict[int, Denial] = {}
     paths: int = 0  # The keys of `denials` as a bit mask.
-    may_retry: bool = False  # The worker gets tasks again, and checks the paths before them.
+    may_retry: bool = False  # The worker is eligible again, but must recheck the paths first.
 
 
 class CutOffWorker(msgspec.Struct, array_like=True):
-    """A worker with the workers whose map output it could not fetch."""
+    """A worker and the sources from which it could not fetch map output."""
 
     session: WorkerSession
     sources: list[WorkerSession] = []
 
 
 class Exclusions(msgspec.Struct, array_like=True):
-    """While the job is active, `denied`, `cut_off` and `unreachable` have only live sessions."""
+    """A job's excluded workers. While it is active, `denied`, `cut_off` and `unreachable` hold only live sessions."""
 
     denied: dict[SessionId, DeniedWorker] = {}
     confirmed: int = 0  # Paths that a worker in `denied` could access.
-    # Directories of workers that the job has lost, with the paths that they could not access. They may come back.
+    # Directories of lost workers that may return, each with the paths that it could not access.
     absent: dict[str, int] = {}
     cut_off: dict[SessionId, CutOffWorker] = {}
-    unreachable: list[SessionId] = []  # Sources in `cut_off` that store no map output, so their readers can go on.
+    unreachable: list[SessionId] = []  # Sources barred from storing map output, so their readers can continue.
     network_retries: int = 0
 
     @property
@@ -90,7 +90,7 @@ class Exclusions(msgspec.Struct, array_like=True):
         return bool(self.denied or self.cut_off)
 
     def allows(self, session: SessionId, needed: Requirement, *, with_retries: bool = True) -> bool:
-        """Return whether a worker may run a task. `with_retries`: also if it has to check its paths again first."""
+        """Return whether a worker may run a task. `with_retries` includes workers that must recheck paths first."""
         worker = self.denied.get(session)
         if worker is not None and worker.paths & needed.paths and not (with_retries and worker.may_retry):
             return False
@@ -102,11 +102,11 @@ class Exclusions(msgspec.Struct, array_like=True):
         return len(reader.sources) <= SOURCES_MAX and all(source.id in self.unreachable for source in reader.sources)
 
     def barred(self, needed: Requirement) -> set[SessionId]:
-        """Return the workers that must not get a task now."""
+        """Return the workers that are currently excluded from a task."""
         return {id for id in (*self.denied, *self.cut_off, *self.unreachable) if not self.allows(id, needed)}
 
     def trimmed(self) -> "Exclusions":
-        """Return what the status of an ended job shows."""
+        """Return only the exclusions that appear in the status of an ended job."""
         denied, cut_off = dict(islice(self.denied.items(), LISTED_MAX)), dict(islice(self.cut_off.items(), LISTED_MAX))
         sources = {source.id for reader in cut_off.values() for source in reader.sources}
         return Exclusions(denied, cut_off=cut_off, unreachable=[id for id in self.unreachable if id in sources])
@@ -116,11 +116,11 @@ class Exclusions(msgspec.Struct, array_like=True):
 
 CAUSE_CHARS_MAX = 500
 ALONE_AFTER_LOSSES = 2
-KILL_ERROR = "killed"  # The kind of the JobError that tells why a job was killed.
+KILL_ERROR = "killed"  # The JobError kind that carries the reason for a kill.
 
 
 class SavedEventLog(msgspec.Struct, frozen=True, array_like=True):
-    """A JobEventLog in a snapshot."""
+    """The snapshot form of a JobEventLog."""
 
     ordinary: list[HistoryEvent]
     notable: list[HistoryEvent]
@@ -130,17 +130,17 @@ class SavedEventLog(msgspec.Struct, frozen=True, array_like=True):
 class JobEventLog(msgspec.Struct):
     ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)
     notable: list[HistoryEvent] = msgspec.field(default_factory=list)
-    count: int = 0  # Events ever added.
+    count: int = 0  # Total number of events added.
 
     def add(self, at_ms: int, what: str, *, cause: str = "", worker: str = "", kept_max: int) -> None:
-        """Add an event of the job."""
+        """Add a job event."""
         event = HistoryEvent(self._next_number(), at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
         _append(self.notable, event, kept_max)
 
     def add_of_attempt(
         self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = "", kept_max: int
     ) -> None:
-        """Add an event of an attempt. An event with a cause is notable."""
+        """Add an attempt event. Events with a cause are notable."""
         event = HistoryEvent(
             self._next_number(), at_ms, what, attempt.stage, attempt.partition, attempt.attempt, worker,
             cause[:CAUSE_CHARS_MAX],
@@ -148,22 +148,22 @@ class JobEventLog(msgspec.Struct):
         _append(self.notable if cause else self.ordinary, event, kept_max)
 
     def add_of_task(self, stage: StageName, partition: int, at_ms: int, what: str, *, kept_max: int) -> None:
-        """Add an event of a task that no attempt has caused."""
+        """Add a task event that was not caused by an attempt."""
         event = HistoryEvent(self._next_number(), at_ms, what, stage, partition, NO_TASK)
         _append(self.ordinary, event, kept_max)
 
     def events(self) -> list[HistoryEvent]:
-        """Return the events that are left, in order."""
+        """Return the retained events in order."""
         return sorted((*self.ordinary, *self.notable), key=lambda event: event.number)
 
     @property
     def dropped(self) -> int:
-        """Number of events that the lists have lost."""
+        """The number of events that were evicted."""
         return self.count - len(self.ordinary) - len(self.notable)
 
     @property
     def latest_ms(self) -> int:
-        """Time of the latest event that has changed what runs."""
+        """The time of the latest event other than a priority change."""
         events = (next((event for event in reversed(events) if not event.what.startswith("priority")), None)
                   for events in (self.ordinary, self.notable))  # fmt: skip
         return max((event.at_ms for event in events if event is not None), default=0)
@@ -187,39 +187,39 @@ def _commit_stages() -> dict[StageName, Stage]:
 
 
 class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
-    """A worker that was lost without notice while it ran a task."""
+    """A worker that was lost unexpectedly while running a task."""
 
     directory: str
-    worker: str  # Its name for people.
+    worker: str  # Display name.
 
 
 TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
 
 
 class JobRecord(msgspec.Struct):
-    """`stages` run the user's functions. Each of `commit_stages` has one task, which works on the output directory."""
+    """A job's state. `stages` run user functions; each of `commit_stages` is one task on the output directory."""
 
     submit: SubmitJob
     phase: JobPhase = JobPhase.QUEUED
-    stages: dict[StageName, Stage] = msgspec.field(default_factory=dict)  # A stage comes after the one that it reads.
+    stages: dict[StageName, Stage] = msgspec.field(default_factory=dict)  # In topological order.
     commit_stages: dict[StageName, Stage] = msgspec.field(default_factory=_commit_stages)
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     error: JobError | None = None
     finished_ms: int | None = None
-    cleanup_error: str = ""  # Why clean-up was given up.
+    cleanup_error: str = ""  # Why cleanup was abandoned.
     unsuccessful: list[AttemptInfo] = msgspec.field(default_factory=list)  # Attempts that ended without a result.
     workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
     version: int = 0
     story: JobEventLog = msgspec.field(default_factory=JobEventLog)
-    schema: str = ""  # The narrowest schema that holds the values of all sealed tables. "" without tables.
-    has_mixed_schemas: bool = False  # Some sealed table has another schema than `schema`.
-    is_counted: bool = False  # Every partition was sealed once: counters of rewritten partitions do not count.
-    submitted_ms: int = 0  # By the masters' clock. `submit` has the time of the client's.
-    unsuccessful_count: int = 0  # Attempts ever added to `unsuccessful`.
-    written: OutputTotals = OutputTotals()  # Of all sealed partitions.
-    lacks_lock: bool = False  # The job has a guard, and no lock there now. See apply/external_locks.py.
+    schema: str = ""  # The narrowest schema that covers all sealed tables, or "" if there are none.
+    has_mixed_schemas: bool = False  # The schema of some sealed table differs from `schema`.
+    is_counted: bool = False  # All partitions were sealed once, so the counters of rewritten ones are ignored.
+    submitted_ms: int = 0  # On the masters' clock. `submit` has the client's timestamp.
+    unsuccessful_count: int = 0  # Total number of attempts added to `unsuccessful`.
+    written: OutputTotals = OutputTotals()  # Totals over all sealed partitions.
+    lacks_lock: bool = False  # The job needs an external lock and does not hold it. See apply/external_locks.py.
     exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
-    # Unfinished tasks that were assigned to a worker when it was lost. The list is empty if they only waited there.
+    # Worker losses of each unfinished task. The list is empty if the task was only queued at the lost worker.
     losses: TaskLosses = msgspec.field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -246,12 +246,12 @@ class JobRecord(msgspec.Struct):
 
     @property
     def awaits_first_task(self) -> bool:
-        """Return whether the job is set up and none of its tasks was ever assigned."""
+        """Return whether the job is set up but has never had a task assigned."""
         return self.phase == JobPhase.RUNNING and not self.first_stage.started
 
     @property
     def running_count(self) -> int:
-        """Number of attempts that run or wait at a worker, without commit tasks."""
+        """The number of running or queued attempts, excluding commit tasks."""
         return sum(len(stage.running) + len(stage.extra) for stage in self.stages.values())
 
     @property
@@ -262,16 +262,16 @@ class JobRecord(msgspec.Struct):
         return self.losses.get(stage.spec.name, {}).get(partition, ())
 
     def runs_alone(self, stage: Stage, partition: int) -> bool:
-        """Return whether a task gets a whole worker, so that the next loss shows whether the task causes it."""
+        """Return whether a task needs a worker to itself, so that another loss can be attributed to it."""
         losses = len(self.losses_of(stage, partition)) if self.losses else 0
         return losses > 0 and losses >= min(ALONE_AFTER_LOSSES, self.submit.rules.losses_max - 1)
 
     def move(self, event: JobEvent) -> bool:
-        """Change the phase. Return whether it is another one now. Raises Refused, ImpossibleEvent."""
+        """Apply an event and return whether the phase changed. May raise Refused or ImpossibleEvent."""
         before, self.phase = self.phase, next_phase(self.phase, event)
         return self.phase != before
 
-    # --- stages and who reads whose output ---------------------------------------------------------------------------
+    # --- stage dependencies -------------------------------------------------------------------------------------------
 
     def stage(self, name: StageName) -> Stage | None:
         return self.stages.get(name) or self.commit_stages.get(name)
@@ -296,7 +296,7 @@ class JobRecord(msgspec.Struct):
         return [reduces] if reduces else [stage for stage in self.stages.values() if stage.spec.reads == name]
 
     def dependents(self, name: StageName) -> list[Stage]:
-        """Return the stages whose output depends on this stage's output: its readers, their readers, and so on."""
+        """Return the stages that depend on this stage's output, directly or transitively."""
         depends = {name: None}
         for other, stage in self.stages.items():
             if stage.spec.reads in depends:
@@ -304,26 +304,26 @@ class JobRecord(msgspec.Struct):
         return [self.stages[other] for other in depends if other != name]
 
     def reduces_of(self, merges: StageName) -> Stage | None:
-        """Return the reduce stage that reads a merge stage, or None if the stage is no merge stage."""
+        """Return the reduce stage that reads a merge stage, or None if `merges` is not a merge stage."""
         stage = self.stages.get(merges)
         return self.stages[reduces_name(merges)] if stage and stage.spec.kind == TaskKind.MERGE else None
 
     def output_needed(self, name: StageName) -> bool:
-        """Return whether a task that is not done may still read this stage's output."""
+        """Return whether an unfinished task may still read this stage's output."""
         reduces = self.reduces_of(name)
         if reduces is not None:
             return any(reduces.state_of(partition) != TaskState.DONE for partition in reduces.splits)
         return any(not stage.complete for stage in self.readers(name) if stage.spec.kind != TaskKind.MERGE)
 
     def needed_outputs(self, name: StageName, partitions: Iterable[int]) -> list[int]:
-        """Select, from these partitions of a stage, those whose output a task that is not done may still read."""
+        """Filter a stage's partitions to those whose output an unfinished task may still read."""
         if not self.output_needed(name):
             return []
         readers = [stage for stage in self.readers(name) if stage.reads_same_partition]
         return [p for p in partitions if all(stage.state_of(p) != TaskState.DONE for stage in readers)]
 
     def input_lost(self, stage: Stage, partition: int) -> bool:
-        """Return whether output that this task reads is lost and being made again."""
+        """Return whether part of this task's input was lost and is being recomputed."""
         source = self.source(stage, partition)
         if source is None:
             return False
@@ -336,7 +336,7 @@ class JobRecord(msgspec.Struct):
         return self.stages[stage.spec.reads] if stage.spec.reads else None
 
     def share(self, stage: Stage, partition: int) -> Share | None:
-        """Return what a task reads of its source, or None for the usual share: its own partition of every output."""
+        """Return the part of its source that a task reads, or None for the default: its partition of every output."""
         if partition in stage.splits:
             first, merges = stage.splits[partition]
             return Share(0, first, first + merges)
@@ -352,7 +352,7 @@ class JobRecord(msgspec.Struct):
     def split_skewed(self, maps: Stage) -> None:
         """Add merge stages for the skewed partitions of a complete map stage.
 
-        Reduces that have begun are not split, because they read the map output.
+        Reduce stages that have already started are not split, because they read the map output directly.
         """
         rule, sizes = self.submit.split, maps.sizes
         if rule is None or sizes is None:
@@ -377,15 +377,15 @@ class JobRecord(msgspec.Struct):
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
     def inputs_complete(self, stage: Stage) -> bool:
-        """Return whether all output that a stage reads is there. Before that, none of its tasks is assigned."""
+        """Return whether all of a stage's input is available. Until then, none of its tasks is assigned."""
         return not stage.spec.reads or self.stages[stage.spec.reads].complete
 
     def held_back(self, stage: Stage) -> Collection[int]:
-        """Return the partitions of a stage that are split and still wait for their merges."""
+        """Return the split partitions of a stage that are still waiting for their merges."""
         return stage.splits if stage.splits and not self.stages[merges_name(stage.spec.name)].complete else ()
 
     def open_stages(self) -> list[Stage]:
-        """Return the stages with tasks to assign now, maps before reduces. A commit task that is due comes alone."""
+        """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
         due = commit_task_due(self.phase)
         if due is not None:
             if self.lacks_lock and due in NEEDS_LOCK:
@@ -402,7 +402,7 @@ class JobRecord(msgspec.Struct):
         return stage.open_count - sum(stage.state_of(partition) == TaskState.OPEN for partition in held)
 
     def next_tasks(self, stage: Stage, count: int) -> list[int]:
-        """Return up to `count` tasks to start next. The largest partitions come first, as far as sizes are known."""
+        """Return up to `count` tasks to start next, largest partition first where sizes are known."""
         held = self.held_back(stage)
         maps = self.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
         if maps is None or maps.sizes is None or count <= 0:
@@ -418,7 +418,7 @@ class JobRecord(msgspec.Struct):
             self.counters[name] = self.counters.get(name, 0) + amount
 
     def add_written(self, files: Iterable[OutputFile], sign: int = 1) -> None:
-        """Count the files of a sealed partition. `sign` -1: it is sealed no longer."""
+        """Add a sealed partition's files to the totals, or subtract them if `sign` is -1."""
         total = self.written
         for file in files:
             total = OutputTotals(
@@ -427,18 +427,18 @@ class JobRecord(msgspec.Struct):
         self.written = total
 
     def bad_records_error(self) -> str:
-        """Return the error message if the job has left out more records than it may, else ""."""
+        """Return an error message if the job has skipped too many records, otherwise ""."""
         return too_many_bad_records(self.counters, self.submit.bad_records_max)
 
     def reason(self) -> str:
-        """Explain the phase that the job has just reached, or return "" if the phase explains itself."""
+        """Return the reason for the job's current phase, or "" if it needs no explanation."""
         if self.error is None or self.cleaned_up:
             return self.cleanup_error
         source = self.error.attempt or self.error.task
         return f"{source}: {self.error.message}" if self.error.task else self.error.message
 
     def add_unsuccessful(self, info: AttemptInfo) -> None:
-        """Remember an attempt. Too many lose their middle, because the first and the latest tell most."""
+        """Record an unsuccessful attempt. Evict from the middle, since the first and last are the most useful."""
         self.unsuccessful_count += 1
         kept_max = self.submit.attempts_kept_max
         if len(self.unsuccessful) >= kept_max:
@@ -446,12 +446,12 @@ class JobRecord(msgspec.Struct):
         self.unsuccessful.append(info)
 
     def add_event(self, at_ms: int, what: str, *, cause: str = "", worker: str = "") -> None:
-        """Add what happened to the job to its story."""
+        """Add a job event to the event history."""
         self.story.add(at_ms, what, cause=cause, worker=worker, kept_max=self.submit.attempts_kept_max)
 
     def add_attempt_event(
         self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = ""
     ) -> None:
-        """Add what happened to an attempt to the job's story."""
+        """Add an attempt event to the event history."""
         kept_max = self.submit.attempts_kept_max
         self.story.add_of_attempt(attempt, at_ms, what, worker=worker, cause=cause, kept_max=kept_max)

@@ -1,7 +1,7 @@
-"""The replicated state: all that every master knows about jobs, workers, locks and blobs.
+"""The replicated state: jobs, workers, locks, blobs, the cluster event log and metric totals.
 
-Only `state_machine.apply_entry` changes it. The state must follow from the log alone, so nothing here depends on a
-clock, random numbers or the order of a set. What only the leader knows, such as leases, is in leader/controller.py.
+Only `state_machine.apply_entry` modifies it. The state must be determined by the log alone, so nothing here depends on
+clocks, randomness or set ordering. Leader-local state, such as leases, is in leader/controller.py.
 """
 
 import hashlib
@@ -32,20 +32,19 @@ from jobrunner.protocol.worker import CHAINED_MAX
 if TYPE_CHECKING:
     from jobrunner.protocol.locations import SplitLocations
 
-# --- chronicle -------------------------------------------------------------------------------------------------------
-# What happened to workers and masters: who came, who was lost and why, and who led.
-#
-# It is a part of the replicated state, so any master can tell it, and a new leader knows what the old one saw.
+# --- cluster event log ------------------------------------------------------------------------------------------------
+# Worker and master events: joins, losses with their causes, and leader changes. The log is replicated, so any master
+# can serve it and it survives failover.
 
 KEPT_MAX = 1_000
 _CAUSE_CHARS_MAX = 500
 
 
 class EventLog(msgspec.Struct):
-    """The latest events of the cluster."""
+    """The most recent cluster events."""
 
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
-    count: int = 0  # Events ever added.
+    count: int = 0  # Total number of events added.
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
         self.count += 1
@@ -54,38 +53,36 @@ class EventLog(msgspec.Struct):
         self.events.append(ClusterEvent(self.count, at_ms, who, what, cause[:_CAUSE_CHARS_MAX]))
 
     def losses(self) -> dict[str, str]:
-        """Return why each worker was lost the last time, by its name for people."""
+        """Return the cause of each worker's most recent loss, by display name."""
         return {event.who: event.cause for event in self.events if event.what == "lost"}
 
 
-# --- totals ----------------------------------------------------------------------------------------------------------
-# Totals of jobs and attempts, for metrics. A part of the replicated state.
-#
-# Jobs are forgotten, but a counter must never fall, also when another master leads. So the attempts of a job are added
-# here when it is cleaned up. Before that, they are in the job.
+# --- metric totals ----------------------------------------------------------------------------------------------------
+# Counters must never decrease, even when job records are dropped or the leader changes. A job's attempts are therefore
+# added to these replicated totals when it is cleaned up; until then they are counted in the job.
 
-NAMES_MAX = 1_000  # Names of jobs. Those that have not ended for longest are forgotten.
+NAMES_MAX = 1_000  # Job names tracked. The name that ended least recently is evicted.
 
 
 class AttemptTotals(msgspec.Struct, array_like=True):
-    """Attempts of one kind."""
+    """Totals for the attempts of one task kind."""
 
-    ends: dict[str, int] = {}  # Number by EndCause.
-    run_times: list[int] = []  # Number of successful attempts by run time, as in StageStatus.
+    ends: dict[str, int] = {}  # Count by EndCause.
+    run_times: list[int] = []  # Run time histogram of successful attempts, as in StageStatus.
     run_ms: int = 0  # Sum of these run times.
 
 
 class NameTotals(msgspec.Struct, array_like=True):
-    """Jobs of one name that ended in one state."""
+    """Totals for the jobs with one name and final state."""
 
     count: int = 0
     ended_ms: int = 0  # When the last one ended.
-    ran_ms: int = 0  # How long it took from its submission.
+    ran_ms: int = 0  # The last one's time from submission to end.
 
 
 class EndedTotals(msgspec.Struct, array_like=True):
     attempts: dict[str, AttemptTotals] = {}  # By TaskKind.
-    names: dict[str, dict[JobState, NameTotals]] = {}  # The name that ended last comes last.
+    names: dict[str, dict[JobState, NameTotals]] = {}  # Ordered by last end time.
 
     def add_end(self, job: JobRecord, at_ms: int) -> None:
         """Count a job that has just ended."""
@@ -97,7 +94,7 @@ class EndedTotals(msgspec.Struct, array_like=True):
             del self.names[next(iter(self.names))]
 
     def add_attempts(self, job: JobRecord) -> None:
-        """Count the attempts of a job that does not change any more, or add them to a copy that is shown."""
+        """Add the attempts of a finished job, or those of an active job when called on a copy."""
         for stage in job.all_stages():
             if not stage.started:
                 continue
@@ -110,7 +107,7 @@ class EndedTotals(msgspec.Struct, array_like=True):
                 total.run_ms += stage.run_ms
 
     def copy(self) -> "EndedTotals":
-        """Return totals that can be added to and read in another thread."""
+        """Return a copy that another thread can safely update and read."""
         attempts = {
             kind: AttemptTotals(dict(one.ends), list(one.run_times), one.run_ms) for kind, one in self.attempts.items()
         }
@@ -121,11 +118,11 @@ class EndedTotals(msgspec.Struct, array_like=True):
 
 _Key = TypeVar("_Key", bound=Hashable)
 LARGEST_MAX = 3
-Line = tuple[str, str, Priority]  # Queue, user and priority of jobs that wait for their set-up.
+Line = tuple[str, str, Priority]  # The queue, user and priority shared by jobs awaiting setup.
 
 
 class SlotCounts:
-    """Number of slots that each queue, user and job has now. Who has none is not listed."""
+    """The number of slots held by each queue, user and job. Zero counts are omitted."""
 
     def __init__(self) -> None:
         self.queues: dict[str, int] = {}
@@ -134,8 +131,8 @@ class SlotCounts:
         self._largest: dict[str, list[JobId]] = {}
 
     def largest(self, records: Mapping[JobId, JobRecord], queue: str = "") -> list[JobId]:
-        """Return up to LARGEST_MAX jobs of one queue or of all queues, those with the most slots first."""
-        if queue not in self._largest:  # Many jobs may wait behind them, and each answer about one of those names them.
+        """Return the LARGEST_MAX jobs with the most slots, in one queue or in all, largest first."""
+        if queue not in self._largest:  # Cached, because the status of every waiting job lists them.
             jobs = (id for id in self.jobs if not queue or records[id].submit.queue == queue)
             self._largest[queue] = nlargest(LARGEST_MAX, jobs, key=lambda id: (self.jobs[id], id))
         return self._largest[queue]
@@ -162,29 +159,29 @@ def _decrease(counts: dict[_Key, int], key: _Key, slots: int) -> None:
 
 
 class AssignmentIndex:
-    """`by_session` has every live session. The other indexes have only sessions with something to list.
+    """Indexes of assigned attempts. `by_session` has every live session; the others omit sessions with no entries.
 
-    A worker starts attempts in the order of their assignment. So the first of them have its slots, and the others wait:
-    also those that would fit, so that an attempt that needs several slots gets them. Commit tasks need no slot.
+    A worker starts attempts in assignment order. The earliest hold its slots and the rest are queued, even if they
+    would fit, so that a multi-slot attempt is not starved. Commit tasks need no slot.
     """
 
     def __init__(self) -> None:
         self.slots = SlotCounts()
         self._shape_of: dict[SessionId, WorkerShape] = {}
-        self._free: dict[SessionId, int] = {}  # Slots that no attempt has.
-        self.slots_total = 0  # Of all live workers.
+        self._free: dict[SessionId, int] = {}  # Unoccupied slots.
+        self.slots_total = 0  # Across all live workers.
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape.
-        self.gpus: dict[SessionId, int] = {}  # GPUs of all attempts.
-        self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Attempts without a slot, by token.
-        self.set_ups: dict[JobId, None] = {}  # Jobs whose set-up is assigned.
-        self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in the order of assignment.
+        self.gpus: dict[SessionId, int] = {}  # GPUs assigned to attempts.
+        self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
+        self.set_ups: dict[JobId, None] = {}  # Jobs whose setup is assigned.
+        self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
         self.by_token: dict[int, AssignedAttempt] = {}
-        self.tasks: dict[SessionId, int] = {}  # Slots that all attempts need, also those that wait, but no followers.
+        self.tasks: dict[SessionId, int] = {}  # Slots needed by running and queued attempts, excluding chained ones.
         # Cleaned-up jobs whose data the worker may still have.
         self.forgettable: dict[SessionId, dict[JobId, None]] = {}
-        # Sessions that the controller must look at in its next tick. The tick clears them.
+        # Sessions to reconcile in the controller's next tick, which clears this set.
         self.changed: dict[SessionId, None] = {}
-        self.sessions_version = 0  # Changes whenever a session begins or ends.
+        self.sessions_version = 0  # Incremented whenever a session starts or ends.
 
     def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
         self.by_session[session] = {}
@@ -197,7 +194,7 @@ class AssignmentIndex:
         self.sessions_version += 1
 
     def end_session(self, session: SessionId) -> None:
-        """Remove a session. Its attempts must have been removed before."""
+        """Remove a session. Its attempts must already have been removed."""
         self.by_session.pop(session, None)
         self.tasks.pop(session, None)
         self._free.pop(session, None)
@@ -211,7 +208,7 @@ class AssignmentIndex:
         self.sessions_version += 1
 
     def add(self, running: AssignedAttempt, submit: SubmitJob) -> None:
-        """Add an attempt of the job that was submitted by `submit`."""
+        """Add an attempt of the job described by `submit`."""
         session = running.session
         self.by_session[session][running.token] = running
         self.by_token[running.token] = running
@@ -230,14 +227,14 @@ class AssignmentIndex:
         if slots > self._free[session] or self.waiting.get(session):
             waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
             waiting[running.token] = submit
-            if running.after:  # It comes next, as the attempt before it had its turn.
+            if running.after:  # A chained attempt inherits its predecessor's turn.
                 waiting.move_to_end(running.token, last=False)
         else:
             self._free[session] -= slots
             self.slots.add(submit, slots)
 
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
-        """Remove an attempt that has ended. Its session may have ended before."""
+        """Remove an ended attempt. Its session may already have ended."""
         session, has_followed, followers = running.session, self.follows(running), self.followers(running)
         self.by_token.pop(running.token, None)
         if running.kind == TaskKind.SETUP:
@@ -267,7 +264,7 @@ class AssignmentIndex:
             self.slots.add(heir, slots)
 
     def _pass_on(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
-        """Give slots to the next attempt if it has the same job and size: then no count changes. Else return False."""
+        """Hand the slots to the next attempt if job and size match, so no count changes. Otherwise return False."""
         token = next(iter(waiting))
         if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
             return False
@@ -278,22 +275,22 @@ class AssignmentIndex:
         return self._shape_of[session]
 
     def follows(self, running: AssignedAttempt) -> bool:
-        """Return whether an attempt waits for the result of another one."""
+        """Return whether an attempt is waiting for its predecessor in a chain."""
         return running.after in self.by_token
 
     def followers(self, running: AssignedAttempt) -> list[AssignedAttempt]:
-        """Return the attempts that wait for the result of this one. Their tokens come right after its own."""
+        """Return the attempts chained to this one. Their tokens immediately follow its own."""
         if running.attempt.partition:
-            return []  # Only the single task of a stage in a chain has followers.
+            return []  # Only a single-task stage can be a predecessor in a chain.
         next_ones = (self.by_token.get(running.token + distance) for distance in range(1, CHAINED_MAX + 1))
         return [one for one in next_ones if one is not None and one.after == running.token]
 
     def mark_changed(self, sessions: Iterable[SessionId]) -> None:
-        """Let the controller look at these sessions in its next tick."""
+        """Schedule these sessions for reconciliation in the next tick."""
         self.changed |= {session: None for session in sessions if session in self.by_session}
 
     def job_cleaned_up(self, job: JobId, workers_used: Iterable[SessionId]) -> None:
-        """Let the controller tell these workers to delete the data of a job."""
+        """Schedule the deletion of a job's data on these workers."""
         for session in workers_used:
             if session in self.by_session:
                 self.forgettable.setdefault(session, {})[job] = None
@@ -305,12 +302,12 @@ class AssignmentIndex:
 
 
 class BlobTable:
-    """Blobs by sha256. A blob can be used when all its pieces are there and the hash is right."""
+    """Blobs by SHA-256 hash. A blob becomes available once all its chunks have arrived and the hash is verified."""
 
     def __init__(self) -> None:
         self._whole: dict[Hash, bytes] = {}
         self._partial: dict[Hash, bytearray] = {}
-        self._locations: dict[Hash, SplitLocations] = {}  # Blobs that were decoded. Not part of the state.
+        self._locations: dict[Hash, SplitLocations] = {}  # Cache of decoded blobs. Not replicated.
 
     def get(self, hash: Hash) -> bytes | None:
         return self._whole.get(hash)
@@ -319,13 +316,13 @@ class BlobTable:
         return hash in self._whole
 
     def names(self) -> list[Hash]:
-        """Return complete and partial blobs, oldest first."""
+        """Return the hashes of complete and partial blobs, oldest first."""
         return [*self._whole, *self._partial]
 
     def put(self, hash: Hash, offset: int, total: int, data: bytes) -> bool:
-        """Add a piece and return whether the blob is complete. Pieces must come in order, but may be repeated.
+        """Add a chunk and return whether the blob is complete. Chunks must arrive in order but may be repeated.
 
-        Raises Refused for a gap between pieces, or if the complete blob has another hash.
+        Raise Refused if there is a gap between chunks or the complete blob does not match its hash.
         """
         if hash in self._whole:
             return True
@@ -343,9 +340,9 @@ class BlobTable:
         return True
 
     def locations(self, hash: Hash) -> "SplitLocations":
-        """Return the content of a complete blob with locations of splits. Raises Refused if it holds none."""
+        """Decode a complete blob of split locations. Raise Refused if it holds something else."""
         if hash not in self._locations:
-            from jobrunner.protocol.locations import decode_locations  # A cluster on one host never needs it.
+            from jobrunner.protocol.locations import decode_locations  # Not needed on single-host clusters.
 
             self._locations[hash] = decode_locations(self._whole[hash])
         return self._locations[hash]
@@ -354,7 +351,7 @@ class BlobTable:
         return dict(self._whole)
 
     def partial(self) -> dict[Hash, bytes]:
-        """Return the pieces so far of blobs that are not complete."""
+        """Return the data received so far for each incomplete blob."""
         return {hash: bytes(data) for hash, data in self._partial.items()}
 
     def restore(self, whole: dict[Hash, bytes], partial: dict[Hash, bytes]) -> None:
@@ -369,20 +366,20 @@ class BlobTable:
 
 
 def line_of(job: JobRecord) -> Line:
-    """Return the line in which a job waits for its set-up."""
+    """Return the FIFO line in which a job waits for setup."""
     return job.submit.queue, job.submit.user, job.submit.priority
 
 
 class MasterState:
-    """The data, and the changes that touch several parts of it at once."""
+    """The root of the replicated state, with the updates that span several of its parts."""
 
     def __init__(self) -> None:
         self.level = 1
         self.epoch = Epoch(0)  # The highest epoch of any entry applied.
-        self.at_ms = 0  # Time of the entry that is being applied. Not part of the state.
+        self.at_ms = 0  # Timestamp of the entry being applied. Not part of the state.
         self.jobs: dict[JobId, JobRecord] = {}
-        self.active: dict[JobId, JobRecord] = {}  # Jobs that are not cleaned up, in the order of submission.
-        self.queued: dict[JobId, JobRecord] = {}  # The part of `active` that is not set up yet.
+        self.active: dict[JobId, JobRecord] = {}  # Jobs not yet cleaned up, in submission order.
+        self.queued: dict[JobId, JobRecord] = {}  # Active jobs that are not set up yet.
         self.lines: dict[Line, dict[JobId, JobRecord]] = {}  # The same jobs by queue, user and priority.
         self.begun: dict[JobId, JobRecord] = {}  # The rest of `active`.
         self.sessions = SessionTable()
@@ -393,11 +390,11 @@ class MasterState:
         self.outbox = NotificationOutbox()
         self.guards = ExternalLockTable()
         self.totals = EndedTotals()
-        self.ended_counts: dict[str, int] = {}  # Number of jobs by final state. Forgotten jobs still count.
+        self.ended_counts: dict[str, int] = {}  # Job count by final state, including dropped jobs.
         self.chronicle = EventLog()
 
     def job(self, id: JobId) -> JobRecord:
-        """Raises UnknownJob."""
+        """Return a job's record, or raise UnknownJob."""
         if id not in self.jobs:
             raise UnknownJob(f"no job {id}", job=id)
         return self.jobs[id]
@@ -411,21 +408,21 @@ class MasterState:
         return {hash for job in self.active.values() for hash in job.submit.blobs}
 
     def address_of(self, id: SessionId) -> str:
-        """Return the address of a live worker, else ""."""
+        """Return a worker's address, or "" if its session has ended."""
         session = self.sessions.live.get(id)
         return session.address if session is not None else ""
 
     def describe_worker(self, id: SessionId) -> str:
-        """Name a live worker for people. Return "" if the session has ended."""
+        """Return a worker's display name, or "" if its session has ended."""
         session = self.sessions.live.get(id)
         return f"worker {session.name} ({session.address})" if session is not None else ""
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 
     def end_running(self, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
-        """End an attempt that has no result, and take back those that wait for its result.
+        """End an attempt without a result and revoke the attempts chained to it.
 
-        Its task is open again, unless another attempt of the task runs.
+        The task is reopened unless it has another running attempt.
         """
         followers = self.assigned.followers(running)
         stage.end_running(running, cause)
@@ -440,9 +437,9 @@ class MasterState:
     def drop_attempt(
         self, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None
     ) -> None:
-        """Take an attempt back, without charging its task. The leader will tell the worker to stop it.
+        """Revoke an attempt without charging its task. The leader will instruct the worker to stop it.
 
-        `number` is that of a worker that was lost.
+        `number` identifies the worker if its session has already ended.
         """
         attempt = running.attempt
         job = self.jobs[attempt.job]
@@ -458,7 +455,7 @@ class MasterState:
         )  # fmt: skip
 
     def drop_attempts_of(self, job: JobRecord) -> None:
-        """Take back all attempts of a job that has ended."""
+        """Revoke all attempts of a job that has ended."""
         for stage in list(job.all_stages()):
             for running in stage.attempts():
                 self.drop_attempt(running, EndCause.OPERATOR, f"the job is {job.state}")
@@ -472,7 +469,7 @@ class MasterState:
             self.move_job(job, JobEvent.FAIL)
 
     def give_up_task(self, job: JobRecord, stage: Stage, error: JobError) -> None:
-        """Do what follows when a task has no try left."""
+        """Handle a task that has run out of retries."""
         kind = stage.spec.kind
         if kind == TaskKind.PUBLISH:
             job.error = job.error or error
@@ -481,12 +478,12 @@ class MasterState:
             job.cleanup_error = error.message
             self.move_job(job, JobEvent.CLEANED_UP)
         elif kind == TaskKind.RETRACT:
-            stage.faults.clear()  # Only a retraction can tell whether the output was published.
+            stage.faults.clear()  # Keep retrying: only a retraction can determine whether the output was published.
         else:
             self.fail_job(job, error)
 
     def move_job(self, job: JobRecord, event: JobEvent) -> None:
-        """Change the phase of a job, and do what follows from the new phase."""
+        """Apply an event to a job, along with the side effects of its new phase."""
         if not job.move(event):
             return
         job.version += 1
@@ -495,20 +492,20 @@ class MasterState:
         if not job.cleaned_up:
             self.outbox.add(job.submit.job, job.phase, self.at_ms)
         if job.phase == JobPhase.COMMITTED:
-            job.error = None  # It may have an error from a publication that was refused first and then found done.
+            job.error = None  # A refused publication may have set an error before turning out to be complete.
         if job.ended and job.finished_ms is None:
             job.finished_ms = self.at_ms
             self.ended_counts[job.state] = self.ended_counts.get(job.state, 0) + 1
             self.totals.add_end(job, self.at_ms)
             self.drop_attempts_of(job)
         if job.cleaned_up:
-            if self.level >= HOSTS_LEVEL:  # A clean-up that is given up may have a second attempt.
+            if self.level >= HOSTS_LEVEL:  # An abandoned cleanup may still have a speculative attempt.
                 self.drop_attempts_of(job)
             self.totals.add_attempts(job)
             self._free_resources(job)
 
     def index_job(self, job: JobRecord) -> None:
-        """Put a job into `active`, `queued`, `lines` and `begun` as its phase says."""
+        """Update `active`, `queued`, `lines` and `begun` to match a job's phase."""
         id = job.submit.job
         if self.queued.pop(id, None) is not None:
             self._leave_queue(job)
@@ -528,7 +525,7 @@ class MasterState:
             del self.lines[line_of(job)]
 
     def prioritize(self, job: JobRecord, priority: Priority) -> None:
-        """Change the priority of a job. Its new line stays in the order of submission."""
+        """Change a job's priority, keeping its new line in submission order."""
         waits = job.phase == JobPhase.QUEUED
         if waits:
             self._leave_queue(job)
@@ -540,7 +537,7 @@ class MasterState:
         job.add_event(self.at_ms, f"priority {priority}")
 
     def _free_resources(self, job: JobRecord) -> None:
-        """Release the output path, the workers' data and the blobs of a job that is cleaned up."""
+        """Release the output path, worker data and blobs of a cleaned-up job."""
         self.locks.release_path(job.submit.output, job.submit.job)
         self.service.names.unreserve(OUTPUT_PREFIX + job.submit.output, job.submit.job, self.at_ms)
         for stage in job.stages.values():

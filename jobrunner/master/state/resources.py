@@ -1,12 +1,12 @@
-"""Tells what a task takes of a worker: slots, memory and GPUs.
+"""Resource accounting: the slots, memory and GPUs that a task takes on a worker.
 
-A slot is a share of its worker: the worker's processors and memory, divided by its slots. A task that needs more than
-one share takes several slots. So masters and workers need to count only slots and GPUs.
+A slot is an equal share of a worker's CPUs and memory. A task that needs more than one share takes several slots, so
+masters and workers only have to count slots and GPUs.
 
-An attempt that ended for want of memory is tried again with twice as much, at most with all that the largest worker
-has. Only then it counts as a failure of the task.
+An attempt that runs out of memory is retried with twice as much, up to the memory of the largest worker. Only a failure
+at that size is charged to the task.
 
-All functions follow from their arguments, because every master must reach the same state.
+All functions are deterministic, because every master must reach the same state.
 """
 
 from collections.abc import Iterable
@@ -18,18 +18,18 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage
 from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 
-WorkerShape = tuple[int, Capacity]  # Slots, and what they have together.
+WorkerShape = tuple[int, Capacity]  # Slot count and total capacity.
 DEFAULT_REQUEST = ResourceRequest()
 ONE_SLOT = AttemptSize()
-_NAMED_MAX = 3  # Sizes of workers that a message names.
+_NAMED_MAX = 3  # Maximum number of worker sizes listed in a message.
 
 
 class WholeWorker(ResourceRequest, frozen=True):
-    """The needs of a task that must run alone: it takes all slots of any worker that it fits."""
+    """The resource request of a task that must run in isolation, and so takes all slots of its worker."""
 
 
 def slots_for(needs: ResourceRequest, shape: WorkerShape) -> int:
-    """Return the slots that a task takes at a worker of this shape, or 0 if it does not fit."""
+    """Return the slots that a task takes on a worker of this shape, or 0 if it does not fit."""
     slots, capacity = shape
     taken = max(
         1,
@@ -51,7 +51,7 @@ def fits_any(needs: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
 
 
 def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
-    """Return whether some task of the job may need more than one slot, or a GPU. `shapes` are those of live workers."""
+    """Return whether any of the job's tasks may need several slots or a GPU on workers of these shapes."""
     needs = job.submit.needs
     if needs != DEFAULT_REQUEST and (needs.gpus or any(slots_for(needs, shape) != 1 for shape in shapes)):
         return True
@@ -64,7 +64,7 @@ def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
 def task_resource_request(
     job: JobRecord, stage: Stage, partition: int, shapes: Iterable[WorkerShape]
 ) -> ResourceRequest:
-    """Return what a task needs. `shapes` are those of all live workers."""
+    """Return a task's resource request, given the shapes of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
     needs, grown = job.submit.needs, stage.memory.get(partition, 0)
@@ -74,20 +74,19 @@ def task_resource_request(
 
 
 def largest_memory(shapes: Iterable[WorkerShape], needs: ResourceRequest) -> int:
-    """Return the memory of the largest worker that a task with these needs may have alone."""
+    """Return the memory of the largest worker that satisfies this request."""
     return max((shape[1].memory_bytes for shape in shapes if slots_for(needs, shape)), default=0)
 
 
 def size_at(needs: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
-    """Return what an attempt takes of this worker, or None if it does not fit."""
+    """Return the resources that an attempt takes on this worker, or None if it does not fit."""
     if needs == DEFAULT_REQUEST:
         return ONE_SLOT
     taken = slots_for(needs, (session.slots, session.capacity))
     if not taken:
         return None
-    own = slots_for(
-        ResourceRequest(*astuple(needs)), (session.slots, session.capacity)
-    )  # Running alone gives no more memory.
+    # Running in isolation does not raise the memory limit.
+    own = slots_for(ResourceRequest(*astuple(needs)), (session.slots, session.capacity))
     return AttemptSize(taken, needs.memory_bytes or _memory_of(own, session), needs.gpus)
 
 
@@ -98,7 +97,7 @@ def _memory_of(slots: int, session: WorkerSession) -> int:
 def grow_memory(
     job: JobRecord, stage: Stage, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
 ) -> bool:
-    """Let the next attempt of a task have twice the memory. Return False if no worker can give it more."""
+    """Double the memory for a task's next attempt. Return False if no worker has more."""
     had = running.size.memory_bytes or _memory_of(running.size.slots, session)
     if running.kind in COMMIT_KINDS or not had or largest_memory(shapes, job.submit.needs) <= had:
         return False
@@ -107,7 +106,7 @@ def grow_memory(
 
 
 def describe_workers(shapes: Iterable[WorkerShape]) -> str:
-    """Say what the largest workers have."""
+    """Describe the capacity of the largest workers."""
     sizes = {ResourceRequest(one.milli_cpus, one.memory_bytes, one.gpus): None for _, one in shapes}
     texts = [str(size) for size in sorted(sizes, key=_order_of, reverse=True)[:_NAMED_MAX]]
     return f"the workers have {'; '.join(texts)}"

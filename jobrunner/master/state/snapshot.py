@@ -1,14 +1,14 @@
-"""Saves the replicated state as bytes, and restores it. A snapshot replaces the log up to an index.
+"""Snapshot encoding and decoding of the replicated state. A snapshot replaces the log up to an index.
 
     bytes   magic 8 "JRSTATE\\0", version u16, level u16 (little-endian), then msgpack of `_State`
 
-Equal states have equal bytes on every master. `apply_entry` depends on the order of some dicts, so the order is saved
-too. Columns are little-endian bytes. Integers beyond 64 bits are text (see big_integers.py).
+Equal states encode to identical bytes on every master. `apply_entry` depends on the order of some dicts, so order is
+preserved. Columns are little-endian bytes. Integers wider than 64 bits are stored as text (see big_integers.py).
 
-Jobs that are cleaned up do not change any more. Their bytes are kept from one snapshot to the next.
+Cleaned-up jobs are immutable, so their encoding is cached between snapshots.
 
-A newer program writes a higher version or level, which older programs refuse with LogTooNew. A new field comes last in
-its struct and has a default. Any other change needs a new version, and code that reads the old one.
+Older releases reject a higher version or level with LogTooNew. A new field must come last in its struct and have a
+default. Any other change requires a new version, plus code to read the old one.
 """
 
 import struct
@@ -40,7 +40,7 @@ from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
 _HEAD = struct.Struct("<8sHH")
-_CLEANUP = StageName("cleanup")  # Below HOSTS_LEVEL, an attempt of it may outlast the job.
+_CLEANUP = StageName("cleanup")  # Below HOSTS_LEVEL, a cleanup attempt may outlive the job.
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "extras_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
@@ -99,7 +99,7 @@ class _Job(_Part, frozen=True):
 
 
 class _JobWithHosts(_Job, frozen=True):
-    """Written only if these fields are not empty, because masters below log level 3 refuse them."""
+    """A job with host records, written only if they are non-empty because masters below log level 3 reject them."""
 
     exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
     losses: TaskLosses = msgspec.field(default_factory=dict)
@@ -160,16 +160,16 @@ _job_decoder = msgspec.msgpack.Decoder(_JobWithHosts, strict=False)
 
 
 class SnapshotEncoder:
-    """Encodes states of one master, and keeps the bytes of jobs that do not change any more."""
+    """A master's snapshot encoder, which caches the encoding of immutable jobs."""
 
     def __init__(self) -> None:
-        # With the job itself, because a job that was forgotten can be submitted again under the same id.
+        # Entries include the record itself, because a dropped job can be resubmitted under the same id.
         self._unchanging: dict[JobId, tuple[JobRecord, bytes]] = {}
 
     def encode(self, state: MasterState) -> bytearray:
-        """Return bytes that share no memory with `state`.
+        """Encode the state into a buffer that shares no memory with it.
 
-        The event loop stands still meanwhile. So everything is written straight to its place, without copies between.
+        This blocks the event loop, so data is written directly to the buffer without intermediate copies.
         """
         self._unchanging = {id: known for id, known in self._unchanging.items() if state.jobs.get(id) is known[0]}
         encoded = bytearray(_HEAD.pack(_MAGIC, VERSION, state.level))
@@ -192,7 +192,7 @@ class SnapshotEncoder:
 
     def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
         if not job.cleaned_up or job.commit_stages[_CLEANUP].running:
-            return cast(msgspec.Raw, _job(job))  # The encoder writes a struct as the same bytes.
+            return cast(msgspec.Raw, _job(job))  # The struct encodes to the same bytes as its Raw form.
         if id not in self._unchanging:
             self._unchanging[id] = job, _encoder.encode(_job(job))
         return msgspec.Raw(self._unchanging[id][1])
@@ -203,7 +203,7 @@ def encode_state(state: MasterState) -> bytes:
 
 
 def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> MasterState:
-    """Restore a state. `source` names the snapshot in errors. Raises LogTooNew, CorruptData."""
+    """Restore a state, or raise LogTooNew or CorruptData. `source` identifies the snapshot in error messages."""
     if len(data) < _HEAD.size or not data.startswith(_MAGIC):
         raise CorruptData(f"{source} is no snapshot of masters' state")
     _, version, level = _HEAD.unpack_from(data)
@@ -242,7 +242,7 @@ def _stage(stage: Stage) -> _Stage:
 
 
 def _column_view(column: "array[int]") -> memoryview:
-    """Return the column's own memory. The column cannot grow while the view exists."""
+    """Return a zero-copy view of a column. The column cannot grow while the view exists."""
     if sys.byteorder == "big":
         column = column[:]
         column.byteswap()
@@ -290,7 +290,7 @@ def _restore(saved: _State) -> MasterState:
 
 
 def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]]]) -> None:
-    """Fill an empty `state.assigned`. `attempts` has each live session, with the tokens of its attempts in order."""
+    """Rebuild an empty `state.assigned` from each live session's attempt tokens, given in assignment order."""
     running = {one.token: one for job in state.jobs.values() for stage in job.all_stages() for one in stage.attempts()}
     for session, tokens in attempts:
         state.assigned.begin_session(session, state.sessions.live[session].slots, state.sessions.live[session].capacity)

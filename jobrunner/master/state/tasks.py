@@ -1,14 +1,14 @@
-"""States of a task, and the tasks of one stage.
+"""Task states, the task table of a stage, and the partition sizes used to detect skew.
 
     OPEN --ASSIGNED--> RUNNING --FINISHED--> DONE
       ^-----ENDED---------'                   |
       '-------------OUTPUT_LOST---------------'
 
-A slow task may get a second attempt at another worker. The first result counts. The task stays RUNNING until both
-attempts have ended.
+A slow task may get a speculative attempt on another worker, and the first result wins. If one of the two fails, the
+task stays RUNNING.
 
-A stage may have a million tasks. So it keeps them as columns, with one row for each task that was ever assigned. Only
-assigned attempts are objects.
+A stage can have a million tasks, so they are stored in columns, with one row per task that has ever been assigned. Only
+currently assigned attempts are objects.
 """
 
 from __future__ import annotations
@@ -36,30 +36,29 @@ from jobrunner.protocol.values import (
     Weights,
 )
 
-# --- skew ------------------------------------------------------------------------------------------------------------
-# Finds skewed partitions: those much larger than the median, which would be reduced last.
+# --- skew -------------------------------------------------------------------------------------------------------------
+# A skewed partition is much larger than the median, so its reduce would finish last.
 #
-# When all maps are done, a skewed partition of a built-in reducer is split. Each merge task folds the output of some
-# maps into one block. The reduce task reads these blocks instead of the map output:
+# Once all maps are done, a skewed partition of a built-in reducer is split. Each merge task folds the output of some
+# maps into one block, and the reduce task reads those blocks instead of the map output:
 #
 #     map 0..3 ─► merge 0 ─┐
 #     map 4..7 ─► merge 1 ─┴► reduce 5         all other reduces: map 0..7 ─► reduce
 #
-# How a partition is split depends only on the reported sizes and on the job's SplitRule, so every master splits it
-# alike.
+# The split depends only on the reported sizes and the job's SplitRule, so all masters compute the same one.
 
-SPLIT_MAX = 16  # Partitions of one stage that are split.
-_PARTITIONS_KEPT, _KEYS_KEPT = 256, 64  # Per stage. There may be twice as many before `add` drops the smallest.
+SPLIT_MAX = 16  # Maximum number of split partitions per stage.
+_PARTITIONS_KEPT, _KEYS_KEPT = 256, 64  # Per stage. `add` prunes the smallest at twice these counts.
 _MERGES = "-parts"
 
 
 def merges_name(reduces: StageName) -> StageName:
-    """Name the merge stage that belongs to a reduce stage."""
+    """Return the name of a reduce stage's merge stage."""
     return StageName(reduces + _MERGES)
 
 
 def reduces_name(merges: StageName) -> StageName:
-    """Name the reduce stage that reads the output of a merge stage."""
+    """Return the name of the reduce stage that reads a merge stage."""
     return StageName(merges.removesuffix(_MERGES))
 
 
@@ -71,12 +70,12 @@ class PartitionSizes(msgspec.Struct):
 
     bytes: dict[int, int] = msgspec.field(default_factory=dict)
     rows: dict[int, int] = msgspec.field(default_factory=dict)
-    keys: dict[str, int] = msgspec.field(default_factory=dict)  # Rows of each key.
+    keys: dict[str, int] = msgspec.field(default_factory=dict)  # Row count per key.
     total_bytes: int = 0
-    usual: int | None = None  # Result of `usual_bytes`, saved by `keep_shown`, which drops what it was computed from.
+    usual: int | None = None  # The result of `usual_bytes`, saved before `keep_shown` discards its inputs.
 
     def add(self, weights: Weights, total_bytes: int) -> None:
-        """Add what one map task reported."""
+        """Add the sizes reported by one map task."""
         self.total_bytes += total_bytes
         for one in weights.partitions:
             self.bytes[one.partition] = self.bytes.get(one.partition, 0) + one.bytes
@@ -92,15 +91,15 @@ class PartitionSizes(msgspec.Struct):
         self.keys = dict(self._largest_keys()[:keys])
 
     def keep_shown(self, partitions: int) -> None:
-        """Drop all that `status` does not show. The job has ended."""
+        """Discard everything that `status` does not show, once the job has ended."""
         self.usual = self.usual_bytes(partitions)
         self._keep_largest(SHOWN_MAX, SHOWN_MAX)
 
     def usual_bytes(self, partitions: int) -> int:
-        """Return the size of the median partition.
+        """Estimate the size of the median partition.
 
-        Maps report only their largest partitions. If the unreported bytes, spread over the unknown partitions, give
-        more than the median, return that.
+        Maps report only their largest partitions. If the average size of the unreported partitions exceeds the median,
+        return that average instead.
         """
         if self.usual is not None:
             return self.usual
@@ -111,7 +110,7 @@ class PartitionSizes(msgspec.Struct):
         return max(known[middle] if middle >= 0 else 0, rest)
 
     def shown(self, partitions: int, splits: dict[int, tuple[int, int]]) -> JobSkew:
-        """Return what `status` shows. `splits` is the result of the method `splits`."""
+        """Return the skew summary for `status`. `splits` is the result of the `splits` method."""
         largest = [
             ShownPartition(p, self.bytes[p], self.rows[p], splits.get(p, (0, 0))[1]) for p in self.largest()[:SHOWN_MAX]
         ]
@@ -119,13 +118,13 @@ class PartitionSizes(msgspec.Struct):
         return JobSkew(self.usual_bytes(partitions), largest, keys)
 
     def splits(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, tuple[int, int]]:
-        """Return, for each partition to split, the number of its first merge task and how many it gets."""
+        """Return the first merge task and the number of merge tasks for each partition to split."""
         usual = self.usual_bytes(partitions)
         merge_bytes = max(1, usual, rule.bytes_min // rule.factor)
         splits: dict[int, tuple[int, int]] = {}
         first = 0
         for partition in self.largest()[:SPLIT_MAX]:
-            if partition < 0:  # Older versions have logged any number.
+            if partition < 0:  # Older versions logged unvalidated partition numbers.
                 continue
             size = self.bytes[partition]
             merges = min(rule.parts_max, maps, -(-size // merge_bytes))
@@ -136,7 +135,7 @@ class PartitionSizes(msgspec.Struct):
         return splits
 
     def largest(self) -> list[int]:
-        """Return the known partitions, the largest first."""
+        """Return the known partitions, largest first."""
         return sorted(self.bytes, key=lambda partition: (-self.bytes[partition], partition))
 
     def _largest_keys(self) -> list[tuple[str, int]]:
@@ -150,7 +149,7 @@ COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, Ta
 
 
 class TaskState(IntEnum):
-    OPEN = 0  # Waits for a worker.
+    OPEN = 0  # Waiting for a worker.
     RUNNING = 1  # One or two attempts are assigned.
     DONE = 2  # A live worker has the map output, or the partition is sealed, or the commit task is done.
 
@@ -160,12 +159,12 @@ _STATES = tuple(TaskState)
 
 class TaskEvent(IntEnum):
     ASSIGNED = 0
-    FINISHED = 1  # A result counts. It may come from an earlier attempt that seemed lost.
+    FINISHED = 1  # A result was accepted, possibly from an earlier attempt that was presumed lost.
     ENDED = 2  # The last running attempt ended without a result.
     OUTPUT_LOST = 3  # The map output is gone and still needed.
 
 
-# A pair that is not in the table is a bug.
+# Any pair not in this table indicates a bug.
 TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
     (TaskState.OPEN, TaskEvent.ASSIGNED): TaskState.RUNNING,
     (TaskState.OPEN, TaskEvent.FINISHED): TaskState.DONE,
@@ -177,7 +176,7 @@ TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
 
 
 class AssignedAttempt(msgspec.Struct):
-    """An attempt that waits or runs at its worker."""
+    """An attempt that is queued or running on a worker."""
 
     attempt: AttemptId
     token: Token
@@ -185,13 +184,12 @@ class AssignedAttempt(msgspec.Struct):
     kind: TaskKind
     size: AttemptSize = AttemptSize()
     at_ms: int = 0  # When it was assigned.
-    after: Token = Token(
-        0
-    )  # It waits for the result of this attempt, as long as that one is assigned. See scheduling/scheduler.py.
+    # Its predecessor in a chain, which it waits for while that attempt is assigned. See scheduling/scheduler.py.
+    after: Token = Token(0)
 
 
-RUN_TIMES = 24  # Counters of attempts by run time. The last one also counts all that took longer.
-RUN_FIELDS = 5  # Of each task in Stage.runs.
+RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
+RUN_FIELDS = 5  # Fields per task in Stage.runs.
 _WORKER, _REST = struct.Struct("=I"), struct.Struct("=4I")
 _RUN_BYTES = _WORKER.size + _REST.size
 _NO_RUN = array("I", [0]) * RUN_FIELDS
@@ -201,49 +199,49 @@ _U32_MAX = (1 << 32) - 1
 class Stage(msgspec.Struct):
     """The tasks of one stage.
 
-    Dicts have the partition as key. Columns have a row for each partition up to the highest that was ever assigned.
+    Dicts are keyed by partition. Columns have one row per partition, up to the highest that has ever been assigned.
     """
 
     spec: StageSpec
     state: bytearray = msgspec.field(default_factory=bytearray)
     last_attempt: array[int] = msgspec.field(default_factory=lambda: array("I"))
     last_token: array[int] = msgspec.field(default_factory=lambda: array("Q"))
-    # The attempt whose output counts. If that output was lost, the attempt whose output counted last.
+    # The attempt whose output was accepted most recently, even if that output has since been lost.
     done_attempt: array[int] = msgspec.field(default_factory=lambda: array("I"))
     done_token: array[int] = msgspec.field(default_factory=lambda: array("Q"))  # 0: no output is recorded.
-    owner: array[int] = msgspec.field(default_factory=lambda: array("Q"))  # Session whose disk has the block file.
+    owner: array[int] = msgspec.field(default_factory=lambda: array("Q"))  # The session that stores the block file.
     digest: array[int] = msgspec.field(default_factory=lambda: array("Q"))
     bytes: array[int] = msgspec.field(default_factory=lambda: array("Q"))
-    # Only for display: how the attempt went whose output counts, or how the last one began. RUN_FIELDS numbers a task:
-    # number of the worker, began_ms (since the job was submitted), ran_ms, read_kib, written_kib.
+    # Display-only statistics of the accepted attempt, or else of the latest one. Each task has RUN_FIELDS values:
+    # worker number, began_ms (since job submission), ran_ms, read_kib, written_kib.
     runs: array[int] = msgspec.field(default_factory=lambda: array("I"))
     # Tokens of the attempts before the last one.
     earlier: dict[int, dict[int, Token]] = msgspec.field(default_factory=dict)
     running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
-    extra: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Second attempts of running tasks.
+    extra: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Speculative attempts.
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
     faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that are charged to the task.
-    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times that its output was damaged or missing.
+    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times its output was corrupt or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0
-    extras_started: int = 0  # The part of `started` that was a second attempt.
+    extras_started: int = 0  # Speculative attempts, also included in `started`.
     done: int = 0
     digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
-    version: int = 0  # Changes with the set of outputs.
+    version: int = 0  # Incremented whenever the set of outputs changes.
     sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
     # Only in a reduce stage: the merge tasks of each split partition, as PartitionSizes.splits returns them.
     splits: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
-    # Bytes that a task needs, because its last attempt ended for want of memory.
+    # Increased memory request, in bytes, of tasks that ran out of memory.
     memory: dict[int, int] = msgspec.field(default_factory=dict)
-    outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs that lie on each worker.
-    # Number of finished attempts by run time, as in StageStatus.
+    outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs stored on each worker.
+    # Run time histogram of finished attempts, as in StageStatus.
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
 
     @property
     def reads_same_partition(self) -> bool:
-        """Return whether task N reads only the output of task N: so do the maps of a later step."""
+        """Return whether task N reads only the output of upstream task N, as the maps of a later step do."""
         return self.spec.kind == TaskKind.MAP and bool(self.spec.reads)
 
     @property
@@ -280,7 +278,7 @@ class Stage(msgspec.Struct):
         return [*first, *islice((partition for partition in fresh if partition not in held), count - len(first))]
 
     def move(self, partition: int, event: TaskEvent) -> None:
-        """Change the state of a task by the table TRANSITIONS."""
+        """Apply an event to a task according to TRANSITIONS."""
         before = self.state_of(partition)
         after = TRANSITIONS.get((before, event))
         assert after is not None, f"{self.spec.name}/{partition}: {event.name} while {before.name}"
@@ -314,7 +312,7 @@ class Stage(msgspec.Struct):
         at_ms: int = 0,
         after: Token = Token(0),
     ) -> AssignedAttempt:
-        """Start an attempt, or a second one if the task runs. Its number must be `next_attempt(partition)`."""
+        """Start an attempt, speculative if the task is running. Its number must be `next_attempt(partition)`."""
         partition = attempt.partition
         self._add_rows(partition)
         if self.last_token[partition]:
@@ -345,14 +343,14 @@ class Stage(msgspec.Struct):
         return self.earlier.get(partition, {}).get(attempt) == token
 
     def revoke(self, partition: int, attempt: int, unused: Token) -> None:
-        """Let no result of this attempt count any more: `unused`, a token that nobody has, replaces its token."""
+        """Invalidate any result of this attempt by replacing its token with `unused`, which was never issued."""
         if self.last_attempt[partition] == attempt:
             self.last_token[partition] = unused
         else:
             self.earlier[partition][attempt] = unused
 
     def end_running(self, ended: AssignedAttempt, cause: EndCause) -> None:
-        """Remove a running attempt and count its end. If the task has another one, that one runs on."""
+        """Remove a running attempt and count its end cause. The task's other attempt, if any, keeps running."""
         partition = ended.attempt.partition
         second = self.extra.pop(partition, None)
         if second is None:
@@ -364,7 +362,7 @@ class Stage(msgspec.Struct):
     def record_output(
         self, partition: int, *, attempt: int, token: Token, owner: SessionId, digest: int, bytes: int
     ) -> None:
-        """Let the output of this attempt count from now on."""
+        """Record this attempt's output as the task's output."""
         if self.done_token[partition]:
             self.digest_sum -= self.digest[partition]
         else:
@@ -382,15 +380,15 @@ class Stage(msgspec.Struct):
         else:
             del self.outputs[owner]
 
-    # --- how attempts went, only for display -------------------------------------------------------------------------
+    # --- attempt statistics, for display only -------------------------------------------------------------------------
 
     def note_begun(self, partition: int, began_ms: int, worker: int) -> None:
-        """Note where a task runs and since when, in milliseconds since the job was submitted."""
+        """Record a task's worker and start time, in milliseconds since job submission."""
         _WORKER.pack_into(self.runs, _RUN_BYTES * partition, worker & _U32_MAX)
         self._note(partition, began_ms, 0, 0, 0)
 
     def note_run(self, partition: int, began_ms: int, ran_ms: int, read: int, written: int) -> None:
-        """Note how the attempt went whose output counts now, with the bytes that it read and has written."""
+        """Record the timing of the accepted attempt and the bytes that it read and wrote."""
         self._note(partition, began_ms, ran_ms, read + 1023 >> 10, written + 1023 >> 10)
         self.run_ms += ran_ms
         self.run_times = self.run_times or [0] * RUN_TIMES
@@ -399,16 +397,16 @@ class Stage(msgspec.Struct):
 
     def _note(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
         at = _RUN_BYTES * partition + _WORKER.size
-        try:  # This is a good part of the time to apply an entry.
+        try:  # Hot path: clamp only on failure.
             _REST.pack_into(self.runs, at, began_ms, ran_ms, read_kib, written_kib)
-        except struct.error:  # Clocks jump, and a time may be longer than 49 days.
+        except struct.error:  # Clocks can jump, and a duration can exceed 49 days.
             run = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
             _REST.pack_into(self.runs, at, *run)
 
     # --- lost output -------------------------------------------------------------------------------------------------
 
     def forget_output(self, partition: int) -> None:
-        """Let the recorded output count no longer, because the input that it was made from has changed."""
+        """Invalidate a task's recorded output because its input has changed."""
         if not self.done_token[partition]:
             return
         if self.state[partition] == TaskState.DONE:
@@ -419,7 +417,7 @@ class Stage(msgspec.Struct):
         self.version += 1
 
     def outputs_at(self, session: SessionId) -> Iterator[int]:
-        """Yield the tasks whose output lies on this worker. The outputs must not change meanwhile."""
+        """Yield the tasks whose output is stored on this worker. The outputs must not change during iteration."""
         left, partition = self.outputs.get(session, 0), -1
         while left:
             partition = self.owner.index(session, partition + 1)
@@ -434,9 +432,9 @@ class Stage(msgspec.Struct):
         return sum(self.digest[first:last]) & DIGEST_MASK
 
     def split_of(self, merge: int) -> tuple[int, int, int]:
-        """Find the split partition that a merge task works for.
+        """Locate a merge task within its split partition.
 
-        Return the partition, the position of the task among the partition's merge tasks, and their number.
+        Return the partition, the task's position among the partition's merge tasks, and the number of those tasks.
         """
         for partition, (first, merges) in self.splits.items():
             if first <= merge < first + merges:
