@@ -120,7 +120,7 @@ def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, d
     if final and not stage.final:
         raise SpecError(f"--output: {attempt} writes no part of the output, only input of reduce tasks")
     try:
-        return Replay(plan, code, home, say=lambda text: print(text, file=sys.stderr)).run(attempt, decoded, stage)
+        return Replay(plan, code, home, log=lambda text: print(text, file=sys.stderr)).run(attempt, decoded, stage)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit too: it fails an attempt.

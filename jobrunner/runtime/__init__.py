@@ -1,6 +1,12 @@
-"""Runs user functions. Worker slots, the input sampler, `run_inline` and `jobrunner replay` all use this package.
+"""Execution of user functions, shared by worker slots, the input sampler, `run_inline` and `jobrunner replay`.
 
     job_code ─► loading/ (import the job) ─► map_task or reduce_task ─► shuffle, formats, commit
 
-The package knows nothing of masters or scheduling: an `ipc.ExecuteAttempt` message holds all that an attempt needs.
+    inputs           task input and the storage interface
+    user_code        progress tracking and error reports
+    random_numbers   per-task seeding
+    ipc              messages between the agent, fork servers and slots
+    replay           in-process execution of attempts
+
+The package is independent of masters and scheduling: an `ipc.ExecuteAttempt` message fully describes an attempt.
 """

@@ -1,4 +1,4 @@
-"""The input of map attempts: a split of the job's input, or the output of one task of the step before."""
+"""Task input (an input split or upstream task output) and the storage interface used by attempts."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -32,26 +32,26 @@ from jobrunner.storage.urls import is_local, local_path
 
 
 class MapInput(Protocol):
-    """The records of one map attempt, from one source after another."""
+    """The records of one map attempt, as a sequence of sources."""
 
-    bad: BadRecords  # Gets the records that cannot be read, and those for which the map function raises an error.
+    bad: BadRecords  # Collects unreadable records and records for which the map function raises.
 
     @property
     def bytes(self) -> int: ...
     def records(self) -> Iterator[RecordSource]: ...
     def batches(self) -> Iterator[BatchSource]: ...
     def counters(self, records: int) -> dict[str, int]:
-        """Return the counters of the input when `records` were read."""
+        """Return the input counters, given the number of records read."""
         ...
 
 
 class Split:
-    """Pieces of the job's input files."""
+    """A list of byte ranges in the job's input files."""
 
     def __init__(self, plan: JobPlan, pieces: list[Piece], task: Task, bad: BadRecords) -> None:
         self._plan, self._pieces, self._task, self.bad = plan, pieces, task, bad
         self._counters: dict[str, int] = {}
-        if files := len({piece.file for piece in pieces}):  # For setup() and close(), which are at no record.
+        if files := len({piece.file for piece in pieces}):  # For setup() and close(), which have no current record.
             whole = Piece(pieces[0].file, pieces[0].start, self.bytes)
             task.split = split_info(plan.inputs, whole) if files == 1 else SharedSplit(files)
 
@@ -71,7 +71,7 @@ class Split:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
 
     def _enter_pieces(self) -> Iterator[tuple[Piece, InputPlan]]:
-        """Give out each piece with the plan of its file, after setting `task().split` and the rules for bad records."""
+        """Yield each chunk with its file's plan, after setting `task().split` and the bad-record policy."""
         for piece in self._pieces:
             self._task.split = split_info(self._plan.inputs, piece)
             input_plan = self.bad.plan = self._plan.input_of(piece.file)
@@ -79,13 +79,13 @@ class Split:
 
 
 def split_info(files: Sequence[InputFile], piece: Piece) -> SplitInfo:
-    """Describe a piece for `task().split`."""
+    """Return the `task().split` value for a chunk."""
     url = files[piece.file].url
     return SplitInfo(local_path(url) if is_local(url) else url, piece.start, piece.length)
 
 
 class StepOutput:
-    """Pairs that one task of the step before has written, ordered by key. They do not count as the job's input."""
+    """Pairs written by one task of the previous step, sorted by key. They are not counted as job input."""
 
     bytes = 0
 
@@ -103,7 +103,7 @@ class StepOutput:
 
 
 class _PairSource:
-    """A RecordSource whose records are in no file."""
+    """A RecordSource whose records have no file position."""
 
     url = ""
 
@@ -119,7 +119,7 @@ class _PairSource:
 
 
 class _PairBatchSource(_PairSource):
-    """The same pairs as record batches with the columns key and value."""
+    """A source of pairs as record batches with key and value columns."""
 
     def batches(self) -> Iterator[Any]:
         for run in self._runs:
@@ -136,14 +136,14 @@ def _pair_batches(pairs: list[tuple[Any, Any]]) -> Iterator[Any]:
     try:
         yield from batches_of(pairs)
     except NoColumns as error:
-        reason = f"the pairs of the step before are no Arrow columns: {error}"
-        raise TaskError(f"{reason}; a map function that is not marked @batch takes them one by one") from error
+        reason = f"cannot convert the previous step's pairs to Arrow columns: {error}"
+        raise TaskError(f"{reason}; remove @batch from the map function to process them individually") from error
 
 
 def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, scratch: Path, progress: Callable[[], None]) -> FetchedRuns:
-    """Fetch the outputs of other attempts that this one reads: its own partition of each, or the share in its Start.
+    """Fetch the upstream outputs that this attempt reads: its partition of each, or the share given in its Start.
 
-    Makes the directory `scratch` if it is missing. Raises LostOutput, Denied, OSError.
+    Creates `scratch` if necessary. Raises LostOutput, Denied or OSError.
     """
     make_directories(scratch, levels=2)  # <job>/<slot>
     outputs = msgspec.msgpack.decode(run.outputs.read(), type=MapOutputs)
@@ -167,11 +167,10 @@ def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, scratch: Path, progress:
 
 
 # --- task storage ----------------------------------------------------------------------------------------------------
-# The two ends of a job as an attempt sees them: the split that it reads, and the part that it writes.
 
 
 class TaskStorage:
-    """Opens the files that the plan names. `run_inline` replaces these ends with lists, and shares all between them."""
+    """Access to an attempt's input split and output part. `run_inline` substitutes in-memory lists for these files."""
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
         return Split(plan, plan.splits[task.partition], task, bad)

@@ -1,14 +1,14 @@
-"""Messages between the agent, its fork servers and its slots: frames on Unix sockets of this host.
+"""Messages between the agent, its fork servers and its slots, framed over Unix sockets.
 
-A frame is its length (4 bytes, little endian) and a struct in msgpack. File descriptors travel with the first byte of
-their frame, so frames and descriptors arrive in the same order.
+A frame is a 4-byte little-endian length followed by a msgpack struct. File descriptors are attached to the first byte
+of their frame, so frames and descriptors arrive in the same order.
 
     agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
-    agent ──► slot:         ImportModules if it waits for a job; ExecuteAttempt, on a socket of its own
+    agent ──► slot:         ImportModules (spare slots only); ExecuteAttempt, on a separate socket
     agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
     agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputFetched, Finished, LostInput
 
-Both ends always run the same version: they are forked from one process.
+Both ends always run the same version, because they are forked from the same process.
 """
 
 import array
@@ -31,9 +31,9 @@ from jobrunner.rpc.tls import Certificates
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
 FDS_MAX = 4
-CAN_PREFETCH = system.CAN_WATCH_PIPE  # A slot must see whether the agent has read its output.
+CAN_PREFETCH = system.CAN_WATCH_PIPE  # A slot must be able to detect that the agent has drained its output.
 ATTEMPT_BYTES_MAX = 65_536  # Each attempt is one packet.
-OUTPUTS_BYTES_MAX = 4_096  # In such a packet.
+OUTPUTS_BYTES_MAX = 4_096  # Limit for inline outputs in such a packet.
 
 
 class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
@@ -44,45 +44,45 @@ class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=Tr
 
 
 class AgentHello(IpcMessage, frozen=True):
-    """First message to the base fork server. It exits when the process `agent` dies."""
+    """First message to the base fork server, which exits when the process `agent` dies."""
 
     agent: int
 
 
 class StartForkServer(IpcMessage, frozen=True):
-    """Fork a fork server that waits for a job. Descriptors: its socket, stdout and stderr."""
+    """Fork a spare fork server. Descriptors: its socket, stdout and stderr."""
 
     child: int
 
 
 class ImportModules(IpcMessage, frozen=True):
-    """First message to a fork server or slot that waits for a job: import this job's modules."""
+    """First message to a spare fork server or slot: import this job's modules."""
 
-    code: str  # File of the code bundle.
-    plan: str  # File of the plan.
+    code: str  # Path of the code bundle.
+    plan: str  # Path of the plan.
     import_timeout_ms: int
 
 
 class ForkSlot(IpcMessage, frozen=True):
-    """Fork a slot. Descriptors: its socket, stdout, stderr, and the socket that brings its attempts.
+    """Fork a slot. Descriptors: its socket, stdout, stderr and its attempt socket.
 
-    A slot of the base fork server imports `code` at its first attempt, or waits for ImportModules.
+    A slot forked from the base fork server imports `code` on its first attempt, or waits for ImportModules.
     """
 
     child: int
     code: str = ""
     waits: bool = False
-    warm_up_directory: str = ""  # If set, a waiting slot warms up, and writes its files there.
+    warm_up_directory: str = ""  # If set, a spare slot warms up using this directory.
 
 
 class KillChild(IpcMessage, frozen=True):
-    """Kill the process group of a child. ChildExited follows."""
+    """Kill a child's process group. The response is ChildExited."""
 
     child: int
 
 
 class WarnChild(IpcMessage, frozen=True):
-    """Send a slot the signal that it has too much memory."""
+    """Signal a slot that it has exceeded its memory limit."""
 
     child: int
 
@@ -91,10 +91,10 @@ class WarnChild(IpcMessage, frozen=True):
 
 
 class ModulesImported(IpcMessage, frozen=True):
-    """The job's modules are imported.
+    """The job's modules were imported successfully.
 
-    No slot may be forked from this process if it has more than one of `threads`, or if the import has left
-    `open_files`: forks would share their offsets and connections.
+    Slots must not be forked from this process if `threads` exceeds 1 or the import left `open_files`, whose offsets and
+    connections the children would share.
     """
 
     threads: int
@@ -102,7 +102,7 @@ class ModulesImported(IpcMessage, frozen=True):
 
 
 class ImportFailed(IpcMessage, frozen=True):
-    """The job's modules raised an error."""
+    """Importing the job's modules raised an error."""
 
     cause: EndCause
     message: str
@@ -115,9 +115,9 @@ class ChildForked(IpcMessage, frozen=True):
 
 
 class ChildExited(IpcMessage, frozen=True):
-    """A child and its process group are gone. `signal` is 0 unless a signal killed it.
+    """A child and its process group have exited. `signal` is 0 unless it was killed by a signal.
 
-    `error` says why it could not be started at all.
+    `error` is set if the child could not be started.
     """
 
     child: int
@@ -130,7 +130,7 @@ class ChildExited(IpcMessage, frozen=True):
 
 
 class Outputs(msgspec.Struct, frozen=True, array_like=True):
-    """Encoded MapOutputs or Winners. Long ones are in a file."""
+    """Encoded MapOutputs or Winners, either inline or, if large, in a file."""
 
     file: str = ""
     data: bytes = b""
@@ -140,18 +140,18 @@ class Outputs(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ExecuteAttempt(IpcMessage, frozen=True):
-    """Run one attempt. It names files that hold all that the masters know: a slot never talks to them."""
+    """Run one attempt. All data from the masters is in the message or its files: slots never contact the masters."""
 
     start: Start
-    plan: str  # File of the JobPlan.
-    directory: str  # The worker's directory. Block files are below it.
-    scratch: str  # The slot's own directory, which may not exist yet. The agent deletes it when the slot has exited.
+    plan: str  # Path of the JobPlan.
+    directory: str  # The worker directory, which contains the block files.
+    scratch: str  # The slot's private directory. It may not exist yet. The agent deletes it after the slot exits.
     directory_id: str
     cluster_token: str
     certificates: Certificates | None = None
-    memory_bytes: int = 0  # Limit of the attempt; 0: none.
-    outputs: Outputs = Outputs()  # The MapOutputs that it reads, or the Winners that it publishes.
-    gpus: tuple[str, ...] = ()  # The slot's own. A slot keeps them for all its attempts.
+    memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
+    outputs: Outputs = Outputs()  # The MapOutputs to read or the Winners to publish.
+    gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
 
 
 # --- slot to agent ---------------------------------------------------------------------------------------------------
@@ -162,15 +162,15 @@ class ProgressMade(IpcMessage, frozen=True):
 
 
 class InputFetched(IpcMessage, frozen=True):
-    """The attempt has all its input on this host. Lost map output no longer affects it."""
+    """The attempt has fetched all of its input, so lost map output no longer affects it."""
 
     token: Token
 
 
 class Finished(IpcMessage, frozen=True):
-    """The attempt has ended, and the agent has read all that it wrote to stdout and stderr.
+    """The attempt has finished, and the agent has drained its stdout and stderr.
 
-    A `spent` slot must run no other attempt: this one may have left state in the process.
+    A `spent` slot must not be reused, because the attempt may have left state in the process.
     """
 
     report: Ended
@@ -179,7 +179,7 @@ class Finished(IpcMessage, frozen=True):
 
 
 class LostInput(IpcMessage, frozen=True):
-    """The attempt has ended because it could not read some map outputs."""
+    """The attempt failed because it could not read some map outputs."""
 
     token: Token
     lost: list[AttemptId]
@@ -203,17 +203,17 @@ def frame(message: IpcMessage) -> bytes:
 
 
 def has_unread_bytes(fd: int) -> bool:
-    """Return whether a pipe holds bytes that nobody has read. `fd` is either end. False if this cannot be known."""
+    """Return whether a pipe has unread bytes, or False if unknown. `fd` may be either end."""
     count = array.array("i", [0])
     try:
         fcntl.ioctl(fd, termios.FIONREAD, count)
-    except OSError:  # User code has closed it, or put something else in its place.
+    except OSError:  # User code closed or replaced the descriptor.
         return False
     return count[0] > 0
 
 
 class FrameDecoder(Generic[_T]):
-    """Cuts a stream of bytes into messages."""
+    """An incremental decoder that splits a byte stream into messages."""
 
     def __init__(self, kind: Any) -> None:
         self._decode = msgspec.msgpack.Decoder(kind).decode
@@ -239,13 +239,13 @@ class MessageSocket(Generic[_T]):
 
     def __init__(self, sock: socket.socket, kind: Any) -> None:
         self.socket = sock
-        self.fds: list[int] = []  # Received, in order, not yet taken.
-        self.waiting: list[_T] = []  # Received, not yet taken.
+        self.fds: list[int] = []  # Received but not yet consumed, in order.
+        self.waiting: list[_T] = []  # Received but not yet consumed.
         self._frames = FrameDecoder[_T](kind)
         self._sending = threading.Lock()
 
     def send(self, message: IpcMessage) -> None:
-        """Send a whole frame. Any thread may call this."""
+        """Send one frame. Thread-safe."""
         with self._sending:
             self.socket.sendall(frame(message))
 

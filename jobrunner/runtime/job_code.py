@@ -1,6 +1,6 @@
-"""Loads a job's code in the process that runs it: modules, functions, packages and files that the job brought along.
+"""Loading of a job's modules, functions, packages and side files into the executing process.
 
-Modules come from the code bundle, as they were when the job was submitted: see `runtime/loading/importing.py`.
+Modules are imported from the code bundle, as submitted. See `runtime/loading/importing.py`.
 """
 
 import os
@@ -28,9 +28,9 @@ from jobrunner.storage.filesystem import preload, use_config_dir
 
 
 class StageCode(msgspec.Struct, frozen=True):
-    """The plan and functions of one stage. `final`: its output is the job's output.
+    """The plan and functions of one stage. `final` is true if the stage writes the job's output.
 
-    An attempt of a `stateful` stage may leave state in its process, so no other attempt should run there.
+    An attempt of a `stateful` stage may leave state in its process, so the process should not be reused.
     """
 
     plan: JobPlan
@@ -45,7 +45,7 @@ class StageCode(msgspec.Struct, frozen=True):
         on_fetched: Callable[[], None],
         storage: TaskStorage = FILES,
     ) -> MapDone | OutputDone:
-        """Run an attempt to its end. Raises LostOutput, and any error of user code, reading or writing."""
+        """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
         if run.start.kind is TaskKind.REDUCE:
             return run_reduce(run, self.plan, self.step, progress, on_fetched, final=self.final, storage=storage)
@@ -55,16 +55,16 @@ class StageCode(msgspec.Struct, frozen=True):
 
 
 class JobCode(msgspec.Struct, frozen=True):
-    """A job's plan and functions. `stateful` has the names of stages that may leave state in their process."""
+    """A job's plan and functions. `stateful` names the stages that may leave state in their process."""
 
     plan: JobPlan
     plan_file: str
     steps: list[StepCode]
     stateful: frozenset[str] = frozenset()
-    open_files: int = 0  # That the import has left open.
+    open_files: int = 0  # Number of files that the import left open.
 
     def for_job(self, plan_file: str) -> "JobCode":
-        """Return the same functions with the plan of another job that has the same code."""
+        """Return a copy with the plan of another job that uses the same code."""
         return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful)
 
     def by_stage(self) -> dict[str, StageCode]:
@@ -78,15 +78,15 @@ class JobCode(msgspec.Struct, frozen=True):
 
 
 def load_code(code_file: str, plan_file: str) -> JobCode:
-    """Import the job's modules in this process. Raises any error that they raise."""
-    plan = load_plan(plan_file)  # First: the agent deletes the file when the job is over, but others may have its code.
+    """Import the job's modules into this process, propagating any error they raise."""
+    plan = load_plan(plan_file)  # Read first: the agent deletes it when the job ends, but jobs can share code.
     with open(code_file, "rb") as file:
         bundle = open_code(file.read())
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
     if bundle.python != here:
-        raise RuntimeError(f"the job was packed with Python {bundle.python}, this worker runs {here}")
+        raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
     if bundle.requirements is not None:
-        from jobrunner.runtime.loading.environment import enter_environment  # Most jobs have none.
+        from jobrunner.runtime.loading.environment import enter_environment  # Lazy: most jobs have no requirements.
 
         enter_environment(bundle.requirements, os.path.dirname(os.path.dirname(code_file)))
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
@@ -99,11 +99,11 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     preload([plan.output.url, *(file.url for file in plan.inputs)])
     for input_plan in (plan.input, *plan.more_inputs):
         input_formats.preload(input_plan.format)
-    len(plan.splits)  # Decodes them now, once for all slots that are forked later.
+    len(plan.splits)  # Decode the splits once, before slots are forked.
     files, directory = system.open_files(), os.getcwd() if bundle.files else ""
     with importing():
         steps = bundle.load()
-    if directory:  # A module may have changed it, but tasks find their side files there.
+    if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
     stateful = frozenset() if bundle.reuse_processes else _stateful_stages(plan, steps)
     code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
@@ -120,7 +120,7 @@ def load_plan(plan_file: str) -> JobPlan:
 
 
 def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> frozenset[str]:
-    """Return the first stage that may leave state and all later ones, which may call methods of its values."""
+    """Return the first stateful stage and all later stages, which may call methods on its values."""
     stages: set[str] = set()
     for spec in plan.stages:
         step = steps[plan.step_of(spec.name)]
@@ -133,7 +133,7 @@ def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> frozenset[str]:
 
 
 def _check_installed(names: Sequence[str]) -> None:
-    """Raise ModuleNotFoundError now for modules that this worker lacks, not when a function imports them."""
+    """Raise ModuleNotFoundError early for missing modules, instead of when a function imports them."""
     missing = [name for name in names if name not in sys.modules and find_spec(name) is None]
     if missing:
         raise ModuleNotFoundError(f"No module named {' and '.join(map(repr, missing))}", name=missing[0])

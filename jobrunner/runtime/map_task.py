@@ -1,10 +1,10 @@
-"""Runs map attempts.
+"""Execution of map attempts.
 
-    split of the input ────────┬─► map() ─► pairs ─┬─► MapOutputWriter ─► block file ─► MapDone
-    output of the step before ─┘                   └─► final output, staged ─► OutputDone   (without a reduce)
+    input split ───────────────┬─► map() ─► pairs ─┬─► MapOutputWriter ─► block file ─► MapDone
+    previous step's output ────┘                   └─► final output, staged ─► OutputDone   (map-only)
 
-The pairs of an attempt are one lazy stream. The shuffle cuts this stream by its content, never by time, so each attempt
-of a task writes the same output.
+An attempt's pairs form one lazy stream. The shuffle divides this stream by content, never by time, so every attempt of
+a task writes the same output.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -60,9 +60,9 @@ def run_map(
     *,
     storage: TaskStorage = FILES,
 ) -> MapDone | OutputDone:
-    """Run one attempt to its end. Calls `on_fetched` once the output of the step before is here, if it reads that.
+    """Run a map attempt. If it reads the previous step's output, call `on_fetched` once that has been fetched.
 
-    Raises LostOutput, and any error of user code, reading or writing.
+    Raises LostOutput and propagates errors from user code and I/O.
     """
     failpoint("map.start")
     stopwatch.begin("fetch" if run.start.reads else "map")
@@ -83,7 +83,7 @@ def run_map(
 def _open_input(
     run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
 ) -> tuple[MapInput, int]:
-    """Return the input, and its digest if another task has written it."""
+    """Return the input and its digest, which is 0 unless another task wrote the input."""
     bad = BadRecords(plan.input)
     if not run.start.reads:
         return storage.open_split(plan, task, bad), 0
@@ -113,7 +113,7 @@ def _map_to_blocks(
     mapper.write_to(writer)
     mapper.task.progress()
     bad = bad_records_run(mapper.bad.lines(), plan.shuffle) if plan.input.keeps_bad_records else None
-    if writer.empty and not (bad and len(bad.rows)):  # No file: the reducers see that it would have 0 bytes.
+    if writer.empty and not (bad and len(bad.rows)):  # Write no file: reducers skip outputs of 0 bytes.
         return MapDone(attempt, token, 0, 0, 0, mapper.all_counters(), input_digest)
     summary = writer.finish(mapper.counters, input_digest, bad)
     stopwatch.moved("write", summary.bytes)
@@ -139,21 +139,21 @@ def _map_to_output(
 
 
 class MapRunner:
-    """Applies the user's map function to the records of one attempt, as one lazy stream."""
+    """A lazy stream of the map function's results for one attempt."""
 
     def __init__(self, records: MapInput, function: UserFunction, task: Task) -> None:
         self.function = function
         self.task = task
         self.bad = records.bad
         self._input = records
-        self._whole_split = task.split  # The input sets `task.split` to each piece while it is read.
+        self._whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
         self._cursor = RecordCursor()
         self._meter = ProgressMeter(task.progress)
         self._records = 0
-        self._written = 0  # Pairs that `write_to` has written. The meter counts the others.
+        self._written = 0  # Pairs written by `write_to`. The meter counts all others.
 
     def write_to(self, writer: MapOutputWriter) -> None:
-        """Write all that the function gives to the shuffle. Errors carry the position of the record."""
+        """Write the function's results to the shuffle. Errors include the record position."""
         with self.locate_errors():
             if self.function.batch:
                 for table in self.tables():
@@ -165,45 +165,46 @@ class MapRunner:
             writer.end()
 
     def results(self) -> Iterator[Any]:
-        """Give out what the function gives for all records, and before and after that what setup() and close() give.
+        """Yield the results of setup(), of the function for each record, and of close().
 
-        The caller may take many at once, and then has to report progress. If a single record takes long, each of its
-        pairs reports progress here.
+        A caller that consumes results in bulk must report progress itself. For slow records, progress is reported here
+        as their pairs are consumed.
         """
         return chain.from_iterable(self._results())
 
     def pairs(self) -> Iterator[Any]:
-        """Give out all results as pairs, also those of a batch function. Report progress and count the pairs."""
+        """Yield all results as pairs, including those of a batch function. Count them and report progress."""
         tables = chain.from_iterable(map(table_pairs, self.tables()))
         return self._meter.watch(tables if self.function.batch else self.results())
 
     def tables(self) -> Iterator[Any]:
-        """Give out what a batch function gives for all batches, between what setup() and close() give."""
+        """Yield the results of setup(), of the batch function for each batch, and of close()."""
         return self.function.around(chain.from_iterable(self._map_batches()))
 
     def counters(self) -> dict[str, int]:
-        """All counters of the attempt that are not 0."""
+        """Return the attempt's nonzero counters."""
         ours = {**self._input.counters(self._records), "map.output_records": self._meter.count + self._written}
         return {**self.task.counted(), **{name: count for name, count in ours.items() if count}, **self.bad.counters}
 
     def all_counters(self) -> dict[str, int]:
-        """Return `counters()`, and where the time went."""
+        """Return `counters()` plus the phase timings."""
         stopwatch.moved("read", self._input.bytes)
         return {**self.counters(), **stopwatch.counters("map")}
 
     @contextmanager
     def locate_errors(self) -> Iterator[None]:
-        """Turn errors inside into a UserCodeError with the position of the record that the function is at.
+        """Wrap errors in a UserCodeError with the position of the current record.
 
-        Errors about the function's results name the function. A bad pair gets no position: it is noticed too late.
+        Errors about invalid results name the function. An invalid pair has no position, because it is detected too
+        late.
         """
         try:
             with name_function_in_errors(f"map function {self.function.name}", *_BAD_OUTPUT):
                 yield
         except BaseException as error:
             if isinstance(error, UnicodeDecodeError) and self.function.batch:
-                remedy = "input.encoding names the encoding they are in, input.errors = replace replaces them"
-                error.add_note(f"a column holds bytes that are no text: {remedy}")
+                remedy = "set input.encoding correctly, or set input.errors = replace"
+                error.add_note(f"a column contains undecodable bytes: {remedy}")
             position = self._cursor.position()
             late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
             if position is None or late or isinstance(error, BadInput | GeneratorExit):
@@ -218,12 +219,12 @@ class MapRunner:
         yield watch(self.function.closing())
 
     def _leave_input(self) -> None:
-        """From now on the function is at no record, so the last file must not pass for the task's only one."""
+        """Clear the current record and restore `task.split`, which still describes the last chunk."""
         self._cursor.leave()
         self.task.split = self._whole_split
 
     def _map_split(self) -> Iterator[Iterable[Any]]:
-        """Call a function that takes all records of the split at once."""
+        """Call a whole-split function with all records of the split."""
         yield items_of(self.function.call(ReadOnce(self._steps())), counted=self.function.counted)
 
     def _map_records(self, watch: Callable[[Iterable[Any]], Iterator[Any]]) -> Iterator[Iterable[Any]]:
@@ -238,13 +239,13 @@ class MapRunner:
             yield watch(pairs) if is_slow else pairs
 
     def _map_good_records(self, records: Iterable[Any]) -> Iterator[Any]:
-        """Map records one by one. If the function raises an error for one, none of its pairs count."""
+        """Map records individually, discarding all pairs of a record for which the function raises."""
         function, keeps = self.function, self.bad.plan.on_error == "keep"
         for record in records:
-            original = copy_if_mutable(record) if keeps else record  # The function may change it.
+            original = copy_if_mutable(record) if keeps else record  # The function may mutate it.
             try:
                 pairs = list(map(copy_pair_if_mutable, items_of(function.call(record), counted=function.counted)))
-            except (JobrunnerError, MemoryError, ImportError):  # The record is not to blame.
+            except (JobrunnerError, MemoryError, ImportError):  # Not caused by the record.
                 raise
             except Exception as error:
                 self.bad.unmapped(self._cursor.position(), original, summary(original_error(error)))
@@ -264,7 +265,7 @@ class MapRunner:
         self._leave_input()
 
     def _steps(self) -> Iterator[Iterator[Any]]:
-        """Give out the input's records in steps, and report progress after each step."""
+        """Yield the input records in steps, reporting progress after each step."""
         size = 1
         clock = self.task.clock
         for source in self._input.records():
@@ -272,12 +273,12 @@ class MapRunner:
                 self._cursor.enter(source)
                 end = 0
                 while end < len(records):
-                    began = clock()
+                    started = clock()
                     step = records[end : end + size]
                     end += len(step)
                     yield self._cursor.step(step, end)
                     self._records += len(step)
                     self.task.progress()
-                    size = next_step(size, clock() - began)
+                    size = next_step(size, clock() - started)
                 self._cursor.leave()
         self._leave_input()

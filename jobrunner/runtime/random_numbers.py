@@ -1,9 +1,9 @@
-"""Seeds random generators for each task: tasks draw different numbers, and a retry draws the same ones again.
+"""Per-task seeding of random number generators (RNGs): tasks get distinct sequences, and retries are reproducible.
 
-    submitter's global generators ─draw─► the job's seeds ─┐
-    state of a generator that the job has created ─────────┴─ hash with stage and partition ─► the task's seed
+    submitter's global RNGs ─draw─► the job's seeds ─┐
+    state of an RNG created by the job ──────────────┴─ hash with stage and partition ─► the task's seed
 
-So a seed that the user sets before the job is submitted decides the numbers of all its tasks.
+A seed set before submission therefore determines the random numbers of all tasks.
 """
 
 import copy
@@ -22,8 +22,8 @@ from typing import Any
 from jobrunner.ids import TaskId
 
 _NUMPY = "numpy.random"
-_task: TaskId | None = None  # The last one that was seeded.
-_generators: dict[int, tuple[Any, bytes]] = {}  # Of the job in this process, by id, each with its first state.
+_task: TaskId | None = None  # The most recently seeded task.
+_generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
 def draw_seeds() -> tuple[int, int]:
@@ -34,23 +34,23 @@ def draw_seeds() -> tuple[int, int]:
 
 
 def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
-    """Seed the global generators, and those of `adopt_generators`, for this task. `seeds` come from `draw_seeds`."""
+    """Seed the global and adopted generators for a task. `seeds` come from `draw_seeds`."""
     global _task
     _task = task
-    for_random, for_numpy = seeds or (task.job, task.job)  # Plans of older clients have no seeds.
+    for_random, for_numpy = seeds or (task.job, task.job)  # Plans from older clients have no seeds.
     random.seed(_derive(for_random))
     _finder.seed = struct.unpack("4I", _derive(f"numpy {for_numpy}").to_bytes(16))
     numpy_random: Any = sys.modules.get(_NUMPY)
     if numpy_random is not None:
         numpy_random.seed(_finder.seed)
-    elif _finder not in sys.meta_path:  # Importing it now would slow down the many jobs that never use it.
+    elif _finder not in sys.meta_path:  # Seed on import: importing eagerly would slow down jobs that never use it.
         sys.meta_path.insert(0, _finder)
     for generator, state in _generators.values():
         _reseed(generator, state)
 
 
 def advance_generators(values: Iterable[Any]) -> None:
-    """Draw from the generators among these values, as tasks will. Otherwise the next job would repeat their numbers."""
+    """Advance the generators among `values`, so that the next job gets different numbers."""
     for generator in _own_generators(values):
         if isinstance(generator, random.Random):
             generator.random()
@@ -60,7 +60,7 @@ def advance_generators(values: Iterable[Any]) -> None:
 
 @contextmanager
 def importing_in_task(module: ModuleType) -> Iterator[None]:
-    """Keep a module that each task imports from giving all tasks the same numbers, by a seed or its own generators."""
+    """Reseed after an import inside a task, so that the module's seeds and generators differ between tasks."""
     before = {name: _state(global_generator(name)) for name in ("random", _NUMPY) if name in sys.modules}
     yield
     for name in ("random", _NUMPY):
@@ -79,7 +79,7 @@ def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
 
 
 def adopt_generators(values: Iterable[Any]) -> None:
-    """Have `seed_task` reseed the generators among these values. Otherwise all tasks would draw the same numbers."""
+    """Register the generators among `values` with `seed_task`. Otherwise all tasks would draw the same numbers."""
     for generator in _own_generators(values):
         if id(generator) not in _generators:
             _generators[id(generator)] = generator, hashlib.sha256(repr(_state(generator)).encode()).digest()
@@ -111,7 +111,10 @@ def is_generator(value: Any) -> bool:
 
 
 def global_generator_name(value: Any) -> str:
-    """Return the module whose global generator this is, or "". `from random import random` gives a method of one."""
+    """Return the name of the module whose global generator is `value`, or "".
+
+    `from random import random` imports a bound method of such a generator.
+    """
     names = ("random", _NUMPY) if is_generator(value) else ()
     return next((name for name in names if name in sys.modules and value is global_generator(name)), "")
 
@@ -145,14 +148,14 @@ def _reseed(generator: Any, state: bytes) -> None:
 def _copy_state(source: Any, target: Any) -> None:
     if isinstance(source, random.Random):
         target.setstate(source.getstate())
-    elif hasattr(source, "set_state"):  # A RandomState also keeps a spare Gaussian number.
+    elif hasattr(source, "set_state"):  # RandomState also caches a Gaussian value.
         target.set_state(source.get_state(legacy=False))
     else:
-        target.__setstate__(source.__getstate__())  # Since numpy 2 with the seed sequence, which `spawn` uses.
+        target.__setstate__(source.__getstate__())  # Since numpy 2, includes the seed sequence used by `spawn`.
 
 
 class _SeededImport(MetaPathFinder):
-    """Finds numpy.random where it is, and seeds it when it is loaded."""
+    """An import hook that seeds numpy.random when it is loaded."""
 
     seed: Sequence[int] = ()
 

@@ -1,10 +1,10 @@
-"""Runs reduce attempts, and merges parts of split partitions.
+"""Execution of reduce attempts, and of merge attempts for split partitions.
 
     map outputs ─► fetch ─► merge ─┬─► reduce() ─┬─► final output, staged ─► OutputDone
                                    │             └─► block file ─► MapDone   (another step follows)
                                    └─► fold ─► block file ─► MapDone         (part of a split partition)
 
-All input is fetched before user code runs, so lost map output is noticed early and wastes no user time.
+All input is fetched before user code runs, so lost map output is detected before any work is wasted.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -42,12 +42,12 @@ from jobrunner.spec.plan_values import ShufflePlan
 
 
 def is_bad_records_task(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
-    """Return whether this reduce attempt is of the extra task."""
+    """Return whether this attempt belongs to the extra reduce task that writes bad records."""
     return plan.input.keeps_bad_records and run.start.attempt.partition == plan.shuffle.reducers
 
 
 def bad_records_run(lines: Sequence[tuple[str, str]], limits: ShufflePlan) -> RowsRun:
-    """Make a partition of a map's output from its bad records."""
+    """Build the map output partition that holds the bad records."""
     keys, values = zip(*lines, strict=True) if lines else ((), ())
     rows = make_rows(encode_keys(list(keys)), value_column(list(values)))
     return RowsRun(rows, sort_order(rows.column("key")), limits)
@@ -76,7 +76,7 @@ def reduce_bad_records(
 
 
 def write_bad_records(output: AttemptFiles, part: int, lines: Iterable[str]) -> None:
-    """Write a file of an attempt's output, unless there are no lines."""
+    """Write a bad-records file to the attempt's output, unless `lines` is empty."""
     file = None
     for line in lines:
         file = file or output.create(f"{BAD_RECORDS}/{part_name(part, '.jsonl')}", BAD_RECORDS)
@@ -96,9 +96,9 @@ def run_reduce(
     final: bool = True,
     storage: TaskStorage = FILES,
 ) -> OutputDone | MapDone:
-    """Run one attempt to its end. Calls `on_fetched` once all its input is here. Unless `final`, another step follows.
+    """Run a reduce attempt, calling `on_fetched` once all input is fetched. Unless `final`, another step follows.
 
-    Raises LostOutput, and any error of user code, reading or writing.
+    Raises LostOutput and propagates errors from user code and I/O.
     """
     failpoint("reduce.start")
     stopwatch.begin("fetch")
@@ -122,9 +122,9 @@ def run_reduce(
 def run_merge(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, progress: Callable[[], None], on_fetched: Callable[[], None]
 ) -> MapDone:
-    """Merge the rows that some maps have for a split partition into one block file.
+    """Merge the rows of a split partition from a range of maps into one block file.
 
-    Only partitions of built-in reducers are split: partial results fold into partial results, in the order of the maps.
+    Only partitions with built-in reducers are split, because their partial results can be folded again, in map order.
     """
     failpoint("merge.start")
     attempt, token, scratch = run.start.attempt, run.start.token, Path(run.scratch)
@@ -154,14 +154,14 @@ def run_merge(
 
 
 class _CurrentKey:
-    """The key of the group that the reduce function works on, for error messages."""
+    """The key of the group being reduced, for error messages."""
 
     def __init__(self) -> None:
         self.key = _NO_KEY  # Before the first group.
 
     @contextmanager
     def name_in_errors(self) -> Iterator[None]:
-        """Add the key to errors of the reduce function, and to a MemoryError."""
+        """Add the key to MemoryErrors and to errors raised by the reduce function."""
         try:
             yield
         except Exception as error:
@@ -175,7 +175,7 @@ class _CurrentKey:
 
 
 class _RowCounter:
-    """Counts the rows of record batches that pass."""
+    """A row counter for a stream of record batches."""
 
     def __init__(self) -> None:
         self.rows = 0
@@ -259,9 +259,9 @@ def _reduced_pairs(
     *,
     sort_values: bool = False,
 ) -> Iterator[Any]:
-    """Give out the output pairs ordered by key, between what the reducer's setup() and close() give.
+    """Yield the results of setup(), the reduced pairs in key order, and the results of close().
 
-    `current` always has the key of the group that is being reduced.
+    `current` tracks the key of the group being reduced.
     """
     watched = _watched(runs, task)
     if isinstance(reduce, BuiltinReducer):
@@ -283,7 +283,7 @@ def _watched(runs: Sequence[Run], task: Task) -> list[Run]:
 
 
 def _write_rows(writer: TextWriter | PairWriter, batches: Iterator[Any]) -> None:
-    """Write rows as columns if the format takes columns."""
+    """Write rows, in columnar form if the format supports it."""
     records = writer if isinstance(writer, RecordsWriter) else None
     for rows in batches:
         if records is not None and (cells := plain_cells(rows)) and records.write_cells(*cells):

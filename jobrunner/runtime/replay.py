@@ -1,7 +1,7 @@
-"""Runs one attempt of a job again in this process, so that its user can debug it. Writes nothing to the job's output.
+"""In-process replay of an attempt for debugging. The job's output is never modified.
 
-A map reads its split again, which must not have changed. For a reduce, all maps of its step run again first, and before
-them the steps whose output they read. `run_inline` runs all attempts of a job in the same way.
+A map rereads its split, which must be unchanged. A reduce first reruns all maps of its step, and any earlier steps that
+they depend on. `run_inline` uses the same mechanism to run a whole job.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,11 +20,11 @@ from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan
 
-_HERE = "replay"  # Stands for the id of a worker's directory.
+_HERE = "replay"  # Placeholder for a worker's directory id.
 
 
 def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
-    """Return the job's plan and the attempt's stage. Raises SpecError if the job has no such task, CorruptData."""
+    """Return the job's plan and the attempt's stage. Raises CorruptData, or SpecError if there is no such task."""
     plan = load_plan(plan_file)
     stages = {stage.name: stage for stage in plan.stages}
     stage = stages.get(attempt.stage)
@@ -36,17 +36,17 @@ def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
 
 
 class Replay(msgspec.Struct):
-    """Runs an attempt with all files in the empty directory `home`. `say` gets a line for each task that runs first."""
+    """A replay that writes only to the empty directory `home`. `log` receives one line per upstream task."""
 
     plan_file: str
     code_file: str
     home: Path
-    say: Callable[[str], None]
+    log: Callable[[str], None]
 
     def run(self, attempt: AttemptId, plan: JobPlan, stage: StageSpec) -> MapDone | OutputDone:
-        """Run the attempt to its end. `plan` and `stage` come from `plan_of`.
+        """Run the attempt. `plan` and `stage` come from `plan_of`.
 
-        Raises any error of the job's functions, and of importing, reading and writing.
+        Propagates errors from user code, imports and I/O.
         """
         output = msgspec.structs.replace(
             plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False, hides_parts=True
@@ -55,28 +55,28 @@ class Replay(msgspec.Struct):
         code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps)
         if stage.final:
             committer_for(plan).set_up()
-        return LocalAttempts(code, self.home, say=self.say).run(attempt)
+        return LocalAttempts(code, self.home, log=self.log).run(attempt)
 
 
 class LocalAttempts:
-    """Runs attempts of one job in this process, as a slot does. Their map output stays in the directory `home`."""
+    """An in-process substitute for a slot, for one job. Map output is stored in the directory `home`."""
 
     def __init__(
-        self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, say: Callable[[str], None] = lambda text: None
+        self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, log: Callable[[str], None] = lambda text: None
     ) -> None:
-        self.plan_file, self.home, self.say, self._storage = code.plan_file, home, say, storage
+        self.plan_file, self.home, self.log, self._storage = code.plan_file, home, log, storage
         self._specs = {spec.name: spec for spec in code.plan.stages}
         self._code = code.by_stage()
         self._done: dict[AttemptId, MapDone] = {}
         (home / "blocks").mkdir()
 
     def run(self, attempt: AttemptId, *, schema: str = "") -> MapDone | OutputDone:
-        """Run an attempt after all tasks whose output it reads. `schema` is that of the tables written so far."""
+        """Run an attempt after its upstream tasks. `schema` is the schema of the tables written so far."""
         spec = self._specs[attempt.stage]
         outputs, share = "", None
         if spec.reads:
             source = self._specs[spec.reads]
-            one = spec.kind is TaskKind.MAP  # It reads the output of the task with the same number.
+            one = spec.kind is TaskKind.MAP  # A map reads only the upstream task with the same partition number.
             share = Share(0, attempt.partition, attempt.partition + 1) if one else None
             outputs = self._run_sources(attempt, source, [attempt.partition] if one else range(source.tasks))
         start = Start(
@@ -97,12 +97,12 @@ class LocalAttempts:
         return done
 
     def _run_sources(self, reader: AttemptId, source: StageSpec, partitions: Iterable[int]) -> str:
-        """Run tasks of a stage unless they are done. Return the file of their MapOutputs."""
+        """Run the given tasks of a stage unless they already ran. Return the path of their MapOutputs file."""
         done: dict[int, MapDone] = {}
         for partition in partitions:
             attempt = AttemptId(reader.job, source.name, partition, 0)
             if attempt not in self._done:
-                self.say(f"{reader}: its input: {source.name} {partition + 1} of {source.tasks}")
+                self.log(f"{reader}: running upstream task {source.name} {partition + 1} of {source.tasks}")
                 self.run(attempt)
             done[partition] = self._done[attempt]
         file = self.home / f"outputs-{source.name}"
@@ -111,7 +111,7 @@ class LocalAttempts:
 
 
 def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:
-    """Describe outputs on this disk. Tasks that did not run get zeros, which nobody reads."""
+    """Build MapOutputs for local outputs. Tasks that did not run get zeros, which are never read."""
     rows = [done.get(partition) for partition in range(tasks)]
     return MapOutputs(
         0,

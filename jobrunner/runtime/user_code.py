@@ -1,4 +1,4 @@
-"""Around user code: counts the records that it gets and gives, and describes its errors without jobrunner's frames."""
+"""Support for calling user code: record counting, progress tracking, and error reports without jobrunner's frames."""
 
 import importlib.util
 import os
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _LIBRARIES = (
     "<frozen ",
-    *("fsspec/", "numpy/", "pyarrow/"),  # Compiled code has such file names: pyarrow/ipc.pxi.
+    *("fsspec/", "numpy/", "pyarrow/"),  # Cython frames have relative file names, such as pyarrow/ipc.pxi.
     *(
         os.path.dirname(spec.origin) + os.sep
         for spec in map(importlib.util.find_spec, ("fsspec", "numpy", "pyarrow"))  # Does not import them.
@@ -39,17 +39,17 @@ _MESSAGE_CHARS_MAX = 2_000
 _TRACEBACK_CHARS_MAX = 16_000
 RECORD_CHARS_MAX = 500
 _NO_MODULE = (
-    "(this worker lacks it: install the package there, or bring it with --requirements FILE; "
-    "a module of your own travels if an import statement names it)"
+    "(not installed on this worker: install the package there, or list it in --requirements FILE; "
+    "your own modules ship with the job if an import statement names them)"
 )
-_BAD_RECORD = "(input.bad_records = skip goes on without such records; keep also writes them to _bad_records/)"
-_QUICK_S = 0.001  # After a shorter step, the next one has twice as many records.
-_SLOW_S = 0.05  # After a longer step, the next one has one record.
+_BAD_RECORD = "(input.bad_records = skip ignores such records; keep also writes them to _bad_records/)"
+_QUICK_S = 0.001  # A faster step doubles the step size.
+_SLOW_S = 0.05  # A slower step resets the step size to 1.
 _STEP_MAX = 4_096
 
 
 class UserCodeError(Exception):
-    """`error` ended an attempt while its map function was at the record at `position`, which begins with `record`."""
+    """A wrapper for an error raised while mapping the record at `position`. `record` is a prefix of that record."""
 
     def __init__(self, error: BaseException, position: RecordPosition, record: str = "") -> None:
         super().__init__(summary(error))
@@ -59,7 +59,7 @@ class UserCodeError(Exception):
 
 
 class FailureReport(msgspec.Struct, frozen=True):
-    """An error as the masters and the user get it."""
+    """An error as reported to the masters and the user."""
 
     cause: EndCause
     message: str
@@ -70,17 +70,17 @@ class FailureReport(msgspec.Struct, frozen=True):
 
 # --- progress --------------------------------------------------------------------------------------------------------
 #
-# Records pass through `map`, `chain` and `compress`, which run in C: Python code for each record would cost more than
-# many map functions. So records come in steps. A step is a short iterator, and its length hint says how many items are
-# left in it. This tells, at any time, how many records have passed and which one the user's function is at.
+# Records flow through `map`, `chain` and `compress`, which run in C, because per-record Python code would cost more
+# than many map functions do. Records are therefore processed in steps. A step is a short iterator whose length hint is
+# the number of remaining items, from which the record count and the current record can be derived at any time.
 
 
 class ProgressMeter:
-    """Counts items that pass, and calls `progress` after each step."""
+    """An item counter that calls `progress` after each step."""
 
     def __init__(self, progress: Callable[[], None]) -> None:
         self._progress = progress
-        self._passed = 0  # In earlier steps.
+        self._passed = 0  # Items in earlier steps.
         self._step: repeat[bool] = repeat(True, 0)
         self._size = 0
 
@@ -89,80 +89,80 @@ class ProgressMeter:
         return self._passed + self._size - length_hint(self._step)
 
     def watch(self, items: Iterable[Any]) -> Iterator[Any]:
-        """Give out `items`, and count them. May be called for one iterable after another."""
+        """Yield and count `items`. The count accumulates over successive calls."""
         self._passed, self._size, self._step = self.count, 0, repeat(True, 0)
         return compress(items, chain.from_iterable(self._steps()))
 
     def _steps(self) -> Iterator[Iterable[bool]]:
         size = 1
         while True:
-            began = time.monotonic()
+            started = time.monotonic()
             self._size, self._step = size, repeat(True, size)
             yield self._step
             self._passed, self._size, self._step = self._passed + size, 0, repeat(True, 0)
             self._progress()
-            size = next_step(size, time.monotonic() - began)
+            size = next_step(size, time.monotonic() - started)
 
 
 class RecordCursor:
-    """Knows the position of the record that the map function is at."""
+    """The position of the record that the map function is processing."""
 
     def __init__(self) -> None:
         self._source: RecordSource | BatchSource | None = None
-        self._end = 0  # Index, in the source's last list of records, behind the present step.
+        self._end = 0  # End index of the current step in the source's latest record list.
         self._step: Iterator[Any] = iter(())
-        self._records: list[Any] = []  # Of the present step.
+        self._records: list[Any] = []  # Records of the current step.
 
     def enter(self, source: "RecordSource | BatchSource") -> None:
-        """The function gets a list, or a whole batch, of this source."""
+        """Start a new record list or batch from `source`."""
         self._source, self._end, self._step, self._records = source, 0, iter(()), []
 
     def leave(self) -> None:
-        """The function is at no record until the next `enter`."""
+        """Clear the current record until the next `enter`."""
         self._source = None
 
     def step(self, records: list[Any], end: int) -> Iterator[Any]:
-        """Give out some records of the list. `end` is the index behind them."""
+        """Return an iterator over a slice of the record list that ends at index `end`."""
         self._end, self._step, self._records = end, iter(records), records
         return self._step
 
     def position(self) -> RecordPosition | None:
-        """The start of the record that was given out last, or of the batch. None outside of any file."""
+        """Return the position of the current record or batch, or None if it is not from a file."""
         if self._source is None:
             return None
         return self._source.position(max(0, self._end - length_hint(self._step) - 1))
 
     def shown_record(self) -> str:
-        """Return the beginning of the record that was given out last, or "" if the function got a whole batch."""
+        """Return a prefix of the current record, or "" for a batch."""
         index = len(self._records) - length_hint(self._step) - 1
         return _shown_record(self._records[index]) if 0 <= index < len(self._records) else ""
 
 
 def _shown_record(record: Any) -> str:
-    """Return the beginning of a record as text. A record that is no text is shown as Python would."""
+    """Return a prefix of a record for display, using repr() for non-strings."""
     try:
         text = record[:RECORD_CHARS_MAX] if isinstance(record, str) else repr(record)
-    except Exception:  # The repr may be the user's.
+    except Exception:  # __repr__ may be user code.
         return ""
     return escape_surrogates(text[:RECORD_CHARS_MAX])
 
 
 class StepTimer:
-    """Reports progress after each step, and returns the size of the next one."""
+    """A callback that reports progress after each step and returns the next step size."""
 
     def __init__(self, progress: Callable[[], None]) -> None:
         self._progress = progress
-        self._began = time.monotonic()
+        self._started = time.monotonic()
 
     def __call__(self, size: int) -> int:
         now = time.monotonic()
-        began, self._began = self._began, now
+        started, self._started = self._started, now
         self._progress()
-        return next_step(size, now - began)
+        return next_step(size, now - started)
 
 
 def next_step(size: int, seconds: float) -> int:
-    """Return the size of the next step, after one of `size` items that took `seconds`. Slow items get steps of 1."""
+    """Return the next step size, given that `size` items took `seconds`. Slow items are processed one at a time."""
     if seconds < _QUICK_S:
         return min(size * 2, _STEP_MAX)
     return 1 if seconds > _SLOW_S else size
@@ -173,7 +173,7 @@ def next_step(size: int, seconds: float) -> int:
 
 @contextmanager
 def name_function_in_errors(name: str, *kinds: type[BaseException]) -> Iterator[None]:
-    """Put the function's name before the message of errors of these kinds: they are about what the function gave."""
+    """Prefix the function's name to errors of the given types, which indicate invalid results."""
     try:
         yield
     except kinds as error:
@@ -182,9 +182,9 @@ def name_function_in_errors(name: str, *kinds: type[BaseException]) -> Iterator[
 
 
 def original_error(error: BaseException) -> BaseException:
-    """Return the error that user code raised, without what was wrapped around it.
+    """Return the error that user code raised, without wrappers.
 
-    Python turns a StopIteration that leaves a generator into a RuntimeError, which does not know the user's line.
+    Python converts a StopIteration that escapes a generator into a RuntimeError, whose traceback lacks the user's line.
     """
     if isinstance(error, UserCodeError):
         error = error.error
@@ -193,7 +193,7 @@ def original_error(error: BaseException) -> BaseException:
 
 
 def describe_failure(error: BaseException) -> FailureReport:
-    """Describe any error that ended an attempt."""
+    """Build the failure report for an error that terminated an attempt."""
     position, record = None, ""
     if isinstance(error, UserCodeError):
         position, record = error.position, error.record
@@ -214,23 +214,23 @@ def summary(error: BaseException) -> str:
         if type(error).__module__.startswith("jobrunner."):
             text = text.removeprefix(f"{type(error).__module__}.")
         if text == "StopIteration":
-            text += ": next() found nothing; next(items, None) would give None"
+            text += ": next() found nothing; next(items, None) would return None"
     except Exception:  # The error's __str__ may be user code.
         text = type(error).__name__
     return escape_surrogates(text[:_MESSAGE_CHARS_MAX])
 
 
 def user_traceback(error: BaseException) -> str:
-    """Return the traceback from the first frame outside of jobrunner.
+    """Return the traceback, starting at the first frame outside jobrunner.
 
-    It is empty if no user code was running (as with `map=len`), and for errors about what a function gave.
+    It is empty if no user code was running (as with `map=len`) and for errors about invalid results.
     """
     foreign = first_foreign(error)
     if foreign is None or (isinstance(error, TaskError) and not raised_by_user(error)):
         return ""
     try:
         shown = traceback.TracebackException(type(error), error, foreign)
-        while shown.stack[-1].filename.startswith(_OURS):  # Of param(), or of the signal handler for memory.
+        while shown.stack[-1].filename.startswith(_OURS):  # Frames of param() or the memory signal handler.
             shown.stack.pop()
         text = "".join(shown.format())
     except Exception:

@@ -1,1 +1,8 @@
-"""Loads a job in the process that runs it: modules, the submitter's values, packages and side files."""
+"""Job loading in the executing process.
+
+importing       imports the job's modules from the submitted source
+restore         restores the submitter's global values, comparing them by `fingerprint`
+environment     installs required packages
+side_files      extracts the files shipped with the job
+process_reuse   decides whether a process can run more than one task
+"""

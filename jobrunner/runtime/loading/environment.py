@@ -1,9 +1,9 @@
-"""Installs the packages that a job requires into a virtual environment. Jobs with equal requirements share it.
+"""Virtual environments for job requirements. Jobs with the same requirements share an environment.
 
     ~/.cache/jobrunner/environments/<hash>/         the environment; the file `ready` is written last
-    ~/.cache/jobrunner/environments/<hash>.lock     locked while it is made; a shared lock while processes use it
+    ~/.cache/jobrunner/environments/<hash>.lock     exclusive lock during creation, shared lock while in use
 
-The environment adds to the worker's own packages. Packages that jobrunner has loaded already keep their versions.
+The environment is layered over the worker's own packages. Packages that jobrunner has already loaded are pinned.
 """
 
 import contextlib
@@ -26,25 +26,25 @@ from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.planner.code_bundle import Requirements
 
-_KEPT = 10  # Environments. The one that was unused for longest is deleted first.
+_KEPT = 10  # Maximum number of cached environments. The least recently used is evicted first.
 _INSTALL_S = 1800.0
-_FAILED_S = 60.0  # After a failure the next attempts fail at once for this time, without another installation.
-_LINES_MAX = 8  # Of pip's errors, in the message.
+_FAILED_S = 60.0  # For this long after a failed installation, attempts fail immediately instead of reinstalling.
+_LINES_MAX = 8  # Maximum lines of pip's error output in a message.
 
 
 def enter_environment(requirements: Requirements, worker_directory: str) -> None:
-    """Make the required packages importable in this process. Raises TaskError with pip's reason if this fails."""
+    """Make the required packages importable in this process. Raises TaskError with pip's error on failure."""
     name = hashlib.sha256(msgspec.msgpack.encode([requirements, sys.version, sys.prefix])).hexdigest()[:32]
     home = _home(worker_directory)
     directory = home / name
     with _no_alarm():
         lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(lock, fcntl.LOCK_SH)  # Until this process exits, nobody deletes the environment.
+            fcntl.flock(lock, fcntl.LOCK_SH)  # Held until this process exits, to prevent eviction.
             if not (directory / "ready").exists():
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 if not (directory / "ready").exists():
-                    _make(directory, requirements)
+                    _create(directory, requirements)
                     _prune(home)
                 fcntl.flock(lock, fcntl.LOCK_SH)
             os.utime(directory / "ready")
@@ -60,7 +60,7 @@ def enter_environment(requirements: Requirements, worker_directory: str) -> None
 
 
 def _home(worker_directory: str) -> Path:
-    """Return the directory of all environments: in the user's cache, or else in the worker's directory."""
+    """Return the root directory for environments: in the user's cache if writable, else in the worker directory."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     with contextlib.suppress(OSError):
         os.makedirs(cache, exist_ok=True)
@@ -77,15 +77,15 @@ def _packages(directory: Path) -> Path:
     return directory / "lib" / f"python{sys.version_info.major}.{sys.version_info.minor}" / "site-packages"
 
 
-def _make(directory: Path, requirements: Requirements) -> None:
+def _create(directory: Path, requirements: Requirements) -> None:
     failure = directory / "failure"
     if failure.exists() and time.time() - failure.stat().st_mtime < _FAILED_S:
         raise TaskError(failure.read_text())
     shutil.rmtree(directory, ignore_errors=True)
-    print(f"installing what the job requires into {directory}", flush=True)
+    print(f"installing the job's requirements into {directory}", flush=True)
     _run([sys.executable, "-m", "venv", "--without-pip", str(directory)], directory.parent)
     own = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
-    (_packages(directory) / "worker.pth").write_text("\n".join(own))  # For pip to see what is installed.
+    (_packages(directory) / "worker.pth").write_text("\n".join(own))  # Lets pip see the worker's packages.
     for package in requirements.packages:
         (directory / package.name).write_bytes(package.data)
     (directory / "requirements.txt").write_text(requirements.text)
@@ -104,14 +104,14 @@ def _make(directory: Path, requirements: Requirements) -> None:
 
 
 def _run(argv: list[str], directory: Path) -> None:
-    """Run a command, with its output in the log of the import. Raises TaskError with its errors."""
+    """Run a command, sending its output to the import log. Raises TaskError if it fails."""
     environment = {**os.environ, "PIP_DISABLE_PIP_VERSION_CHECK": "1", "PIP_NO_INPUT": "1"}
     try:
         done = subprocess.run(
             argv, cwd=directory, env=environment, stderr=subprocess.PIPE, text=True, timeout=_INSTALL_S, check=False
         )
     except subprocess.TimeoutExpired:
-        raise TaskError(f"requirements: installing them took longer than {_INSTALL_S:g} s") from None
+        raise TaskError(f"requirements: installation timed out after {_INSTALL_S:g} s") from None
     print(done.stderr, file=sys.stderr)
     if done.returncode:
         errors = [line for line in done.stderr.splitlines() if line.startswith("ERROR")] or done.stderr.splitlines()
@@ -119,7 +119,7 @@ def _run(argv: list[str], directory: Path) -> None:
 
 
 def _loaded_packages() -> list[str]:
-    """Return the installed packages with a loaded module, as constraints for pip."""
+    """Return pip constraints that pin every package with a loaded module."""
     from importlib.metadata import packages_distributions, version
 
     names = {name for top, names in packages_distributions().items() if _is_loaded(top) for name in names}
@@ -127,11 +127,11 @@ def _loaded_packages() -> list[str]:
 
 
 def _is_loaded(top: str) -> bool:
-    return top in sys.modules and top != "_distutils_hack"  # Part of setuptools. Every Python loads it.
+    return top in sys.modules and top != "_distutils_hack"  # Part of setuptools, loaded at interpreter startup.
 
 
 def _prune(home: Path) -> None:
-    """Delete the environments that were unused for longest, but none that a process uses."""
+    """Evict the least recently used environments, skipping those in use."""
     ready = sorted(home.glob("*/ready"), key=lambda file: file.stat().st_mtime, reverse=True)
     for file in ready[_KEPT:]:
         lock = os.open(f"{file.parent}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -146,7 +146,7 @@ def _prune(home: Path) -> None:
 
 @contextlib.contextmanager
 def _no_alarm() -> Iterator[None]:
-    """Stop the timer of worker.import_timeout_ms: it is for imports, not for downloads."""
+    """Pause the worker.import_timeout_ms timer, which does not apply to downloads."""
     left, _ = signal.setitimer(signal.ITIMER_REAL, 0)
     try:
         yield

@@ -1,8 +1,8 @@
-"""Fingerprints of Python values. Equal values have equal fingerprints, in any process.
+"""Fingerprints of Python values. Equal values have equal fingerprints across processes.
 
-A pickle cannot serve for this: its bytes depend on object identity and on the iteration order of sets. A fingerprint
-hashes the same parts that pickle would save, bottom up. Classes and modules count by name, and a function counts with
-its code, defaults and closure, but without its globals.
+Hashing a pickle would not work, because its bytes depend on object identity and set iteration order. A fingerprint
+hashes the components that pickle would save, bottom up. Classes and modules are identified by name, and functions by
+their code, defaults and closure, but not their globals.
 """
 
 import contextlib
@@ -26,29 +26,29 @@ from jobrunner.runtime.random_numbers import global_generator_name, is_generator
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})
 LARGE_ATOM_BYTES = 1024
 MISSING: Any = object()
-_MARSHAL_VERSION = 2  # The last one whose output does not depend on identity or interning.
+_MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
 _FEW_PARTS = 64
-# Instances from these modules only hold the user's data, so one of them that contains a lock is not a handle.
+# Instances from these modules are plain containers, so holding a lock does not make them handles.
 _CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
 
 
 class Fingerprinter:
-    """Computes fingerprints. Subclasses override the `visit` methods to learn what a value refers to.
+    """Base class for computing fingerprints. Subclasses override `visit` to discover the objects a value references.
 
-    After each call of `fingerprint`, `size` is about the value's size in bytes, and more than that of any part of it.
+    After a call to `fingerprint`, `size` approximates the value's size in bytes and exceeds the size of any component.
     """
 
     def __init__(self) -> None:
-        self.class_numbers: dict[int, int] = {}  # By id. These classes count by their number instead of their name.
-        self.generators: dict[int, Any] = {}  # Random generators in all values so far, by id.
+        self.class_numbers: dict[int, int] = {}  # By id. These classes are identified by number, not by name.
+        self.generators: dict[int, Any] = {}  # All RNGs seen so far, by id.
         self.size = 0
         self.has_own_instance = False
-        self.handle: type | None = None  # Of the last handle in the value. Only its type is in the fingerprint.
+        self.handle: type | None = None  # Type of the last handle in the value. Handles are hashed by type only.
         self._is_ordered = True
         self._classes_by_name = False
-        self._opaque = 0  # Counts objects that cannot be pickled.
+        self._opaque = 0  # Number of unpicklable objects.
         self._memo: dict[int, tuple[Any, Any]] = {}  # Keeps the objects alive, so that their ids stay unique.
 
     def is_own(self, module: str | None) -> bool:
@@ -56,12 +56,12 @@ class Fingerprinter:
         raise NotImplementedError
 
     def visit(self, value: Any) -> None:
-        """Called for each object other than a small atom, before its parts."""
+        """Handle an object before its components are visited. Not called for small atoms."""
 
     def fingerprint(self, value: Any, *, is_ordered: bool = True) -> bytes:
-        """Return the fingerprint. Unless `is_ordered`, the order of dicts is ignored, as `==` ignores it.
+        """Return the value's fingerprint. Unless `is_ordered`, ignore dict order, as `==` does.
 
-        A value that is nested too deeply has the empty fingerprint, which must not count as equal to any.
+        A value that is nested too deeply has an empty fingerprint, which callers must never treat as a match.
         """
         self.size, self.has_own_instance, self.handle, self._is_ordered = 0, False, None, is_ordered
         try:
@@ -77,7 +77,7 @@ class Fingerprinter:
         if isinstance(kind, EnumType):
             members: Any = kind.__members__
             parts += [(name, member._value_) for name, member in members.items()]
-        elif has_foreign_metaclass(kind):  # Such as pydantic's, which compiles the defaults of fields.
+        elif has_foreign_metaclass(kind):  # For example pydantic's, which compiles field defaults.
             with contextlib.suppress(Exception):
                 parts += [(one.name, one.default) for one in inspect.signature(kind).parameters.values()]
                 parts.append(vars(kind).get("model_config"))
@@ -85,14 +85,14 @@ class Fingerprinter:
             fields = vars(kind).get(name, ())
             for field in fields.values() if isinstance(fields, dict) else fields:
                 parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
-        self._classes_by_name = True  # A worker has not yet found the classes that come after this one.
+        self._classes_by_name = True  # The worker has not resolved later classes yet.
         try:
             return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in kind.__bases__]])
         finally:
             self._classes_by_name = False
 
     def is_named(self, value: Any) -> bool:
-        """Return whether a function or class is found by its name in an installed module."""
+        """Return whether a function or class can be looked up by name in an installed module."""
         module = getattr(value, "__module__", None)
         if self.is_own(module) or (isinstance(value, FunctionType) and self.has_own_globals(value)):
             return False
@@ -103,7 +103,7 @@ class Fingerprinter:
         return module is not None and self.is_own(module.__name__)
 
     def _of(self, value: Any) -> Any:
-        """Return a small value that stands for `value`, and that marshal can write."""
+        """Return a small, marshallable representation of `value`."""
         kind = type(value)
         if kind in ATOMS:
             return value
@@ -148,7 +148,7 @@ class Fingerprinter:
         if kind is CellType:
             try:
                 return self._hash("cell", [value.cell_contents])
-            except ValueError:  # The variable has no value yet.
+            except ValueError:  # The cell is empty.
                 return ("cell",)
         if kind in (PickleBuffer, bytearray):
             data = PickleBuffer(value).raw()
@@ -163,7 +163,7 @@ class Fingerprinter:
             return "function", function.__module__, function.__qualname__
         parts = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
         parts += [vars(function), _plain_name(function.__globals__.get("__name__"))]
-        if module_of_globals(function) is None:  # Made by exec. Its globals are pickled with it.
+        if module_of_globals(function) is None:  # Created by exec, so its globals are pickled with it.
             parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
         return self._hash("function", parts)
 
@@ -175,20 +175,20 @@ class Fingerprinter:
             parts = self._reduce(value)
         except RecursionError:
             raise
-        except Exception:  # The object may be a lock or a connection. This runs the user's __reduce__, too.
+        except Exception:  # Possibly a lock or a connection, or an error in a user-defined __reduce__.
             self._opaque += 1
             parts = [kind, value.get(None) if kind is ContextVar else getattr(value, "__dict__", None)]
             is_container = kind in (ContextVar, threading.local)
         result = self._hash("object", parts)
         if id(kind) in self.class_numbers:
             self.has_own_instance = True
-        elif self._opaque > opaque and not is_container:  # A handle, such as a client, differs in each process.
+        elif self._opaque > opaque and not is_container:  # Handles, such as clients, differ per process.
             self.handle = self.handle if kind.__module__ in ("_thread", "threading") else kind
             return "handle", kind.__qualname__
         return result
 
     def _reduce(self, value: Any) -> list[Any]:
-        """Return the parts that pickle would save."""
+        """Return the components that pickle would save."""
         if type(value) is CachedFunction and not self.is_named(value):
             return [value.__wrapped__, value.cache_parameters()]
         reducer = REDUCERS.get(type(value))
@@ -220,13 +220,13 @@ def look_up(owner: Any, path: str) -> Any:
 
 
 def module_of_globals(function: FunctionType) -> ModuleType | None:
-    """Return the imported module whose namespace is the globals of the function."""
+    """Return the imported module that provides the function's globals, if any."""
     module = sys.modules.get(function.__globals__.get("__name__") or "")
     return module if getattr(module, "__dict__", None) is function.__globals__ else None
 
 
 def nested_code(code: CodeType) -> Iterable[CodeType]:
-    """Return a code object and all code objects inside it."""
+    """Return a code object and all code objects nested in it."""
     found = [code]
     for one in found:
         found += [const for const in one.co_consts if isinstance(const, CodeType)]
@@ -235,7 +235,7 @@ def nested_code(code: CodeType) -> Iterable[CodeType]:
 
 @lru_cache(maxsize=1024)
 def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
-    """Return the distinct operations on names in the code and the code inside it, such as ("STORE_GLOBAL", "total")."""
+    """Return the distinct name operations, such as ("STORE_GLOBAL", "total"), including those of nested code."""
     instructions = (one for each in nested_code(code) for one in dis.get_instructions(each))
     named = (*dis.hasname, *dis.hasfree)
     return tuple(dict.fromkeys((one.opname, one.argval) for one in instructions if one.opcode in named))

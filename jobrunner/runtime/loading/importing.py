@@ -1,10 +1,10 @@
-"""Imports a job's modules on a worker, from the source that was submitted.
+"""Import of a job's modules on a worker, from the submitted source and guarded against side effects.
 
-Each module keeps the name that its file has on the client. So tracebacks name this file, and a module finds the files
-beside it if it runs on the same machine. Tracebacks and pdb show the submitted lines, even if the file has changed.
+Each module keeps its client-side file name, so tracebacks refer to that file, and a module can find adjacent files when
+it runs on the same machine. Tracebacks and pdb show the submitted source even if the file has since changed.
 
-A top-level statement may need what only the submitter has: a file, an environment variable, command-line arguments. If
-it raises here, it is skipped with a warning, and `restore.py` supplies the submitter's values.
+A top-level statement may depend on the submitter's files, environment variables or command-line arguments. If it raises
+on the worker, it is skipped with a warning, and `restore.py` supplies the submitter's values.
 """
 
 import ast
@@ -29,20 +29,19 @@ from jobrunner.planner.code_bundle import Bundle, ModuleSource
 from jobrunner.runtime.random_numbers import importing_in_task
 
 # --- import guard ----------------------------------------------------------------------------------------------------
-# Keeps a worker that imports a job's modules from repeating what must happen only once, in the submitter.
-#
-# A script may start a job at its top level, or delete its output directory and write its input there.
+# Prevents a worker's import from repeating side effects that must happen only once, in the submitter. At its top level,
+# a script may submit a job, delete its output directory or write its input.
 
-_IMPORTING = "JOBRUNNER_IMPORTING"  # In the environment, so that a `jobrunner run` in a subprocess sees it too.
+_IMPORTING = "JOBRUNNER_IMPORTING"  # An environment variable, so that `jobrunner run` in a subprocess inherits it.
 FIX = 'move this under `if __name__ == "__main__":`'
 _PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
-_importing_threads: list[int] = []  # Their changes to files are checked.
-_created: set[str] = set()  # Paths that the import has made, and so may change again.
+_importing_threads: list[int] = []  # Threads whose file operations are checked.
+_created: set[str] = set()  # Paths created by the import, which it may therefore modify.
 
 
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
-    """Within the block, no job or cluster can be started, and modules do not see the worker's command line."""
+    """Forbid starting jobs and clusters, and hide the worker's command line from imported modules."""
     os.environ[_IMPORTING] = "1"
     arguments, sys.argv = sys.argv, sys.argv[:1]
     try:
@@ -53,16 +52,16 @@ def importing() -> Iterator[None]:
 
 
 def refuse_during_import() -> None:
-    """Raise SpecError if a worker is importing a job's modules. Otherwise each worker would start the job again."""
+    """Raise SpecError if a worker is importing a job's modules. Otherwise every worker would resubmit the job."""
     if _IMPORTING in os.environ:
-        raise SpecError(f"a worker's import starts no job or cluster: {FIX}")
+        raise SpecError(f"cannot start a job or cluster during a worker's import: {FIX}")
 
 
 @contextlib.contextmanager
 def files_protected() -> Iterator[None]:
-    """Within the block, Python code gets PermissionError if it deletes, moves or overwrites data that was there before.
+    """Raise PermissionError in Python code that deletes, moves or overwrites existing data.
 
-    This prevents accidents. Subprocesses and compiled libraries are not checked.
+    This only prevents accidents: subprocesses and native libraries are not checked.
     """
     _install_hook()
     _importing_threads.append(threading.get_ident())
@@ -74,7 +73,7 @@ def files_protected() -> Iterator[None]:
 
 @cache
 def _install_hook() -> None:
-    sys.addaudithook(_audit)  # It cannot be removed.
+    sys.addaudithook(_audit)  # Audit hooks cannot be removed.
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
@@ -86,13 +85,13 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
             _created.add(os.path.abspath(os.fsdecode(arguments[0])))
     if event == "open" and not arguments[2] & os.O_TRUNC:
         return
-    if event == "os.remove" and arguments[1] != -1:  # Relative to a directory, as in shutil.rmtree, which is checked.
+    if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which is checked itself.
         return
     for index in _PATH_ARGUMENTS.get(event, ()):
         if not isinstance(arguments[index], int) and _holds_data(
             path := os.path.abspath(os.fsdecode(arguments[index]))
         ):
-            raise PermissionError(f"a worker's import does not delete or overwrite {path}: {FIX}")
+            raise PermissionError(f"a worker's import must not delete or overwrite {path}: {FIX}")
 
 
 def _holds_data(path: str) -> bool:
@@ -104,15 +103,15 @@ def _holds_data(path: str) -> bool:
     return is_data and path not in _created and not path.endswith(".pyc")
 
 
-# --- importing -------------------------------------------------------------------------------------------------------
+# --- bundle importer -------------------------------------------------------------------------------------------------
 
 _WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
 _ON_ERROR = "__jobrunner_skip__"
-_WARNINGS_MAX = 3  # For each module. Later errors mostly follow from the first.
+_WARNINGS_MAX = 3  # Per module. Later errors usually follow from the first.
 
 
 def serve_modules(bundle: Bundle) -> None:
-    """Have this process import the bundle's modules from the bundle."""
+    """Install an import hook that loads modules from the bundle."""
     for module in bundle.modules:
         if module.file:
             _show_lines(module.file, module.source)
@@ -122,12 +121,12 @@ def serve_modules(bundle: Bundle) -> None:
 
 
 def _show_lines(file: str, source: bytes) -> None:
-    """Have tracebacks show these lines for `file`."""
+    """Register `source` in linecache so that tracebacks show it for `file`."""
     try:
         lines = decode_source(source).splitlines(keepends=True)
     except (SyntaxError, UnicodeDecodeError):
         return
-    linecache.cache[file] = (len(source), None, lines, file)  # Without a time, linecache never looks at the file.
+    linecache.cache[file] = (len(source), None, lines, file)  # Without an mtime, linecache never checks the file.
 
 
 class _BundleFinder(MetaPathFinder):
@@ -150,7 +149,7 @@ class _BundleFinder(MetaPathFinder):
 
 
 class _BundleLoader(SourceFileLoader):
-    """Loads a module from its submitted source. Data files of its package are read from the disk."""
+    """A loader for a module's submitted source. Package data files are read from disk."""
 
     def __init__(self, module: ModuleSource) -> None:
         super().__init__(module.name, module.file)
@@ -161,11 +160,11 @@ class _BundleLoader(SourceFileLoader):
         return self._module.source if path == self.path else super().get_data(path)
 
     def path_stats(self, path: str) -> dict[str, float]:
-        raise OSError("compiled files are of the file as it is now")
+        raise OSError("cached bytecode may not match the submitted source")
 
     def exec_module(self, module: ModuleType) -> None:
         if not self._module.was_imported:
-            with importing_in_task(module):  # Generators that functions reach at submission are adopted by `restore`.
+            with importing_in_task(module):  # `restore` adopts the RNGs that were reachable at submission.
                 super().exec_module(module)
             return
         tree = _WithoutTableWrites().visit(ast.parse(self._module.source, self.path))
@@ -175,7 +174,7 @@ class _BundleLoader(SourceFileLoader):
         vars(module).pop(_ON_ERROR, None)
 
     def _skip(self) -> None:
-        """Handle the error of a top-level statement."""
+        """Handle an exception raised by a top-level statement."""
         error = sys.exception()
         assert error is not None
         if isinstance(error, Fatal) or not isinstance(error, Exception | SystemExit):
@@ -189,7 +188,7 @@ class _BundleLoader(SourceFileLoader):
 
 
 def _may_change_files(statement: ast.stmt) -> bool:
-    """Return False for the statements that most job files consist of, which spares their tasks an audit hook."""
+    """Return False for common harmless statements, so that most jobs avoid the overhead of an audit hook."""
     match statement:
         case ast.Import() | ast.ImportFrom() | ast.FunctionDef() | ast.ClassDef():
             return False
@@ -204,21 +203,21 @@ def is_main_guard(statement: ast.stmt) -> bool:
 
 
 class _WithoutTableWrites(ast.NodeTransformer):
-    """Makes statements such as `pq.write_table(...)` raise. `files_protected` cannot see compiled code write."""
+    """Replaces calls such as `pq.write_table(...)` with a raise, since `files_protected` cannot see native writes."""
 
     def visit(self, node: ast.AST) -> Any:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 return node
             case ast.Expr(value=ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name))) if _WRITES.fullmatch(name):
-                reason = ast.Constant(f"a worker's import writes no tables: {FIX}")
+                reason = ast.Constant(f"a worker's import must not write tables: {FIX}")
                 refusal = ast.Raise(ast.Call(ast.Name("PermissionError", ast.Load()), [reason], []))
                 return ast.fix_missing_locations(ast.copy_location(refusal, node))
         return self.generic_visit(node) if isinstance(node, ast.stmt | ast.Module) else node
 
 
 def _compile_with_handlers(tree: ast.Module, file: str) -> CodeType:
-    """Compile a module with each top-level statement in a `try` block of its own."""
+    """Compile a module, wrapping each top-level statement in its own `try` block."""
     handler = ast.ExceptHandler(None, None, [ast.Expr(ast.Call(ast.Name(_ON_ERROR, ast.Load()), [], []))])
     ast.fix_missing_locations(handler)
     for number, statement in enumerate(tree.body):

@@ -1,14 +1,12 @@
-"""Decides whether a process may run another task after one that called these functions.
+"""Static analysis that decides whether a process can be reused after it has run a job's functions.
 
-It may if the functions cannot leave state behind. That is so if they assign only to local variables, and all that they
-can reach is
+Reuse is safe if the functions are stateless: they assign only to local variables, and every reachable object is
+- a value whose exact type is known to be immutable,
+- another stateless function, or
+- a function or class from a module in `_STATELESS_MODULES`.
 
-- a value of an exactly known immutable type,
-- another such function, or
-- a function or class of a module in `_STATELESS_MODULES`.
-
-Everything else counts as state, such as a list, a class of the job, or any other library. That only costs a fork for
-each task, which `Job(reuse_processes=True)` avoids.
+Anything else, such as a list, a user-defined class or another library, is treated as state. A false positive costs only
+one fork per task, which `Job(reuse_processes=True)` avoids.
 """
 
 import builtins
@@ -35,7 +33,7 @@ _IMMUTABLE = ATOMS | {
     *(range, Decimal, Fraction, re.Pattern, struct.Struct, PosixPath, PurePosixPath, MethodDescriptorType),
     *(datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone),
 }
-_STATELESS_MODULES = frozenset(  # With their submodules. The global random generators are seeded for each task.
+_STATELESS_MODULES = frozenset(  # Includes submodules. The global RNGs are reseeded for each task.
     """
     base64 binascii bisect builtins collections datetime fractions functools genericpath hashlib heapq itertools
     jobrunner json math numpy operator pathlib posixpath pyarrow random re statistics string struct time unicodedata
@@ -43,7 +41,7 @@ _STATELESS_MODULES = frozenset(  # With their submodules. The global random gene
     """.split()  # noqa: SIM905 - a list would take a line for each
 )
 _STATELESS_FUNCTIONS = (open, os.getpid, os.getenv)
-_UNSAFE_NAMES = re.compile(  # Reflection reaches anything, and the others change a setting of a stateless module.
+_UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting of a stateless module.
     r"__(?!name__)\w+__|(get|set|del)attr|attrgetter|methodcaller|globals|vars|eval|exec|(f|gi|tb)_(globals|frame)"
     r"|set_\w+|seterr\w*|setbufsize|register\w*|tzset|update_wrapper|wraps|keywords"
 )
@@ -66,19 +64,19 @@ def may_leave_state(functions: Iterable[Any]) -> bool:
                 return True
             else:
                 waiting += parts
-        if not waiting:  # A module may be passed to any of the functions, so any name may be an attribute of it.
+        if not waiting:  # A module can be passed to any function, so treat every name as a possible attribute.
             found = (vars(module)[name] for module in modules for name in names & vars(module).keys())
             waiting = [value for value in found if id(value) not in seen]
     return any("__getattr__" in vars(module) and not _is_stateless_module(module.__name__) for module in modules)
 
 
 def _is_built_in(function: Any) -> bool:
-    """Return whether this is one of our own callable objects, of which each task gets a copy."""
+    """Return whether this is a built-in jobrunner callable, which is copied for each task."""
     return type(function) is WordCounter or type(function).__module__ == reducers.__name__
 
 
 def _parts(value: Any, names: set[str]) -> Iterable[Any] | None:
-    """Return what can be reached through a value, or None if it is state. Adds the names that its code uses."""
+    """Return the objects reachable from a value, or None if it is stateful. Add the names it uses to `names`."""
     kind = type(value)
     if kind in _IMMUTABLE or _is_stateless(value):
         return ()
@@ -106,7 +104,7 @@ def _function_parts(function: FunctionType, names: set[str]) -> list[Any] | None
             parts += [sys.modules[name], sys.modules[name.partition(".")[0]]]
         names.add(name)
     for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # The variable has no value yet.
+        with contextlib.suppress(ValueError):  # The cell is empty.
             parts.append(cell.cell_contents)
     return parts + [function.__globals__.get(name, vars(builtins).get(name)) for name in global_names(code)]
 

@@ -1,9 +1,9 @@
-"""Gives the job's modules on a worker the values that they had in the submitter. `api/shipping/snapshot.py` is the
-other side.
+"""Restoration of the submitter's global values on a worker. The counterpart is `api/shipping/snapshot.py`.
 
     import the modules ─► find or rebuild each class ─► compare each value ─► replace those that differ ─► the steps
 
-A value that the import has made alike is kept, so that it stays the object that libraries and other values refer to.
+If the import produces an equal value, that object is kept, so that references from libraries and other values remain
+valid.
 """
 
 import builtins
@@ -24,11 +24,11 @@ from jobrunner.planner.code_bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.runtime.loading.fingerprint import MISSING, Fingerprinter, look_up
 from jobrunner.runtime.random_numbers import adopt_generators
 
-Place = tuple[str | int, str]  # The name of a module or the number of a class, and the path of an attribute in it.
+Place = tuple[str | int, str]  # A module name or class number, and an attribute path within it.
 
 
 class SavedModule(msgspec.Struct, frozen=True, array_like=True):
-    """A module of the job. One that is not importable starts empty, as that of a notebook does."""
+    """A module of the job. A non-importable module, such as a notebook's, starts empty."""
 
     name: str
     is_importable: bool
@@ -37,32 +37,32 @@ class SavedModule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SavedClass(msgspec.Struct, frozen=True, array_like=True):
-    """A class of the job. If the import makes no class of this shape at `place`, it is rebuilt from the pickles."""
+    """A class of the job. It is rebuilt from pickles unless the import defines one with the same shape at `place`."""
 
     name: str
     place: Place | None
     shape: bytes
-    skeleton: bytes | None  # None: the class cannot be pickled.
-    internals: dict[str, bytes]  # Attributes that Python or a metaclass has set. The others are a SavedValue each.
+    skeleton: bytes | None  # None if the class cannot be pickled.
+    internals: dict[str, bytes]  # Attributes set by Python or a metaclass. All others are SavedValues.
 
 
 class SavedValue(msgspec.Struct, frozen=True, array_like=True):
-    """An object of the submitter, and the variables that refer to it."""
+    """An object in the submitter and the variables that refer to it."""
 
     name: str
     places: list[Place]
     fingerprint: bytes
-    problem: str = ""  # Why the value is not in the pickles, so that the import has to make it.
+    problem: str = ""  # Why the value was not pickled, in which case the import must create it.
     is_assigned: bool = False  # The job's functions assign to it.
-    may_differ: bool = False  # A helper module's client or pool, which each process makes for itself.
-    group: int = -1  # Values with the same number share objects, so they are kept or replaced together.
+    may_differ: bool = False  # A per-process object, such as a helper module's client or pool.
+    group: int = -1  # Values in the same group share objects, so they are kept or replaced together.
 
 
 class SavedJob(msgspec.Struct, frozen=True, array_like=True):
-    """`pickles` has those `values` that have no problem, and then the steps. Each may refer to those before it."""
+    """A job snapshot. `pickles` holds the picklable `values`, then the steps. Each may refer to earlier ones."""
 
     modules: list[SavedModule]
-    submodules: list[str]  # Of installed packages.
+    submodules: list[str]  # Submodules of installed packages.
     classes: list[SavedClass]
     values: list[SavedValue]
     pickles: bytes
@@ -72,13 +72,13 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
 def restore(encoded: bytes) -> Any:
     """Import the modules of an encoded SavedJob, restore their values, and return the steps.
 
-    Raises Fatal for a value that is neither shipped nor made by the import, and what unpickling raises.
+    Raises Fatal for a value that was neither shipped nor recreated by the import. Propagates unpickling errors.
     """
     return _Restorer(msgspec.msgpack.decode(encoded, type=SavedJob)).run()
 
 
 def make_function(code: CodeType, module: ModuleType, closure: tuple[CellType, ...] | None) -> FunctionType:
-    """Make a function whose globals are those of the module, not a copy of them."""
+    """Create a function that shares the module's globals instead of copying them."""
     return FunctionType(code, vars(module), closure=closure)
 
 
@@ -108,7 +108,7 @@ class _Restorer(Fingerprinter):
         self._classes: dict[int, type] = {}
         self._unset: list[tuple[type, str, bytes]] = []  # Internals of rebuilt classes.
         self._values: list[Any] = []
-        self._kept: dict[int, Any] = {}  # Objects of the import that stand for a SavedValue, by id.
+        self._kept: dict[int, Any] = {}  # Imported objects that matched a SavedValue, by id.
 
     def is_own(self, module: str | None) -> bool:
         return module in self._modules or module == MAIN_ALIAS
@@ -116,26 +116,26 @@ class _Restorer(Fingerprinter):
     def run(self) -> Any:
         snapshot = self._snapshot
         for module in snapshot.modules:
-            if not module.is_importable:  # These first, because the others may import them.
+            if not module.is_importable:  # Create these first, because other modules may import them.
                 self._modules[module.name] = _empty_module(module)
         for module in snapshot.modules:
             if module.is_importable:
                 self._modules[module.name] = _import(module.name)
         for name in snapshot.submodules:
-            with contextlib.suppress(ImportError):  # The function may mean another attribute of this name.
+            with contextlib.suppress(ImportError):  # The name may refer to an attribute instead of a submodule.
                 importlib.import_module(name)
         local_classes.register([self._class(number) for number in range(len(snapshot.classes))])
         self._set_internals(is_last_try=False)
-        # All are compared before any is replaced, because one of them may be a part of another.
+        # Compare all values before replacing any, because one may contain another.
         imported = [self._find_equal(value) for value in snapshot.values]
         replaced = {value.group for value, found in zip(snapshot.values, imported, strict=True) if found is MISSING}
-        pinned = {value.group for value in snapshot.values if value.problem}  # Only the import has these objects.
+        pinned = {value.group for value in snapshot.values if value.problem}  # Only the import can create these.
         pickles = _Unpickler(snapshot.pickles, self._resolve)
         for value, found in zip(snapshot.values, imported, strict=True):
             shipped = MISSING if value.problem else pickles.load()
             is_replaced = found is MISSING or (value.group in replaced and value.group not in pinned)
             self._values.append(shipped if is_replaced else found)
-            if replaced and type(found) is CachedFunction:  # The import may have cached results of other values.
+            if replaced and type(found) is CachedFunction:  # Cached results may depend on replaced values.
                 found.cache_clear()
             for place in value.places:
                 self._assign(place, self._values[-1])
@@ -156,7 +156,7 @@ class _Restorer(Fingerprinter):
 
     def _assign(self, place: Place, value: Any) -> None:
         owner, name = self._owner(place), place[1]
-        if "." not in name and look_up(owner, name) is not value:  # A path into a Job is only read.
+        if "." not in name and look_up(owner, name) is not value:  # Dotted paths into a Job are read-only.
             setattr(owner, name, value)
 
     def _class(self, number: int) -> type:
@@ -167,8 +167,8 @@ class _Restorer(Fingerprinter):
         if not isinstance(kind, type) or id(kind) in self.class_numbers or self.shape(kind) != record.shape:
             if record.skeleton is None:
                 raise Fatal(
-                    f"class {record.name} cannot be pickled, and the import on this worker does not define it as the "
-                    "submitter has it; define it at the top level of a module, independent of files and environment"
+                    f"class {record.name} cannot be pickled, and the import on this worker does not reproduce it; "
+                    "define it at the top level of a module, independent of files and environment"
                 )
             kind = _Unpickler(record.skeleton, self._resolve).load()
             self._unset += [(kind, name, data) for name, data in record.internals.items()]
@@ -178,7 +178,7 @@ class _Restorer(Fingerprinter):
         return kind  # type: ignore[no-any-return]
 
     def _set_internals(self, *, is_last_try: bool) -> None:
-        """Unpickling an instance may need the internals of its class, but an internal may also hold an instance."""
+        """Set the internals of rebuilt classes. This takes two passes: instances and internals can need each other."""
         unset, self._unset = self._unset, []
         for kind, name, data in unset:
             try:
@@ -189,24 +189,24 @@ class _Restorer(Fingerprinter):
                 self._unset.append((kind, name, data))
 
     def _find_equal(self, value: SavedValue) -> Any:
-        """Return the object of the import that equals the value, or MISSING if the pickled one is to be used."""
+        """Return the imported object that equals the value, or MISSING if the pickled value should be used."""
         found = [look_up(self._owner(place), place[1]) for place in value.places]
         candidates = {id(one): one for one in found if one is not MISSING}
         for one in candidates.values():
-            is_taken = id(one) in self._kept and not value.problem  # The submitter has two objects here.
+            is_taken = id(one) in self._kept and not value.problem  # Distinct objects in the submitter.
             if not is_taken and self.fingerprint(one, is_ordered=not value.problem) == value.fingerprint != b"":
                 self._kept[id(one)] = one
                 return one
         if not value.problem:
             return MISSING
         for one in candidates.values():
-            if one is None and value.is_assigned:  # Such as a connection that each process opens at its first use.
+            if one is None and value.is_assigned:  # For example, a connection that each process opens lazily.
                 return None
             if value.may_differ or self._is_incomparable(one):
                 print(f"jobrunner: {value.name} cannot be compared with the submitter's value; tasks use the one "
-                      "that this worker's import has made", file=sys.stderr)  # fmt: skip
+                      "created by this worker's import", file=sys.stderr)  # fmt: skip
                 return one
-        outcome = "gives it another value than the submitter has" if candidates else "does not set it"
+        outcome = "produces a value that differs from the submitter's" if candidates else "does not set it"
         raise Fatal(
             f"{value.name} cannot be sent to workers ({value.problem}), and the import on this worker {outcome}; build "
             "it at import from data that every worker has (sort what comes from a set), or in setup(), or in a "
@@ -214,7 +214,7 @@ class _Restorer(Fingerprinter):
         )
 
     def _is_incomparable(self, value: Any) -> bool:
-        """Return whether even a copy has another fingerprint. The pickle of a PyTorch tensor has its address."""
+        """Return whether even a copy has a different fingerprint. PyTorch tensors, for example, pickle an address."""
         fingerprint = self.fingerprint(value, is_ordered=False)
         if not fingerprint:
             return True
@@ -228,7 +228,7 @@ class _Restorer(Fingerprinter):
 def _import(name: str) -> ModuleType:
     if name != "__main__":
         return importlib.import_module(name)
-    sys.modules[name] = importlib.import_module(MAIN_ALIAS)  # Under another name, so that its main guard is false.
+    sys.modules[name] = importlib.import_module(MAIN_ALIAS)  # Import under an alias so that its main guard is false.
     return sys.modules[name]
 
 

@@ -1,10 +1,10 @@
-"""Writes the files that a job brought along to the worker's disk, once for all processes of the job.
+"""Extraction of a job's side files to the worker's disk, shared by all of the job's processes.
 
-    blobs/<hash of the code>             the code bundle
-    blobs/<hash of the code>.files/      its files, unpacked archives, and links to the former working directory
+    blobs/<code hash>             the code bundle
+    blobs/<code hash>.files/      side files, extracted archives, and symlinks into the previous working directory
 
-This is the working directory of the job's processes, as in Hadoop: `open("stop.txt")` finds the file, also in libraries
-that are not written in Python. The links keep other relative paths working.
+As in Hadoop, this becomes the working directory of the job's processes, so `open("stop.txt")` works, even in native
+libraries. The symlinks keep other relative paths working.
 """
 
 import contextlib
@@ -23,9 +23,9 @@ _LINKS_MAX = 10_000
 
 
 def enter_files(files: Sequence[SideFile], code_file: str) -> None:
-    """Write the files beside `code_file`, unless this is done, and make their directory the working directory.
+    """Extract the files next to `code_file` if necessary, and change into their directory.
 
-    Raises OSError, or tarfile.TarError or shutil.ReadError for a damaged archive.
+    Raises OSError, or tarfile.TarError or shutil.ReadError for a corrupt archive.
     """
     directory = f"{code_file}.files"
     if not os.path.isdir(directory):
@@ -35,14 +35,14 @@ def enter_files(files: Sequence[SideFile], code_file: str) -> None:
             os.rename(made, directory)
         except BaseException as error:
             shutil.rmtree(made, ignore_errors=True)
-            if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process has done it.
+            if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process won the race.
                 raise
     _change_to(directory, files)
 
 
 @contextlib.contextmanager
 def files_here(files: Sequence[SideFile]) -> Iterator[None]:
-    """Do the same in a temporary directory, for the time of the block."""
+    """Like `enter_files`, but use a temporary directory for the duration of the block."""
     if not files:
         yield
         return
@@ -72,12 +72,12 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
             continue
         with open(path, "xb") as written:
             written.write(file.data)
-        os.chmod(path, 0o555 if file.executable else 0o444)  # All tasks share it.
+        os.chmod(path, 0o555 if file.executable else 0o444)  # Read-only, because all tasks share it.
     _link_all(directory)
 
 
 def _unpack(archive: SideFile, path: str) -> None:
-    """Unpack into a directory with the archive's name."""
+    """Extract an archive into a directory of the same name."""
     packed = f"{path}.packed"
     with open(packed, "xb") as written:
         written.write(archive.data)
@@ -86,16 +86,16 @@ def _unpack(archive: SideFile, path: str) -> None:
         shutil.unpack_archive(packed, path, "zip")
     else:
         with tarfile.open(packed) as opened:
-            # Packed virtual environments have links to files outside. Before Python 3.11.4 there are no filters.
+            # Archived virtual environments contain links to outside files. Filters require Python 3.11.4.
             opened.extraction_filter = getattr(tarfile, "tar_filter", None)
             opened.extractall(path)
     os.unlink(packed)
     for directory, _, _ in os.walk(path):
-        os.chmod(directory, 0o700)  # Else only root could delete a read-only one.
+        os.chmod(directory, 0o700)  # Only root could empty a read-only directory.
 
 
 def _link_all(directory: str) -> None:
-    """Link everything in the working directory into `directory`, unless the name is taken."""
+    """Symlink each entry of the working directory into `directory`, skipping names that already exist."""
     with contextlib.suppress(FileNotFoundError, PermissionError), os.scandir(os.getcwd()) as entries:
         for entry in islice(entries, _LINKS_MAX):
             with contextlib.suppress(FileExistsError):

@@ -122,4 +122,4 @@ def test_what_a_worker_lacks_is_said_before_its_first_task(project: Project, mon
     )
     error = project.submit(job).ended(60).error
     assert error is not None and error.message.startswith("ModuleNotFoundError: No module named 'bought'")
-    assert "bring it with --requirements FILE" in error.message
+    assert "list it in --requirements FILE" in error.message

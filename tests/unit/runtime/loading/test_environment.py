@@ -61,7 +61,7 @@ def test_an_environment_is_made_once_and_used_by_many(tmp_path: Path, monkeypatc
     monkeypatch.setenv("PATH", os.environ["PATH"])
     monkeypatch.setenv("VIRTUAL_ENV", "")
     monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(environment, "_make", make)
+    monkeypatch.setattr(environment, "_create", make)
     for text in ("a", "a", "b"):
         environment.enter_environment(Requirements(text), "")
     assert made == ["a", "b"]
