@@ -148,7 +148,7 @@ def build_job(
         user=user,
         not_promised=tuple(plan.output.not_promised),
         split=_split_rule(settings, spec.reducers, slots) if can_split else None,
-        bad_records_max=plan.input.bad_records_max if plan.input.leaves_out else 0,
+        bad_records_max=plan.input.bad_records_max if plan.input.skips_bad_records else 0,
         params=shown_params or {},
         command=command,
         extras_max=_extras_max(settings, sum(stage.tasks for stage in plan.stages)),

@@ -1,10 +1,11 @@
-"""Messages between masters, workers and clients. Each message is a frozen struct without behaviour.
+"""Messages between masters, workers and clients, as frozen structs.
 
     client ──PutBlob, SubmitJob, GetJob──►┐      ┌◄──RegisterWorker, WorkerHeartbeat, Report── agent
                                           ▼      ▼
                                      master (leader of the group)
                                           └──Instruct, LeaderChanged, MasterList (pushed)──► agent, client
 
-The modules `client`, `worker`, `cluster`, `locks` and `doctor` have one conversation each. `messages` has the decoder
-for all of them. This package must not know sockets or the log.
+`client`, `worker`, `cluster`, `locks` and `doctor` each define one protocol. `values` holds the base classes and shared
+types, `messages` the decoder, `locations` the encoding of split locations, and `views` the public JSON form of jobs.
+This package must not depend on sockets or the log.
 """

@@ -1,4 +1,4 @@
-"""Messages between clients and masters: submit jobs, watch them, and ask what happened to them."""
+"""Messages between clients and masters: job submission, status and history, and cluster status."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -31,7 +31,7 @@ class BlobsHeld(Message, frozen=True):
 
 
 class PutBlob(Message, frozen=True):
-    """Store a piece of a blob. Pieces come in order from offset 0, and may be repeated."""
+    """Store a chunk of a blob. Chunks are sent in order from offset 0, and may be retried."""
 
     hash: Hash
     offset: int
@@ -43,20 +43,20 @@ SOURCES_MAX = 20
 
 
 class StageSpec(Value, frozen=True, omit_defaults=True):
-    """A stage, as masters need it. Attempts of a `final` stage write output; the others leave block files."""
+    """The masters' description of a stage. A `final` stage writes output; all others write block files."""
 
     name: StageName
-    kind: TaskKind  # MAP or REDUCE. Masters themselves add stages of kind MERGE.
+    kind: TaskKind  # MAP or REDUCE. MERGE stages are added by the masters.
     tasks: Positive
     final: bool
-    # The earlier stage whose output it reads. Task N of a map stage reads only the output of task N.
+    # The upstream stage. Task N of a map stage reads only the output of upstream task N.
     reads: StageName = StageName("")
-    # Only in the first stage: the blob with the hosts of its splits. Left out if "", because log level 1 lacks it.
+    # Hash of the split locations blob (first stage only). Omitted if empty, for compatibility with log level 1.
     locations: Hash = Hash("")
 
 
 class HostRules(Value, frozen=True):
-    """A job's input paths, and its limits for problems of hosts. The limits are the settings of the same names."""
+    """A job's input paths and its limits for host failures. The limits mirror the settings of the same names."""
 
     inputs: Annotated[tuple[InputPath, ...], msgspec.Meta(max_length=INPUT_PATHS_MAX)] = ()
     losses_max: Positive = 8
@@ -68,31 +68,31 @@ _DEFAULT_RULES = HostRules()
 
 
 class SubmitJob(Message, frozen=True):
-    """Run a job. Its blobs must be stored before. A repeat gets the same answer."""
+    """Submit a job whose blobs are already stored. Idempotent."""
 
     job: JobId
     name: str
-    output: str  # Canonical URL: absolute, with links resolved. Only one live job may have it.
+    output: str  # Canonical URL: absolute, with symlinks resolved. Unique among live jobs.
     plan: Hash
     code: Hash
     stages: list[StageSpec]
     faults_max: Positive
-    submitted_ms: int  # Unix milliseconds of the client, only for display.
+    submitted_ms: int  # The client's Unix time. For display only.
     user: str = ""
     attempts_kept_max: Positive = 1000
-    not_promised: tuple[str, ...] = ()  # Capabilities that the output's store lacks, only for display.
+    not_promised: tuple[str, ...] = ()  # Guarantees that the output store lacks. For display only.
     split: SplitRule | None = None  # None: skewed partitions are not split.
-    bad_records_max: int = 0  # One more bad record fails the job. 0: any number is allowed.
-    # Parameters and command only for display, without secrets. The functions get their parameters from the plan.
+    bad_records_max: int = 0  # The job fails above this limit. 0: unlimited.
+    # For display only, with secrets masked. User functions read their parameters from the plan.
     params: dict[str, str] = msgspec.field(default_factory=dict)
-    command: str = ""  # The command that has started the job, without secrets.
+    command: str = ""  # The command line that submitted the job, with secrets masked.
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
-    slots_max: Natural = 0  # Slots that the job may have at once. 0: any number.
-    needs: ResourceRequest = ResourceRequest()  # Of each map, merge and reduce task.
-    extras_max: Natural = 10  # Second attempts of slow tasks that the job may start.
-    sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as the user gave them, without secrets. For display.
-    guard: str = ""  # Where to hold a lock for the output. "": as the masters' settings say.
+    slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
+    needs: ResourceRequest = ResourceRequest()  # Applies to each map, merge and reduce task.
+    extras_max: Natural = 10  # Limit on speculative attempts.
+    sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
+    guard: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
 
     @property
@@ -105,13 +105,13 @@ class SubmitJob(Message, frozen=True):
         return (self.plan, self.code, locations) if locations else (self.plan, self.code)
 
     def located(self, locations: Hash) -> "SubmitJob":
-        """Return the job with these locations of its splits. "": without any."""
+        """Return a copy with the given split locations, or with none for ""."""
         first = msgspec.structs.replace(self.stages[0], locations=locations)
         return msgspec.structs.replace(self, stages=[first, *self.stages[1:]])
 
 
 class SubmitWithBlobs(Message, frozen=True):
-    """Store small blobs and submit the job that uses them, as one entry of the log."""
+    """Store small blobs and submit the job that uses them, in a single log entry."""
 
     job: SubmitJob
     blobs: dict[Hash, bytes]
@@ -128,7 +128,7 @@ class KillJob(Message, frozen=True):
 
 
 class PrioritizeJob(Message, frozen=True):
-    """Change the priority of a job that waits or runs. The answer is its JobStatus."""
+    """Change the priority of a queued or running job. The response is JobStatus."""
 
     job: JobId
     priority: Priority
@@ -151,13 +151,13 @@ class StageStatus(Value, frozen=True):
     tasks: int
     done: int
     running: int
-    attempts: dict[str, int]  # Numbers by "started", "failed", "lost", "superseded", and by EndCause.
-    # Number of finished attempts by run time: item N counts those of 2^(N-1) ms or more, and less than 2^N ms.
+    attempts: dict[str, int]  # Counts of "started", "failed", "lost", "superseded", and of each EndCause.
+    # Histogram of finished attempts' durations: bucket N covers [2^(N-1), 2^N) ms.
     run_times: tuple[int, ...] = ()
 
 
-NO_ACCESS_ERROR = "no_access"  # Kinds of JobError: no worker can access a path, or fetch map output.
-UNKNOWN_OUTCOME_ERROR = "outcome_unknown"  # No worker could tell whether the output was published.
+NO_ACCESS_ERROR = "no_access"  # JobError kind: no worker can access a path or fetch map output.
+UNKNOWN_OUTCOME_ERROR = "outcome_unknown"  # JobError kind: no worker could determine if the output was published.
 
 
 class JobError(Value, frozen=True):
@@ -167,11 +167,11 @@ class JobError(Value, frozen=True):
     attempt: str | None = None
     traceback: str | None = None
     input: RecordPosition | None = None
-    record: str = ""  # The beginning of the record at `input`.
+    record: str = ""  # A prefix of the record at `input`.
 
 
 class OutputTotals(Value, frozen=True):
-    """What the sealed partitions of a job hold."""
+    """Totals over a job's sealed partitions."""
 
     files: int = 0
     records: int = 0
@@ -179,7 +179,7 @@ class OutputTotals(Value, frozen=True):
 
 
 class JobAhead(Value, frozen=True):
-    """A job that has slots for which another one waits."""
+    """A job that occupies slots another job is waiting for."""
 
     id: JobId
     name: str
@@ -187,18 +187,18 @@ class JobAhead(Value, frozen=True):
 
 
 class ExternalLockStatus(Value, frozen=True):
-    """The lock that a job holds or wants outside the cluster, so that other tools keep away from its output."""
+    """Status of the external lock that excludes other tools from a job's output."""
 
-    name: str  # As the guard's own tools take it.
+    name: str  # In the form that the lock service's own tools accept.
     guard: str  # "etcd://host:2379"
     state: str  # waiting, held, or in doubt.
-    since_ms: int  # Since when the job has the lock, or lacks it.
+    since_ms: int  # When the job entered the locked or unlocked state.
 
 
 class ExcludedWorker(Value, frozen=True):
-    """A worker that does not get some of a job's tasks, because it cannot access `path`.
+    """A worker that is excluded from some of a job's tasks because it cannot access `path`.
 
-    `path` is null if the problem is the network between workers.
+    `path` is null if the cause is a network failure between workers.
     """
 
     worker: int
@@ -213,7 +213,7 @@ class ExcludedWorker(Value, frozen=True):
 
 
 class JobStatus(Message, frozen=True, omit_defaults=True):
-    """The status of a job. `cleaned_up`: the job has left nothing beside its output."""
+    """The status of a job. `cleaned_up` is true once all its temporary files are deleted."""
 
     id: JobId
     name: str
@@ -226,9 +226,9 @@ class JobStatus(Message, frozen=True, omit_defaults=True):
     counters: dict[str, int]
     error: JobError | None
     cleaned_up: bool
-    version: int  # Changes with any field above.
+    version: int  # Changes whenever a field above does.
     not_promised: tuple[str, ...] = ()
-    skew: JobSkew | None = None  # None in lists of jobs, and for jobs without a shuffle.
+    skew: JobSkew | None = None  # None in job listings and for jobs without a shuffle.
     user: str = ""
     params: dict[str, str] = msgspec.field(default_factory=dict)  # As in SubmitJob.
     command: str = ""
@@ -236,33 +236,33 @@ class JobStatus(Message, frozen=True, omit_defaults=True):
     priority: Priority = Priority.NORMAL
     slots_max: int = 0
     waiting_since_ms: int | None = None  # None while the job makes progress.
-    waiting_behind: str = ""  # Who has what the job waits for.
+    waiting_behind: str = ""  # The holder of the resource that the job is waiting for.
     needs: ResourceRequest = ResourceRequest()
     sources: tuple[str, ...] = ()  # As in SubmitJob.
     written: OutputTotals = OutputTotals()
-    ahead: tuple[JobAhead, ...] = ()  # Up to 3 jobs, those with the most slots first. Only while the job has no slot.
-    untold: tuple[str, ...] = ()  # Sinks that have not taken all notices about the job yet.
-    left_ms: tuple[int, int] | None = None  # The job will probably run for a time in this range. None: unknown.
-    lock: ExternalLockStatus | None = None  # None: the job has no guard, or has released its lock.
+    ahead: tuple[JobAhead, ...] = ()  # Up to 3 jobs, by descending slot count. Empty once this job has a slot.
+    untold: tuple[str, ...] = ()  # Sinks with undelivered notifications for this job.
+    left_ms: tuple[int, int] | None = None  # Estimated range of the remaining time. None: unknown.
+    lock: ExternalLockStatus | None = None  # None: no external lock is configured, or it was released.
     excluded: tuple[ExcludedWorker, ...] = ()
 
     @property
     def commit_lacks_lock(self) -> bool:
-        """Return whether the job is committing without its lock. It is not too late to kill such a job."""
+        """Return whether the job is committing without its lock. Such a job can still be killed."""
         return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
 
 
 class GetJob(Message, frozen=True):
-    """Ask for the status of a job. Here and below, any master answers a request with `stale`, maybe with old data."""
+    """Request a job's status. Here and below, `stale` lets any master respond, possibly with outdated data."""
 
     job: JobId
     stale: bool = False
 
 
 class WaitJob(Message, frozen=True):
-    """Wait until the job has ended, its version is above `version`, or timeout_ms is over.
+    """Wait until the job finishes, its version exceeds `version`, or the timeout expires.
 
-    With `cleaned_up`, the end of the job is not enough: it must be cleaned up too.
+    With `cleaned_up`, the job counts as finished only after its cleanup.
     """
 
     job: JobId
@@ -272,12 +272,12 @@ class WaitJob(Message, frozen=True):
 
 
 class ListJobs(Message, frozen=True):
-    """Ask for the jobs that all the given fields allow."""
+    """List jobs that match all filters."""
 
     stale: bool = False
     after: JobId | None = None  # Only jobs submitted before this one.
     user: str = ""
-    name: str = ""  # A pattern, such as "etl-*".
+    name: str = ""  # A glob, such as "etl-*".
     states: tuple[JobState, ...] = ()
     since_ms: int = 0  # Submitted at this time or later.
     until_ms: int | None = None  # Submitted before this time.
@@ -285,63 +285,63 @@ class ListJobs(Message, frozen=True):
 
 
 class JobList(Message, frozen=True):
-    jobs: list[JobStatus]  # Newest first. May be empty although there are more.
+    jobs: list[JobStatus]  # Newest first. May be empty even if `more` is set.
     more: bool = False
-    last: JobId | None = None  # Ask for more jobs after this one.
+    last: JobId | None = None  # Pass as `after` to get the next page.
 
 
 class FindJobs(Message, frozen=True):
-    """Ask for the jobs whose ids begin with a text."""
+    """Find jobs by id prefix."""
 
     prefix: str
     stale: bool = False
 
 
 class JobsFound(Message, frozen=True):
-    jobs: list[JobId]  # Some of them, newest first.
+    jobs: list[JobId]  # Newest first, possibly truncated.
     count: int
 
 
 class AttemptInfo(Value, frozen=True):
-    """An attempt that runs, has failed, or has the output that counts. `worker` serves its logs."""
+    """A running, failed or winning attempt. `worker` serves its logs."""
 
     attempt: AttemptId
     token: Token
     kind: TaskKind
     state: str  # "running", or an EndCause.
-    worker: str  # Address. The worker may be gone.
+    worker: str  # The worker's address. It may no longer be running.
     message: str
     traceback: str
     tail: str
     place: RecordPosition | None = None
-    began_ms: int | None = None  # Unix milliseconds of the masters' clock. None: unknown, or it waits at its worker.
+    began_ms: int | None = None  # Unix time on the masters' clock. None: unknown, or still queued on the worker.
     ended_ms: int | None = None
     worker_id: int | None = None  # The N of worker-N.
-    record: str = ""  # The beginning of the record that made it fail.
+    record: str = ""  # A prefix of the record that caused the failure.
 
 
 class GetAttempts(Message, frozen=True):
-    """Ask for attempts without a result by token, then for those of each stage that run or count, by partition."""
+    """List unsuccessful attempts by token, then each stage's running and winning attempts by partition."""
 
     job: JobId
     task: TaskId | None = None
     failed_only: bool = False
-    after: str = ""  # `next` of the page before.
+    after: str = ""  # `next` of the previous page.
     stale: bool = False
-    limit: Natural = 0  # Attempts wanted at most. 0: as many as one answer may have. Here and below.
+    limit: Natural = 0  # Page size. Here and below, 0 means as many as fit in one response.
 
 
 class AttemptList(Message, frozen=True):
-    attempts: list[AttemptInfo]  # May be empty although there are more.
-    next: str = ""  # Where the next page begins. "" after the last one.
-    dropped: int = 0  # Attempts without a result that the masters have forgotten, because the job had too many.
+    attempts: list[AttemptInfo]  # May be empty even if more pages follow.
+    next: str = ""  # Cursor of the next page, or "" on the last page.
+    dropped: int = 0  # Unsuccessful attempts that were evicted because the job had too many.
 
 
 COLUMN_ROWS_MAX = 32_768
 
 
 class GetColumns(Message, frozen=True):
-    """Ask how the tasks of a stage went, from partition `offset` on. The answer is TaskColumns."""
+    """Request per-task statistics of a stage, starting at partition `offset`. The response is TaskColumns."""
 
     job: JobId
     stage: StageName
@@ -350,16 +350,16 @@ class GetColumns(Message, frozen=True):
 
 
 class TaskColumns(Message, frozen=True):
-    """Up to COLUMN_ROWS_MAX tasks of a stage by partition, as little-endian columns of one length.
+    """Up to COLUMN_ROWS_MAX tasks of a stage by partition, as little-endian columns of equal length.
 
-    Tasks without a row have not begun. Times and sizes that do not fit are the largest number. They are 0 until the
-    task is done, but a running task has `began_ms` and `worker`.
+    Tasks without a row have not started. Times and sizes saturate on overflow. They are 0 until the task is done,
+    except that a running task has `began_ms` and `worker`.
     """
 
     stage: StageName
     offset: int
-    tasks: int  # Of the whole stage.
-    submitted_ms: int  # Unix milliseconds of the masters' clock. `began_ms` counts from here.
+    tasks: int  # Total number of tasks in the stage.
+    submitted_ms: int  # Unix time on the masters' clock. `began_ms` is relative to it.
     state: bytes = b""  # u8: 0 open, 1 running, 2 done.
     began_ms: bytes = b""  # u32
     ran_ms: bytes = b""  # u32
@@ -377,8 +377,8 @@ class MasterInfo(Value, frozen=True):
     epoch: int
     commit_index: int
     applied_index: int
-    level: int = 1  # The highest log level that it understands.
-    sync_ms: float | None = None  # 99 of 100 syncs of its disk took no longer, since it started. None: unknown.
+    level: int = 1  # The highest log level that it supports.
+    sync_ms: float | None = None  # 99th percentile of disk sync latency since startup. None: unknown.
 
 
 class WorkerInfo(Value, frozen=True):
@@ -390,8 +390,8 @@ class WorkerInfo(Value, frozen=True):
     state: str  # live, suspect, lost, draining or avoided
     running: list[str]
     needed: int = 0  # Map outputs on a draining worker that are still needed.
-    reason: str = ""  # Why it drains, is avoided or was lost.
-    load: WorkerLoad | None = None  # Only the leader knows it, and only after some heartbeats.
+    reason: str = ""  # The reason why it is draining, avoided or lost.
+    load: WorkerLoad | None = None  # Known only to the leader, and only after a few heartbeats.
 
 
 class GetCluster(Message, frozen=True):
@@ -408,7 +408,7 @@ class ClusterInfo(Message, frozen=True):
 
 
 class GetMember(Message, frozen=True):
-    """Ask any master for its own status."""
+    """Request the receiving master's own status."""
 
 
 class MemberInfo(Message, frozen=True):
@@ -416,24 +416,24 @@ class MemberInfo(Message, frozen=True):
 
 
 class TransferLeadership(Message, frozen=True):
-    """Make the master of this slot lead. The answer comes when it leads."""
+    """Transfer leadership to the master with this id. The response is sent once it is the leader."""
 
     master: int
 
 
 class Transferred(Message, frozen=True):
-    leader: int  # Slot of the master that leads now.
+    leader: int  # Master id of the new leader.
 
 
-# --- a job's story ---------------------------------------------------------------------------------------------------
+# --- event history ---------------------------------------------------------------------------------------------------
 
 NO_TASK = -1
 
 
 class HistoryEvent(Value, frozen=True, array_like=True):
-    """An event of a job. Without a stage it concerns the job as a whole."""
+    """An event in a job's history. Job-level events have no stage."""
 
-    number: int  # Grows within the job.
+    number: int  # Increases monotonically within the job.
     at_ms: int
     what: str  # submitted, running, assigned, done, reopened, committed, worker lost, or an EndCause.
     stage: StageName = StageName("")
@@ -443,7 +443,7 @@ class HistoryEvent(Value, frozen=True, array_like=True):
     cause: str = ""
 
     def concerns(self, task: TaskId) -> bool:
-        """Return whether the story of this task shows the event. It also shows events of the job as a whole."""
+        """Return whether the event belongs in the task's history, which includes job-level events."""
         return not self.stage or (self.stage, self.partition) == (task.stage, task.partition)
 
 
@@ -457,15 +457,15 @@ class GetHistory(Message, frozen=True, tag="GetStory"):
 
 class JobHistory(Message, frozen=True, tag="Story"):
     events: list[HistoryEvent]  # In order.
-    dropped: int  # Number of events that are no longer kept.
-    now: str  # What the job or the task does now, or waits for.
+    dropped: int  # Number of evicted events.
+    now: str  # The current activity or wait reason of the job or task.
     more: bool = False
 
 
 class ClusterEvent(Value, frozen=True, array_like=True):
     """An event of a worker or a master."""
 
-    number: int  # Grows within the cluster.
+    number: int  # Increases monotonically within the cluster.
     at_ms: int
     who: str  # "worker 2 (host:port)" or "master 0"
     what: str  # joined, lost, draining, working again, leads
@@ -473,7 +473,7 @@ class ClusterEvent(Value, frozen=True, array_like=True):
 
 
 class GetClusterEvents(Message, frozen=True, tag="GetChronicle"):
-    """Ask what happened to workers and masters."""
+    """Request the cluster event log."""
 
     after: int = 0  # Only events with higher numbers.
     stale: bool = False
@@ -481,7 +481,7 @@ class GetClusterEvents(Message, frozen=True, tag="GetChronicle"):
 
 class ClusterEventLog(Message, frozen=True, tag="Chronicle"):
     events: list[ClusterEvent]  # In order.
-    dropped: int = 0  # Number of events that are no longer kept.
+    dropped: int = 0  # Number of evicted events.
     more: bool = False
 
 
@@ -495,10 +495,10 @@ ClientMessage = (
 )  # fmt: skip
 
 
-# --- names of the counters in which attempts report how long each of their phases took, and what it read or wrote -----
+# --- phase counters: time and bytes for each phase of an attempt -----------------------------------------------------
 
 
-PREFIX = "jobrunner.phase."  # Followed by kind, phase, and "us" or "bytes". Users' counters must not begin like this.
+PREFIX = "jobrunner.phase."  # Followed by kind, phase, and "us" or "bytes". Reserved: not for user counters.
 
 
 def phases_of(counters: dict[str, int]) -> dict[str, dict[str, dict[str, int]]]:
@@ -512,5 +512,5 @@ def phases_of(counters: dict[str, int]) -> dict[str, dict[str, dict[str, int]]]:
 
 
 def without_phases(counters: dict[str, int]) -> dict[str, int]:
-    """Return the counters without the internal ones: those of phases, and those that record reads of parameters."""
+    """Return the counters without the internal ones for phases and parameter reads."""
     return {name: count for name, count in counters.items() if not name.startswith("jobrunner.")}

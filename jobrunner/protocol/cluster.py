@@ -1,6 +1,6 @@
-"""Messages about the workers as a whole, and about the group of masters.
+"""Messages for administering workers and master membership, and the JSON views of clusters and locks.
 
-All of them can be repeated. A change that was made before is not made again.
+All requests are idempotent.
 """
 
 import msgspec
@@ -13,19 +13,19 @@ from jobrunner.protocol.views import Time, View
 
 
 class GetSlots(Message, frozen=True):
-    """Ask how many attempts can run at once. The answer is Slots."""
+    """Request the number of attempts that can run concurrently. The response is Slots."""
 
 
 class Slots(Message, frozen=True):
-    """Slots of all workers that are alive and do not drain."""
+    """Total slots of all live workers that are not draining."""
 
     count: int
 
 
 class DrainWorker(Message, frozen=True):
-    """Give this worker no new attempts (`on`), or give it some again. The answer is Draining.
+    """Start (`on`) or stop draining a worker. The response is Draining.
 
-    Raises Refused if no live worker has this number.
+    Raises Refused if no live worker has this id.
     """
 
     worker: int
@@ -34,7 +34,7 @@ class DrainWorker(Message, frozen=True):
 
 
 class Draining(Message, frozen=True):
-    """The work that a draining worker still has to do."""
+    """The remaining work of a draining worker."""
 
     draining: bool
     running: int
@@ -46,7 +46,7 @@ class Draining(Message, frozen=True):
 
 
 class ForgetWorker(Message, frozen=True):
-    """Stop listing the lost workers with this number. The answer is Ack. Raises Refused if only a live one has it."""
+    """Stop listing lost workers with this id. The response is Ack. Raises Refused if only a live one matches."""
 
     worker: int
 
@@ -54,7 +54,7 @@ class ForgetWorker(Message, frozen=True):
 WorkerMessage = GetSlots | Slots | DrainWorker | Draining | ForgetWorker
 
 
-# --- messages about the group of masters: who belongs to it, and its changes ------------------------------------------
+# --- master membership -----------------------------------------------------------------------------------------------
 
 
 class MasterMember(Value, frozen=True):
@@ -63,22 +63,22 @@ class MasterMember(Value, frozen=True):
     id: int
     member: str
     address: str
-    votes: bool  # False: a learner, which gets the log and does not count for a majority yet.
+    votes: bool  # False for a learner, which replicates the log but does not count toward a majority.
 
 
 class GetMasters(Message, frozen=True):
-    """Ask the leader for the group."""
+    """Request the current membership from the leader."""
 
 
 class MasterList(Message, frozen=True):
-    """The group after the log entry at `index`. Masters push it to clients and workers when the group changes."""
+    """The membership as of log index `index`. Masters push it to clients and workers on every change."""
 
     index: int
     masters: list[MasterMember]
 
 
 class AddMaster(Message, frozen=True):
-    """Add a master with a new directory as a learner. The answer is MasterList."""
+    """Add a master with a fresh directory as a learner. The response is MasterList."""
 
     id: int
     member: str
@@ -86,13 +86,13 @@ class AddMaster(Message, frozen=True):
 
 
 class PromoteMaster(Message, frozen=True):
-    """Let a learner vote. The answer is MasterList. Raises Unavailable until the learner has caught up."""
+    """Promote a learner to voter. The response is MasterList. Raises Unavailable until the learner has caught up."""
 
     member: str
 
 
 class RemoveMaster(Message, frozen=True):
-    """Remove a master for ever. The answer is MasterList."""
+    """Remove a master permanently. The response is MasterList."""
 
     member: str
 
@@ -100,8 +100,7 @@ class RemoveMaster(Message, frozen=True):
 MasterMessage = GetMasters | MasterList | AddMaster | PromoteMaster | RemoveMaster
 
 
-# --- cluster views ---------------------------------------------------------------------------------------------------
-# The JSON in which people and programs see clusters and locks, as views.py has it for jobs.
+# The public JSON form of clusters and locks follows. views.py defines the same for jobs.
 
 # --- clusters --------------------------------------------------------------------------------------------------------
 
@@ -109,7 +108,7 @@ MasterMessage = GetMasters | MasterList | AddMaster | PromoteMaster | RemoveMast
 class MasterView(View, frozen=True):
     """A master. `role` is leader, follower, candidate, learner or down.
 
-    `level` is the newest format of the log that it understands. 99 of 100 syncs of its disk take at most `sync_ms`.
+    `level` is the newest log format that it supports. `sync_ms` is the 99th percentile of its disk sync latency.
     """
 
     id: int
@@ -125,7 +124,7 @@ class MasterView(View, frozen=True):
 
 
 class LoadView(View, frozen=True):
-    """What the processes of a worker use, and what its host has left. 0: unknown."""
+    """A worker's resource usage and its host's free resources. 0 means unknown."""
 
     memory_bytes: int
     memory_max_bytes: int
@@ -135,9 +134,9 @@ class LoadView(View, frozen=True):
 
 
 class WorkerView(View, frozen=True):
-    """A worker. `state` is live, suspect, lost, draining or avoided, and `reason` says why.
+    """A worker. `state` is live, suspect, lost, draining or avoided, and `reason` explains it.
 
-    `running` has the ids of attempts. `needed` counts map outputs on a draining worker that are still needed.
+    `running` lists attempt ids. `needed` counts map outputs on a draining worker that are still needed.
     """
 
     id: int
@@ -153,7 +152,7 @@ class WorkerView(View, frozen=True):
 
 
 class ClusterView(View, frozen=True):
-    """The cluster. `leader` is the id of the master that leads, or null. `jobs` counts jobs by state."""
+    """The cluster. `leader` is the leader's master id, or null. `jobs` counts jobs by state."""
 
     cluster_id: str
     leader: int | None
@@ -168,7 +167,7 @@ def cluster_view(info: ClusterInfo) -> ClusterView:
 
 
 class ClusterEventView(View, frozen=True):
-    """Something that happened to a worker or a master."""
+    """A worker or master event."""
 
     at: Time
     who: str
@@ -177,7 +176,7 @@ class ClusterEventView(View, frozen=True):
 
 
 class ClusterEventsView(View, frozen=True):
-    """What happened to workers and masters, in order. `dropped` counts older events, which are no longer kept.
+    """Worker and master events, in order. `dropped` counts older events that were evicted.
 
     `next` is the value of `after` for the next page, or null at the end.
     """
@@ -193,7 +192,7 @@ def cluster_events_view(found: ClusterEventLog) -> ClusterEventsView:
 
 
 class DrainingView(View, frozen=True):
-    """The work that a worker still has to do. It may be stopped when it is drained."""
+    """The remaining work of a worker. It is safe to stop once `drained` is true."""
 
     draining: bool
     drained: bool
@@ -202,7 +201,7 @@ class DrainingView(View, frozen=True):
 
 
 class LeaderView(View, frozen=True):
-    """The id of the master that leads now."""
+    """The master id of the current leader."""
 
     leader: int
 
@@ -211,7 +210,7 @@ class LeaderView(View, frozen=True):
 
 
 class OwnerView(View, frozen=True):
-    """Who holds a lock, waits for it, or held it. `token` is the fencing token, null for who waits."""
+    """A current, waiting or former lock holder. `token` is the fencing token, or null for a waiter."""
 
     owner: str
     client: int
@@ -222,10 +221,10 @@ class OwnerView(View, frozen=True):
 
 
 class LockView(View, frozen=True):
-    """A lock. `mode` is exclusive, shared, closed (its holder failed) or free (the next holder is about to get it).
+    """A lock. `mode` is exclusive, shared, closed (its holder failed) or free (about to be granted).
 
-    `job` is the id of the job that holds the lock. `waiting` counts all who wait, and `waiters` has the first of them.
-    While the lock is closed, `closed_after` has the holders that failed.
+    `job` is the id of the job that holds the lock. `waiting` is the length of the wait queue, and `waiters` lists its
+    first entries. While the lock is closed, `closed_after` lists the failed holders.
     """
 
     name: str
@@ -238,7 +237,7 @@ class LockView(View, frozen=True):
 
 
 class ForcedView(View, frozen=True):
-    """A lock that an operator has taken away."""
+    """A lock that was force-released by an operator."""
 
     name: str
     owner: str
@@ -283,5 +282,5 @@ def mode_of(info: LockInfo) -> str:
 
 
 def age_s(owner: LockOwner, now_ms: int) -> float:
-    """Return how long somebody holds the lock or waits for it. Never negative, although the masters' clocks differ."""
+    """Return how long the owner has held or awaited the lock, clamped to 0 because of clock skew between masters."""
     return max(0, now_ms - owner.since_ms) / 1000

@@ -1,8 +1,8 @@
-"""Messages of `jobrunner doctor`.
+"""Messages for `jobrunner doctor`.
 
-    client --RelayCheck--> leader --Check--> agent, on the connection that the agent has opened
+    client --RelayCheck--> leader --Check--> agent, over the agent's existing connection
 
-The leader only relays a check. Every check can be repeated.
+The leader only relays checks. Every check is idempotent.
 """
 
 from typing import Annotated, Literal
@@ -13,12 +13,12 @@ from jobrunner.protocol.values import Message, Value
 from jobrunner.spec.plan_values import InputFile
 
 TIMEOUT_MS_MAX = 3_600_000
-DIALS_MAX = 64  # Peers in one DialPeers. The worker connects to all of them at once.
+DIALS_MAX = 64  # Peers per DialPeers. The worker connects to all of them concurrently.
 TimeoutMs = Annotated[int, msgspec.Meta(ge=1, le=2 * TIMEOUT_MS_MAX)]
 
 
 class ReadClock(Message, frozen=True):
-    """The answer is ClockReading, at once."""
+    """Request the wall clock. The worker responds immediately with ClockReading."""
 
 
 class ClockReading(Message, frozen=True):
@@ -27,7 +27,7 @@ class ClockReading(Message, frozen=True):
 
 
 class DescribeHost(Message, frozen=True):
-    """Ask for the versions of Python and of `packages`, and for the free disk space. The answer is HostFacts."""
+    """Request the versions of Python and `packages`, and the free disk space. The response is HostFacts."""
 
     packages: list[str]
     timeout_ms: TimeoutMs
@@ -42,11 +42,11 @@ class HostFacts(Message, frozen=True):
 
 class DialTarget(Value, frozen=True):
     address: str
-    identity: str  # Another process at this address is an error.
+    identity: str  # Reaching a different process at this address is an error.
 
 
 class DialPeers(Message, frozen=True):
-    """Connect to masters or workers with the cluster's TLS and token. The answer is DialErrors."""
+    """Connect to masters or workers with the cluster's TLS settings and token. The response is DialErrors."""
 
     peers: Annotated[list[DialTarget], msgspec.Meta(max_length=DIALS_MAX)]
     timeout_ms: TimeoutMs
@@ -57,21 +57,21 @@ class DialErrors(Message, frozen=True):
 
 
 class UrlSample(Message, frozen=True):
-    """A URL as the client sees it. `kind` is files for a file or a glob."""
+    """The client's view of a URL. `kind` is "files" for a file or a glob."""
 
     url: str  # Canonical.
     kind: Literal["missing", "directory", "files"]
     files: list[InputFile]  # The first files of its listing.
-    is_complete: bool  # The listing has no other files.
-    digests: list[str]  # Of the first bytes of the first files.
-    marker_directory: str  # Where a temporary file disturbs no job. "": nowhere.
+    is_complete: bool  # True if `files` is the entire listing.
+    digests: list[str]  # Digests of the leading bytes of the first files.
+    marker_directory: str  # A directory in which a temporary file affects no job, or "".
     is_on_overlay: bool = False
 
 
 class CompareUrl(Message, frozen=True):
-    """Compare a URL with the client's sample of it. The answer is UrlComparison.
+    """Compare a URL with the client's sample of it. The response is UrlComparison.
 
-    `marker` is a file that the client has just created, and `write_to` a file to create and delete. Both may be "".
+    `marker` is a file that the client has just created, and `write_to` a file to create and delete. Either may be "".
     """
 
     sample: UrlSample
@@ -82,13 +82,13 @@ class CompareUrl(Message, frozen=True):
 
 class UrlComparison(Message, frozen=True):
     sees_marker: bool = True
-    differences: dict[str, str] = msgspec.field(default_factory=dict)  # How some of the sample's files differ, by URL.
+    differences: dict[str, str] = msgspec.field(default_factory=dict)  # Mismatches in the sampled files, by URL.
     has_more_files: bool = False
     write_error: str = ""
 
 
 class CheckFailed(Message, frozen=True):
-    """A check has no result. `cause`: the worker is silent, the storage hangs, the URL is invalid, or another error."""
+    """A check produced no result: the worker did not respond, storage hung, the URL is invalid, or another error."""
 
     cause: Literal["silent", "timeout", "invalid", "error"]
     reason: str
@@ -99,7 +99,7 @@ CheckOutcome = ClockReading | HostFacts | DialErrors | UrlComparison | CheckFail
 
 
 class RelayCheck(Message, frozen=True):
-    """Ask the leader to run a check on the live worker with this number and address. The answer is RelayedCheck."""
+    """Run a check, via the leader, on the live worker with this id and address. The response is RelayedCheck."""
 
     worker: int
     address: str

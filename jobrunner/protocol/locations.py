@@ -1,7 +1,7 @@
-"""Locations of input splits: the hosts on whose disks each split lies.
+"""Split locations: the hosts that store each input split.
 
-The client packs them into a blob, which `StageSpec.locations` names. Masters drop the blob when the job is cleaned up.
-A split takes six bytes, and next to nothing in the blob if its neighbours lie on the same hosts.
+The client encodes them as a blob, referenced by `StageSpec.locations`. Masters drop the blob when the job is cleaned
+up. A split takes six bytes, and compresses to almost nothing if its neighbours are stored on the same hosts.
 """
 
 import struct
@@ -15,26 +15,26 @@ from jobrunner.errors import Refused
 from jobrunner.protocol.values import Value
 from jobrunner.spec.plan_values import DataHost
 
-REPLICAS_MAX = 3  # Hosts of one split.
-_ROW = struct.Struct(f"<{REPLICAS_MAX}H")  # Positions in `hosts`, from 1 on. 0: no host.
+REPLICAS_MAX = 3  # Hosts per split.
+_ROW = struct.Struct(f"<{REPLICAS_MAX}H")  # 1-based indexes into `hosts`. 0: no host.
 _HOSTS_MAX = 65_535
-_HOST_BYTES_MAX = 320  # The longest name of DNS, and an IPv6 address.
-_BYTES_MAX = 1 << 27  # After inflating.
+_HOST_BYTES_MAX = 320  # The longest DNS name plus an IPv6 address.
+_BYTES_MAX = 1 << 27  # After decompression.
 
 
 class SplitLocations(Value, frozen=True):
     hosts: list[DataHost]
-    rows: bytes  # One for each split.
+    rows: bytes  # One row per split.
 
     def of(self, partition: int) -> list[DataHost]:
-        """Return the hosts of a split. A row that is missing or names no host gives none."""
+        """Return the hosts of a split, or an empty list if its row is missing or names no host."""
         if (partition + 1) * _ROW.size > len(self.rows):
             return []
         hosts = self.hosts
         return [hosts[n - 1] for n in _ROW.unpack_from(self.rows, partition * _ROW.size) if 0 < n <= len(hosts)]
 
     def private_host(self, partition: int) -> DataHost | None:
-        """Return the host of a split that other hosts may be unable to read."""
+        """Return the host that stores a split on storage that other hosts may be unable to read, if any."""
         return next((host for host in self.of(partition) if host.is_private), None)
 
 
@@ -43,7 +43,7 @@ class _EncodedLocations(msgspec.Struct):
 
 
 def encode_locations(splits: Iterable[Sequence[DataHost]]) -> bytes:
-    """Pack the hosts of each split, the best first. Return no bytes if no split has a host."""
+    """Encode the hosts of each split, in order of preference. Return b"" if no split has a host."""
     numbers: dict[DataHost, int] = {}
     rows = bytearray()
     for hosts in splits:
@@ -56,7 +56,7 @@ def encode_locations(splits: Iterable[Sequence[DataHost]]) -> bytes:
 
 
 def decode_locations(data: bytes) -> SplitLocations:
-    """Raises Refused."""
+    """Decode split locations. Raises Refused."""
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, _BYTES_MAX), type=SplitLocations)
     except (zlib.error, msgspec.MsgspecError, ValueError) as error:
@@ -64,7 +64,7 @@ def decode_locations(data: bytes) -> SplitLocations:
 
 
 def check_locations(data: bytes, *, splits: int) -> None:
-    """Raise Refused for a blob that holds more than so many splits need. Decoding it could take gigabytes."""
+    """Raise Refused if a blob is too large for `splits` splits. Decoding it could take gigabytes."""
     hosts_max = min(REPLICAS_MAX * splits, _HOSTS_MAX)
     bytes_max = _ROW.size * splits + _HOST_BYTES_MAX * (hosts_max + 1)
     try:
@@ -76,14 +76,14 @@ def check_locations(data: bytes, *, splits: int) -> None:
 
 
 def host_keys(*names: str) -> list[str]:
-    """Return what to compare of a host's names and addresses. Two hosts are the same if they share a key.
+    """Return comparison keys for a host's names and addresses. Two hosts are the same if they share a key.
 
-    A name counts without its domain, because one program says `d1` where another says `d1.example.org`.
+    Domains are stripped, because one program may report `d1` where another reports `d1.example.org`.
     """
     keys = []
     for name in names:
         key = name.strip("[]").lower()
-        if key and key != "::1" and not key.startswith("127."):  # Every host has these addresses.
+        if key and key != "::1" and not key.startswith("127."):  # Loopback addresses identify no host.
             is_address = ":" in key or key.replace(".", "").isdecimal()
             keys.append(key if is_address else key.partition(".")[0])
     return keys

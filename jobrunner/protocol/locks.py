@@ -1,17 +1,17 @@
-"""Messages about clients' sessions, locks and keys.
+"""Messages for client sessions, locks and the key-value store.
 
-A client opens a session and keeps it alive. It numbers its operations within the session. An operation that is sent
-again under its number is carried out only once, and gets the same answer.
+A client opens a session and keeps it alive. Each operation has a sequence number within the session, so a retried
+operation is applied only once and gets the same response.
 """
 
 from jobrunner.ids import ClientId, Token
 from jobrunner.protocol.values import Message, Value
 
-OUTPUT_PREFIX = "output:"  # "output:URL" is the lock of a job's output. A program can hold it too.
+OUTPUT_PREFIX = "output:"  # "output:URL" is the lock on a job's output. Clients can acquire it too.
 
 
 class TransactionStep(Value, frozen=True, array_like=True):
-    """A part of a transaction."""
+    """Base class of transaction steps."""
 
 
 class Compare(TransactionStep, frozen=True):
@@ -42,31 +42,31 @@ class Get(TransactionStep, frozen=True, tag=True):
 KeyStep = Put | Delete | Get
 
 
-# --- what is asked in a session, once --------------------------------------------------------------------------------
+# --- session operations, applied at most once ------------------------------------------------------------------------
 
 
 class Operation(Value, frozen=True, array_like=True, tag=True):
-    """An operation that a client does in its session. The log contains it in this form."""
+    """An operation within a client session, in the form stored in the log."""
 
 
 class Acquire(Operation, frozen=True):
-    """Take a lock, or queue for it (`wait`). The number of this operation is the ticket of the lock."""
+    """Acquire a lock, or queue for it if `wait` is set. The operation's sequence number serves as the ticket."""
 
     name: str
     shared: bool
     wait: bool
-    delay_ms: int  # The lock stays closed for this time if its holder fails.
+    delay_ms: int  # Lock delay: how long the lock stays unavailable if its holder fails.
 
 
 class Release(Operation, frozen=True):
-    """Give back the lock that `ticket` has, or leave the wait queue."""
+    """Release the lock held by `ticket`, or leave the wait queue."""
 
     name: str
     ticket: int
 
 
 class Transact(Operation, frozen=True):
-    """Do `then` if all of `compares` hold, else `otherwise`, as one atomic step."""
+    """Atomically apply `then` if all of `compares` hold, else `otherwise`."""
 
     compares: list[Compare]
     then: list[KeyStep]
@@ -85,7 +85,7 @@ class Granted(OperationResult, frozen=True):
 
 
 class Queued(OperationResult, frozen=True):
-    """`before` is the number of those who wait before this client."""
+    """The client is in the wait queue, behind `before` others."""
 
     before: int
 
@@ -95,12 +95,12 @@ class Busy(OperationResult, frozen=True):
 
 
 class Released(OperationResult, frozen=True):
-    """`held` is False if the ticket had neither a lock nor a place in the wait queue."""
+    """The result of Release. `held` is False if the ticket was neither holding nor waiting."""
 
     held: bool
 
 
-class KeyValue(Value, frozen=True, gc=False):  # Spares the garbage collector many objects that refer to no others.
+class KeyValue(Value, frozen=True, gc=False):  # Cannot form cycles, so GC tracking is unnecessary.
     """A key. `client` is the owner of an ephemeral key, else 0."""
 
     key: str
@@ -111,7 +111,7 @@ class KeyValue(Value, frozen=True, gc=False):  # Spares the garbage collector ma
 
 
 class Transacted(OperationResult, frozen=True):
-    """`found[i]` is what Get found, what Put wrote, or what Delete deleted."""
+    """The result of Transact. `found[i]` is the key that step i read, wrote or deleted."""
 
     revision: int
     succeeded: bool
@@ -119,7 +119,7 @@ class Transacted(OperationResult, frozen=True):
 
 
 class OperationRefused(OperationResult, frozen=True):
-    """A limit or a rule forbids the operation. The same operation under a new number may succeed."""
+    """The operation violates a limit or rule. A retry with a new sequence number may succeed."""
 
     reason: str
 
@@ -131,7 +131,7 @@ AnyOutcome = Granted | Queued | Busy | Released | Transacted | OperationRefused
 
 
 class OpenClient(Message, frozen=True):
-    """Start a session. The same `key`, a uuid, always gets the same session. `owner` is for people."""
+    """Open a session. Idempotent for the same `key`, a uuid. `owner` is a human-readable label."""
 
     key: str
     owner: str
@@ -143,9 +143,9 @@ class ClientOpened(Message, frozen=True):
 
 
 class KeepAlive(Message, frozen=True):
-    """Keep a session alive. `held` has the tokens that the client believes to hold.
+    """Renew a session. `held` lists the fencing tokens that the client believes it holds.
 
-    Only a master that still leads after this message has arrived answers it.
+    A master responds only after confirming that it was still the leader when the request arrived.
     """
 
     client: ClientId
@@ -153,22 +153,22 @@ class KeepAlive(Message, frozen=True):
 
 
 class KeptAlive(Message, frozen=True):
-    """`gone` has those of `held` that an operator has taken away."""
+    """The response to KeepAlive. `gone` lists the tokens in `held` that an operator has revoked."""
 
     gone: list[Token]
 
 
 class CloseClient(Message, frozen=True):
-    """End the session and release all that it has, without lock delays."""
+    """Close the session and release everything it holds, without lock delays."""
 
     client: ClientId
 
 
 class Ask(Message, frozen=True):
-    """Carry out an operation once. All numbers below `lowest` are done with and will never be used again.
+    """Apply an operation at most once. Sequence numbers below `lowest` are acknowledged and will not be reused.
 
-    Raises SessionEnded if the session is over. Then the operation will not be carried out any more, but it may have
-    been carried out before, if the answer was lost.
+    Raises SessionEnded if the session has ended. The operation will then never be applied in the future, but may
+    already have been if an earlier response was lost.
     """
 
     client: ClientId
@@ -182,7 +182,7 @@ class Answered(Message, frozen=True):
 
 
 class AwaitGrant(Message, frozen=True):
-    """Wait for a lock. The answer is Granted, Queued after timeout_ms, or Released(False) if the ticket is unknown."""
+    """Wait for a lock. The response is Granted, Queued on timeout, or Released(False) for an unknown ticket."""
 
     client: ClientId
     name: str
@@ -191,7 +191,7 @@ class AwaitGrant(Message, frozen=True):
 
 
 class LockOwner(Value, frozen=True):
-    """A client that holds a lock, or waits for it with token 0. `since_ms` is the unix time of a master."""
+    """A lock holder, or a waiter if `token` is 0. `since_ms` is Unix time on a master's clock."""
 
     owner: str
     client: ClientId
@@ -203,8 +203,8 @@ class LockOwner(Value, frozen=True):
 class LockInfo(Value, frozen=True):
     """A lock. `job` is the job that holds it, or "".
 
-    `delays` has failed holders, for which the lock stays closed for a while. `waiting` is the length of the wait queue.
-    `holders`, `waiters` and `delays` may be cut off.
+    `delays` lists failed holders whose lock delay is still running. `waiting` is the length of the wait queue.
+    `holders`, `waiters` and `delays` may be truncated.
     """
 
     name: str
@@ -216,7 +216,7 @@ class LockInfo(Value, frozen=True):
 
 
 class Forced(Value, frozen=True):
-    """A lock that an operator has taken away."""
+    """A lock that was force-released by an operator."""
 
     name: str
     owner: str
@@ -226,16 +226,16 @@ class Forced(Value, frozen=True):
 
 
 class ListLocks(Message, frozen=True):
-    """Ask for locks whose names begin with `prefix` and come after `after`."""
+    """List locks whose names start with `prefix` and sort after `after`."""
 
     prefix: str = ""
     after: str = ""
 
 
 class LockList(Message, frozen=True):
-    """Locks by name. If there are `more`, ask again after the last one.
+    """A page of locks, sorted by name. If `more` is set, continue after the last one.
 
-    `forced` has the newest last. `now_ms` is the master's clock.
+    `forced` is ordered oldest first. `now_ms` is the master's clock.
     """
 
     locks: list[LockInfo]
@@ -245,7 +245,7 @@ class LockList(Message, frozen=True):
 
 
 class ForceRelease(Message, frozen=True):
-    """Take the lock from the holder with `token`. Raises Refused if this holder does not have it any more."""
+    """Revoke the lock from the holder with `token`. Raises Refused if it no longer holds the lock."""
 
     name: str
     token: Token
@@ -253,7 +253,7 @@ class ForceRelease(Message, frozen=True):
 
 
 class ReadKeys(Message, frozen=True):
-    """Read the key `prefix` (`exact`), or the keys that begin with `prefix` and come after `after`."""
+    """Read the key `prefix` if `exact`, else the keys that start with `prefix` and sort after `after`."""
 
     prefix: str
     exact: bool = False
@@ -261,7 +261,7 @@ class ReadKeys(Message, frozen=True):
 
 
 class Keys(Message, frozen=True):
-    """Keys in order. If there are `more`, ask again after the last one."""
+    """A page of sorted keys. If `more` is set, continue after the last one."""
 
     revision: int
     items: list[KeyValue]
@@ -269,9 +269,9 @@ class Keys(Message, frozen=True):
 
 
 class WatchKeys(Message, frozen=True):
-    """Wait up to timeout_ms for changes from `revision` on. Raises Compacted if the changes are no longer kept.
+    """Wait up to `timeout_ms` for changes at or after `revision`. Raises Compacted if they were discarded.
 
-    `revision` may be the `next` of an earlier answer.
+    `revision` may be the `next` of an earlier response.
     """
 
     prefix: str
@@ -280,7 +280,7 @@ class WatchKeys(Message, frozen=True):
 
 
 class KeyChange(Value, frozen=True, gc=False):
-    """A change of a key. `value` is None if the key was deleted."""
+    """A change to a key. `value` is None if the key was deleted."""
 
     revision: int
     key: str
@@ -288,9 +288,9 @@ class KeyChange(Value, frozen=True, gc=False):
 
 
 class KeyChanges(Message, frozen=True):
-    """Changes in order. Ask again from `next`, which has no other meaning.
+    """Changes in order. `next` is an opaque cursor for the next request.
 
-    A revision comes as a whole, unless it is too large for a message.
+    A revision is split across responses only if it is too large for one message.
     """
 
     changes: list[KeyChange]

@@ -1,7 +1,7 @@
-"""All messages that a connection can carry, and their decoder.
+"""The union of all messages, and its decoder.
 
-Every request can be repeated after a lost reply, because it carries an id: a job, a token or the hash of a blob. If a
-handler raises an error of errors.py, the caller gets the same error.
+Every request can be retried after a lost response, because it carries an id: a job, a token or a blob hash. Errors from
+errors.py that a handler raises are re-raised in the caller.
 """
 
 from functools import cache
@@ -23,7 +23,7 @@ class Ack(Message, frozen=True):
 
 
 class LeaderChanged(Message, frozen=True):
-    """A new leader. Each master pushes this when it learns of the leader, and the leader repeats it every beacon_ms."""
+    """Leader announcement. Each master pushes it on learning of a new leader; the leader repeats it every beacon_ms."""
 
     epoch: Epoch
     address: str  # "" while there is no leader.
@@ -38,8 +38,8 @@ MessageDecoder = msgspec.msgpack.Decoder[AnyMessage]
 
 @cache
 def message_decoder(*, strict: bool = False) -> "MessageDecoder":
-    """Return the decoder for all messages. It is made once, because that takes long.
+    """Return the decoder for all messages. It is cached because it is slow to build.
 
-    Replies may have integers beyond 64 bits (see big_integers.py). Masters decode with `strict`, which refuses them.
+    Responses may contain integers wider than 64 bits (see big_integers.py). Masters pass `strict` to reject them.
     """
     return msgspec.msgpack.Decoder(AnyMessage, strict=strict)

@@ -1,4 +1,4 @@
-"""Base classes of messages, and values that several conversations use."""
+"""Base classes of messages, and types shared by several protocols."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -11,11 +11,11 @@ Positive = Annotated[int, msgspec.Meta(ge=1)]
 
 
 class Value(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A part of a message."""
+    """Base class of structs nested in messages."""
 
 
 class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=True, tag_field="type"):
-    """A request, a reply or a push. Its tag is its class name."""
+    """A request, response or push, tagged with its class name."""
 
 
 class TaskKind(StrEnum):
@@ -23,7 +23,7 @@ class TaskKind(StrEnum):
 
     SETUP = "setup"
     MAP = "map"
-    MERGE = "merge"  # Folds a part of a skewed partition and leaves a block file, as a map does.
+    MERGE = "merge"  # Pre-aggregates part of a skewed partition into a block file.
     REDUCE = "reduce"
     PUBLISH = "publish"
     RETRACT = "retract"
@@ -31,7 +31,7 @@ class TaskKind(StrEnum):
 
 
 class Priority(StrEnum):
-    """Ranks a job among the jobs of its user."""
+    """A job's rank among the jobs of the same user."""
 
     VERY_HIGH = "very-high"
     HIGH = "high"
@@ -41,7 +41,7 @@ class Priority(StrEnum):
 
 
 def parse_priority(text: str) -> Priority:
-    """Raises SpecError."""
+    """Parse a priority name. Raises SpecError."""
     try:
         return Priority(text)
     except ValueError:
@@ -52,14 +52,14 @@ DEFAULT_QUEUE = "default"
 
 
 class ResourceRequest(Value, frozen=True, omit_defaults=True):
-    """What a task needs. 0: no more than a slot has."""
+    """The resources that a task requests. 0 means the default share of one slot."""
 
     milli_cpus: int = 0
     memory_bytes: int = 0
     gpus: int = 0
 
     def __str__(self) -> str:
-        """Name it for people, such as "4 cpus, 8 GiB and 1 gpu"."""
+        """Format for display, such as "4 cpus, 8 GiB and 1 gpu"."""
         parts = [f"{self.milli_cpus / 1000:g} cpu{'s' if self.milli_cpus != 1000 else ''}"] if self.milli_cpus else []
         parts += [f"{self.memory_bytes / (1 << 30):.3g} GiB"] if self.memory_bytes else []
         parts += [f"{self.gpus} gpu{'s' if self.gpus > 1 else ''}"] if self.gpus else []
@@ -67,7 +67,7 @@ class ResourceRequest(Value, frozen=True, omit_defaults=True):
 
 
 class Capacity(Value, frozen=True, omit_defaults=True):
-    """What a worker has for all its slots together. 0 processors or memory: not known, so that anything fits."""
+    """A worker's total resources. 0 CPUs or memory means unknown, and satisfies any request."""
 
     milli_cpus: int = 0
     memory_bytes: int = 0
@@ -75,7 +75,7 @@ class Capacity(Value, frozen=True, omit_defaults=True):
 
 
 class AttemptSize(Value, frozen=True, omit_defaults=True):
-    """What an attempt takes of its worker. `memory_bytes` is its limit, 0 for the usual one."""
+    """The worker resources that an attempt occupies. `memory_bytes` is its limit, or 0 for the default."""
 
     slots: int = 1
     memory_bytes: int = 0
@@ -93,31 +93,31 @@ class EndCause(StrEnum):
     MEMORY = "memory"
     TIMEOUT = "timeout"  # No progress for attempt.timeout_ms.
     STORAGE = "storage"  # The worker could not read or write: a full disk, or no permission.
-    INPUT_CHANGED = "input_changed"  # An input file has changed since the job was planned.
+    INPUT_CHANGED = "input_changed"  # An input file changed after the job was planned.
     NO_ACCESS = "no_access"  # The attempt did not start, because its worker cannot access one of the job's paths.
     LOST_WORKER = "lost_worker"
-    LOST_INPUT = "lost_input"  # Map output that it needed is gone.
+    LOST_INPUT = "lost_input"  # Required map output was lost.
     PREEMPTED = "preempted"
     SUPERSEDED = "superseded"  # Another attempt of the task has won.
     OPERATOR = "operator"  # The job was killed, or has failed.
 
 
-# Ends that count against the task.
+# Causes that count toward the task's failure limit.
 CHARGED = frozenset(
     {EndCause.EXCEPTION, EndCause.FATAL, EndCause.SIGNAL, EndCause.EXITED, EndCause.MEMORY, EndCause.TIMEOUT,
      EndCause.STORAGE, EndCause.INPUT_CHANGED}
 )  # fmt: skip
-FAILS_JOB = frozenset({EndCause.FATAL, EndCause.INPUT_CHANGED})  # One attempt with such an end fails the job.
+FAILS_JOB = frozenset({EndCause.FATAL, EndCause.INPUT_CHANGED})  # Causes that fail the job immediately.
 
 
-OUTPUT_PATH = 0  # A job's paths are numbered: its output, then its input paths. A set of paths is a bit mask.
+OUTPUT_PATH = 0  # A job's paths are indexed: the output first, then the inputs. Sets of paths are bit masks.
 INPUT_PATHS_MAX = 24
 
 
 class InputPath(Value, frozen=True, array_like=True):
-    """A run of input files, usually one directory. Maps `first` to `last - 1` read them."""
+    """A contiguous range of input files, usually one directory, read by maps `first` to `last - 1`."""
 
-    url: str  # For display, without secrets.
+    url: str  # For display, with secrets masked.
     file: int  # Index of the first file in the plan.
     first: int
     last: int
@@ -129,19 +129,19 @@ class DenialKind(StrEnum):
     DEFINITE = "definite"  # The path is missing, is on other storage, or the worker lacks permission.
     CHANGED = "changed"  # An input file differs from the one that the submitter saw.
     MISSING = "missing"  # An input file was deleted, or is not mounted.
-    TEMPORARY = "temporary"  # The storage does not respond.
+    TEMPORARY = "temporary"  # The storage is not responding.
 
 
 class OutputFile(Value, frozen=True, omit_defaults=True):
-    """A closed and synced file of an attempt. It keeps its name `file` in the output."""
+    """A closed and synced file written by an attempt. `file` is also its name in the final output."""
 
-    output: str  # Always "main": there are no side outputs yet.
+    output: str  # "main", or the name of the output for bad records.
     file: str
     records: int
     bytes: int
     checksum: str  # "algorithm:hex", such as "crc32:0a1b2c3d".
-    types: str = ""  # Column types of keys and values as JSON. "" if keys and values cannot be told apart.
-    schema: str = ""  # The same for a table. All tables of an output must have the same schema.
+    types: str = ""  # Column types of keys and values as JSON. "" if the format does not separate the two.
+    schema: str = ""  # Column types of a table as JSON. All tables of an output must share one schema.
 
 
 class HostInfo(Value, frozen=True):
@@ -153,19 +153,19 @@ class HostInfo(Value, frozen=True):
 
 
 class WorkerLoad(Value, frozen=True, omit_defaults=True):
-    """What a worker's host has left. 0: unknown."""
+    """A worker's resource usage and its host's free resources. 0 means unknown."""
 
-    memory_bytes: int = 0  # Of the agent and all its processes.
+    memory_bytes: int = 0  # Used by the agent and all its child processes.
     memory_max_bytes: int = 0
-    disk_free_bytes: int = 0  # Where the worker's directory is.
+    disk_free_bytes: int = 0  # On the file system of the worker's directory.
     disk_total_bytes: int = 0
-    load: float = 0.0  # Processes that wait for a processor or run, averaged over a minute.
+    load: float = 0.0  # One-minute load average.
 
 
-# --- sizes of partitions and keys, and how skewed partitions are split ------------------------------------------------
+# --- partition and key sizes, and splitting of skewed partitions -----------------------------------------------------
 
 
-PARTITIONS_MAX = 32  # Largest partitions that one attempt reports. With no more reducers than this, the sums are exact.
+PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
 
@@ -179,21 +179,21 @@ class PartitionWeight(Value, array_like=True, frozen=True):
 
 
 class KeyWeight(Value, array_like=True, frozen=True):
-    """Approximate number of rows that map emitted for a key. `key` is its repr, maybe shortened."""
+    """Approximate number of map output rows for a key. `key` is its repr, possibly truncated."""
 
     key: str
     rows: int
 
 
 class Weights(Value, frozen=True):
-    """The largest partitions and keys of one map attempt, the largest first."""
+    """The largest partitions and keys of one map attempt, in descending order."""
 
     partitions: tuple[PartitionWeight, ...] = ()
     keys: tuple[KeyWeight, ...] = ()
 
 
 class SplitRule(Value, frozen=True):
-    """A partition is split if it has at least `bytes_min`, and is `factor` times as large as the median."""
+    """Thresholds for splitting a partition: at least `bytes_min`, and `factor` times the median size."""
 
     factor: Positive
     bytes_min: Positive
@@ -216,9 +216,9 @@ class ShownPartition(Value, frozen=True):
 
 
 class JobSkew(Value, frozen=True):
-    """The largest partitions and keys of a job, the largest first.
+    """The largest partitions and keys of a job, in descending order.
 
-    Bytes may be too low, because small ones are not reported.
+    Sizes are lower bounds, because attempts do not report their small partitions.
     """
 
     usual_bytes: int  # Size of the median partition.
@@ -227,6 +227,6 @@ class JobSkew(Value, frozen=True):
 
 
 def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionWeight, ...]:
-    """Return the largest partitions of one output, without empty ones."""
+    """Return the largest non-empty partitions of one map output."""
     order = sorted((p for p in range(len(rows)) if rows[p]), key=lambda p: (-lengths[p], p))
     return tuple(PartitionWeight(p, lengths[p], rows[p]) for p in order[:PARTITIONS_MAX])

@@ -1,9 +1,9 @@
-"""The JSON in which people and programs see jobs. `--json`, REST and the pages share it.
+"""The public JSON form of jobs, shared by `--json`, REST and the web UI, and the messages of the change feed.
 
-    answer of a master ──► job_view, history_view ... ──► a struct here ──► JSON
+    master's response ──► job_view, history_view ... ──► View struct ──► JSON
 
-The names and meanings of fields are a contract: add to them, never change them. OpenAPI is made from these structs. So
-their docstrings are for people who have never seen the code.
+Field names and meanings are a contract: add fields, never change them. The OpenAPI document is generated from these
+structs, so their docstrings are user documentation.
 """
 
 from bisect import bisect_left
@@ -38,14 +38,14 @@ Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  
 
 
 class View(msgspec.Struct, frozen=True):
-    """A JSON object."""
+    """Base class of public JSON objects."""
 
 
 # --- jobs ------------------------------------------------------------------------------------------------------------
 
 
 class QuartilesView(View, frozen=True):
-    """A quarter, a half and three quarters of all tries that were done took less than this, in seconds."""
+    """Upper bounds on the quartiles of successful attempts' durations, in seconds."""
 
     p25: float
     p50: float
@@ -55,8 +55,8 @@ class QuartilesView(View, frozen=True):
 class StageView(View, frozen=True):
     """All map tasks, or all reduce tasks, of one step of a job.
 
-    `attempts` counts tries to run a task: "started", "failed", "lost" (with their worker), "superseded" (another try of
-    the task was faster), and each reason why tries ended. `run_s` is null until a try was done.
+    `attempts` counts attempts: "started", "failed", "lost" (with their worker), "superseded" (another attempt of the
+    task finished first), and each end cause. `run_s` is null until an attempt has succeeded.
     """
 
     name: str
@@ -69,21 +69,21 @@ class StageView(View, frozen=True):
 
 
 class PhaseView(View, frozen=True):
-    """A part of the work of all attempts that count. `bytes` is null if the phase reads and writes nothing."""
+    """Totals for one phase over all winning attempts. `bytes` is null if the phase does no I/O."""
 
     seconds: float
     bytes: int | None
 
 
 class KeyView(View, frozen=True):
-    """A key with very many rows. `rows` is approximate."""
+    """A very frequent key. `rows` is approximate."""
 
     key: str
     rows: int
 
 
 class SkewView(View, frozen=True):
-    """The largest partitions and keys, the largest first."""
+    """The largest partitions and keys, in descending order."""
 
     median_bytes: int
     partitions: list[ShownPartition]
@@ -91,7 +91,7 @@ class SkewView(View, frozen=True):
 
 
 class ResourceRequestView(View, frozen=True):
-    """What each task needs. Null: no more than a slot has."""
+    """The resources requested for each task. Null means the default share of one slot."""
 
     cpus: float | None
     memory_bytes: int | None
@@ -99,9 +99,10 @@ class ResourceRequestView(View, frozen=True):
 
 
 class ExternalLockView(View, frozen=True):
-    """The lock that a job holds, or waits for, in ZooKeeper, etcd or Consul. Other tools that respect it keep away.
+    """A job's lock in ZooKeeper, etcd or Consul, which excludes cooperating tools from its output.
 
-    `state` is "waiting", "held" or "in doubt". `since` is when the job got the lock, or began to lack it.
+    `state` is "waiting", "held" or "in doubt". `since` is when the job acquired the lock, or since when it has lacked
+    it.
     """
 
     name: str
@@ -113,9 +114,10 @@ class ExternalLockView(View, frozen=True):
 class JobView(View, frozen=True):
     """A job. `waiting_for` is null while it makes progress. In lists, `skew` is null and `excluded` is empty.
 
-    `phases` has the kind of task, then the phase. `sources` has the first inputs. `ahead` has jobs with slots for which
-    this one waits. `left_s` is a range of seconds, or null if nobody knows. `lock` is null without a guard. `excluded`
-    has workers that cannot run some of its tasks. `version` grows with every change.
+    `phases` is keyed by task kind, then by phase. `sources` lists the first inputs. `ahead` lists jobs that occupy the
+    slots this one is waiting for. `left_s` is the estimated range of remaining seconds, or null if unknown. `lock` is
+    null without an external lock. `excluded` lists workers that cannot run some of its tasks. `version` increases with
+    every change.
     """
 
     id: JobId
@@ -156,7 +158,7 @@ class JobsView(View, frozen=True):
     next: JobId | None
 
 
-_ATTEMPT_KEYS = ("started", "failed", "lost", "superseded")  # Always there, even if 0.
+_ATTEMPT_KEYS = ("started", "failed", "lost", "superseded")  # Always present, even if 0.
 
 
 def job_view(status: JobStatus) -> JobView:
@@ -213,7 +215,7 @@ def _stage_view(stage: StageStatus) -> StageView:
 
 
 def _quartiles(run_times: Sequence[int]) -> QuartilesView | None:
-    """`run_times` is that of StageStatus."""
+    """Compute quartiles from the `StageStatus.run_times` histogram."""
     if not any(run_times):
         return None
     sums = list(accumulate(run_times))
@@ -229,15 +231,15 @@ def _resource_request_view(needs: ResourceRequest) -> ResourceRequestView:
     return ResourceRequestView(needs.milli_cpus / 1000 or None, needs.memory_bytes or None, needs.gpus)
 
 
-# --- what a job did --------------------------------------------------------------------------------------------------
+# --- attempts, history and output ------------------------------------------------------------------------------------
 
 
 class AttemptView(View, frozen=True):
-    """A try to run a task. `attempt` is its id: JOB/STAGE/TASK/NUMBER.
+    """One attempt to run a task. `attempt` is its id: JOB/STAGE/TASK/NUMBER.
 
-    `state` is "running", "done", or the reason why it ended without a result. `worker` is an address, and `worker_id`
-    the number of the worker: null if nobody knows it any more. `input` and `record` are what it read when it failed.
-    `tail` has the last lines that it printed.
+    `state` is "running", "done", or the cause of an unsuccessful end. `worker` is an address, and `worker_id` the
+    worker's id, or null if no longer known. `input` and `record` identify the record being read at the time of failure.
+    `tail` holds the last lines of its stdout and stderr.
     """
 
     attempt: str
@@ -255,7 +257,7 @@ class AttemptView(View, frozen=True):
 
 
 class AttemptsView(View, frozen=True):
-    """Attempts. `dropped` is the number of failed ones that the masters have forgotten, because there were too many.
+    """A page of attempts. `dropped` counts failed attempts that were evicted because there were too many.
 
     `next` is the value of `after` for the next page, or null at the end.
     """
@@ -283,7 +285,7 @@ def attempt_view(info: AttemptInfo) -> AttemptView:
 
 
 class EventView(View, frozen=True):
-    """Something that happened to a job or a task. `task` is STAGE/TASK, and `attempt` the number of the try."""
+    """A job or task event. `task` is STAGE/TASK, and `attempt` is the attempt number."""
 
     at: Time
     what: str
@@ -294,10 +296,10 @@ class EventView(View, frozen=True):
 
 
 class HistoryView(View, frozen=True):
-    """What happened to a job or a task, in order. `now` says what it does now, or waits for.
+    """The event history of a job or task, in order. `now` is its current activity or wait reason.
 
-    `dropped` is the number of events in between that are no longer kept. `next` is the value of `after` for the next
-    page, or null at the end.
+    `dropped` counts events evicted from the middle. `next` is the value of `after` for the next page, or null at the
+    end.
     """
 
     of: str
@@ -323,7 +325,7 @@ def history_view(of: str, story: JobHistory) -> HistoryView:
 
 
 class PartView(View, frozen=True):
-    """A file of a job's output, and the attempt that wrote it. Keys are those of the manifest `_SUCCESS`."""
+    """An output file and the attempt that wrote it. The fields match those of the `_SUCCESS` manifest."""
 
     name: str
     output: str
@@ -355,10 +357,10 @@ def part_views(winners: Iterable[Winner]) -> list[PartView]:
 
 
 class ColumnsOfTasks(View, frozen=True):
-    """Columns of equal length in base64. `state` is u8, `worker` u16, all others u32, little-endian.
+    """Base64-encoded little-endian columns of equal length. `state` is u8, `worker` u16, and all others u32.
 
-    state: 0 open, 1 running, 2 done. began_ms: since `began_at` of the answer. worker: the worker's number. Numbers
-    that do not fit are the largest one.
+    state: 0 open, 1 running, 2 done. began_ms: relative to the response's `began_at`. worker: the worker's id. Values
+    saturate on overflow.
     """
 
     state: bytes
@@ -370,10 +372,10 @@ class ColumnsOfTasks(View, frozen=True):
 
 
 class ColumnsView(View, frozen=True):
-    """How the tasks of a stage went, from task `from` on. `tasks` counts all of the stage.
+    """Per-task statistics of a stage, starting at task `from`. `tasks` is the stage's total task count.
 
-    Tasks that have not begun may be missing at the end. Ask again from the first task that is missing, until an answer
-    is empty.
+    Trailing tasks that have not started may be omitted. To page, request again from the first missing task until the
+    response is empty.
     """
 
     stage: str
@@ -388,12 +390,11 @@ def columns_view(found: TaskColumns) -> ColumnsView:
     return ColumnsView(found.stage, found.offset, found.tasks, rfc3339(found.submitted_ms), columns)
 
 
-# --- changes ---------------------------------------------------------------------------------------------------------
-# Messages for those who follow jobs: what has changed after an entry of the log.
+# --- change feed -----------------------------------------------------------------------------------------------------
 
 
 class GetChanges(Message, frozen=True):
-    """Ask what has changed after the entry `after`. Any master answers at once, and counts entries in the same way."""
+    """Request the changes after log index `after`. Any master responds immediately; indexes agree across masters."""
 
     after: int
     stale: bool = True
@@ -415,11 +416,11 @@ class JobChange(Value, frozen=True):
 
 
 class Changes(Message, frozen=True):
-    """The changes up to the entry `index`. `reset`: this master does not know them all, so load everything again."""
+    """The changes up to log index `index`. If `reset` is set they are incomplete, and the client must reload."""
 
     index: int
     jobs: tuple[JobChange, ...] = ()
-    cluster: bool = False  # A worker came or went, or another master leads.
+    cluster: bool = False  # A worker joined or left, or the leader changed.
     reset: bool = False
 
 

@@ -1,4 +1,4 @@
-"""Messages between a worker's agent and the leading master."""
+"""Messages between a worker's agent and the leader."""
 
 from enum import StrEnum
 
@@ -24,10 +24,10 @@ from jobrunner.protocol.values import (
 
 
 class RegisterWorker(Message, frozen=True):
-    """Start a session. This ends the session of another process of the same directory."""
+    """Open a session, terminating any session of another process with the same directory."""
 
     directory: str
-    process: str  # A uuid made when the process starts. The same process always gets the same session.
+    process: str  # A uuid generated at process start, which makes registration idempotent.
     name: int  # The N of worker-N.
     address: str  # host:port of the agent's server.
     pid: int
@@ -44,19 +44,16 @@ class Registered(Message, frozen=True):
 
 
 class HeldAttempt(Value, frozen=True, omit_defaults=True):
-    """An attempt that the agent has."""
+    """An attempt held by the agent."""
 
     token: Token
-    running: bool  # False: it waits for a slot, or has ended and its report is not answered yet.
-    ready: bool = False  # Only for reduces: it has read all its input, so lost map output does not matter to it.
-    run_ms: Natural = 0  # How long it has run so far. 0 if it waits or has ended.
+    running: bool  # False if it is waiting for a slot, or has ended and its report is unacknowledged.
+    ready: bool = False  # Reduces only: all input is fetched, so losing map output no longer affects it.
+    run_ms: Natural = 0  # Elapsed run time. 0 if it is waiting or has ended.
 
 
 class WorkerHeartbeat(Message, frozen=True):
-    """Keeps the session alive.
-
-    Acknowledges all instructions of `epoch` up to `sequence`, and lists every attempt held.
-    """
+    """Renew the session, acknowledge the instructions of `epoch` up to `sequence`, and list all held attempts."""
 
     session: SessionId
     epoch: Epoch
@@ -67,35 +64,35 @@ class WorkerHeartbeat(Message, frozen=True):
 
 class WorkerHeartbeatAck(Message, frozen=True):
     epoch: Epoch
-    beat_ms: int = 0  # Time until the next heartbeat. 0: as before.
+    beat_ms: int = 0  # Interval until the next heartbeat. 0: unchanged.
 
 
 class LeaveCluster(Message, frozen=True):
-    """End the session, because the worker was told to stop. The tasks that run there are not to blame for that."""
+    """Close the session on graceful shutdown. Interrupted attempts do not count against their tasks."""
 
     session: SessionId
 
 
 class MapDone(Value, tag=True, frozen=True):
-    """A map or merge has finished. Its block file is in place on this worker's disk.
+    """A map or merge attempt has finished, and its block file is on this worker's disk.
 
-    The file is not synced, because it can be made again.
+    The file is not synced, because it can be recomputed.
     """
 
     attempt: AttemptId
     token: Token
-    digest: Natural  # Order-free 64-bit sum of hash(key, value) over all rows, after combining.
+    digest: Natural  # Order-independent 64-bit sum of hash(key, value) over all rows, after combining.
     rows: Natural
     bytes: Natural
     counters: dict[str, int]
     input_digest: Natural = 0  # Sum of the digests that it read, modulo 2^64. 0 if it read the job's input.
-    weights: Weights | None = None  # Only of a map with reducers.
-    ran_ms: Natural = 0  # Here and below: how long the attempt ran, rounded up.
-    read_bytes: Natural = 0  # Of the job's input or of other tasks' output.
+    weights: Weights | None = None  # Set only by maps that feed reducers.
+    ran_ms: Natural = 0  # Here and below: the attempt's duration, rounded up.
+    read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
 
 
 class OutputDone(Value, tag=True, frozen=True):
-    """An attempt has written the final output of its partition, and asks to be the winner. All files are synced."""
+    """An attempt has written and synced its partition's final output, and requests to become the winner."""
 
     attempt: AttemptId
     token: Token
@@ -128,7 +125,7 @@ class Denial(Value, frozen=True, array_like=True):
 
 
 class Failed(Value, tag=True, frozen=True, omit_defaults=True):
-    """An attempt has ended without a result. With `denials`, the worker is to blame instead of the task."""
+    """An attempt has ended without a result. With `denials`, the failure counts against the worker, not the task."""
 
     attempt: AttemptId
     token: Token
@@ -137,7 +134,7 @@ class Failed(Value, tag=True, frozen=True, omit_defaults=True):
     traceback: str = ""
     tail: str = ""  # The last attempt.tail_bytes_max bytes of its stdout and stderr.
     place: RecordPosition | None = None
-    record: str = ""  # The beginning of the record that made it fail. "" with attempt.show_record = false.
+    record: str = ""  # A prefix of the record that caused the failure. "" if attempt.show_record is false.
     ran_ms: Natural = 0
     denials: tuple[Denial, ...] = ()
 
@@ -146,19 +143,19 @@ Ended = MapDone | OutputDone | CommitTaskDone | Failed
 
 
 class Report(Message, frozen=True):
-    """Attempts that have ended. The agent repeats the report until it gets one verdict for each item, in order."""
+    """Report finished attempts. The agent retries until it receives one verdict per item, in order."""
 
     session: SessionId
     items: list[Ended]
-    run_us: int = 0  # Sum of their run times, without commit tasks.
+    run_us: int = 0  # Total run time, excluding commit tasks.
 
 
 class Verdict(StrEnum):
-    ACCEPTED = "accepted"  # Recorded. Keep the block file until you are told to forget the job.
+    ACCEPTED = "accepted"  # Recorded. Keep the block file until Forget arrives.
     WON = "won"  # This attempt is the winner of its partition.
-    LOST = "lost"  # Another attempt counts. Delete your files.
-    GONE = "gone"  # The job has ended, or does not know the attempt. Delete your files.
-    REFUSED = "refused"  # This token has sealed other output before. This is a bug: change nothing.
+    LOST = "lost"  # Another attempt won. Delete this attempt's files.
+    GONE = "gone"  # The job has ended or does not know the attempt. Delete this attempt's files.
+    REFUSED = "refused"  # This token already sealed different output, which is a bug. Change nothing.
 
 
 class Reported(Message, frozen=True):
@@ -166,7 +163,7 @@ class Reported(Message, frozen=True):
 
 
 class BlockOffer(Value, frozen=True):
-    """A block file that a worker found on its disk when it started."""
+    """A block file that a worker found on its disk at startup."""
 
     attempt: AttemptId
     token: Token
@@ -184,19 +181,19 @@ class OfferBlocks(Message, frozen=True):
 
 
 class Offered(Message, frozen=True):
-    """`keep[i]` tells whether to keep the i-th block file. Delete the others."""
+    """The response to OfferBlocks. The worker deletes block file i unless `keep[i]` is true."""
 
     keep: list[bool]
 
 
 class LossKind(StrEnum):
-    MISSING = "missing"  # The worker has answered that it does not have the output.
+    MISSING = "missing"  # The worker responded that it does not have the output.
     CORRUPT = "corrupt"  # The checksum or the length is wrong.
-    UNREACHABLE = "unreachable"  # The worker has not answered in time, after several tries.
+    UNREACHABLE = "unreachable"  # The worker did not respond in time, despite retries.
 
 
 class ReportLostOutput(Message, frozen=True):
-    """Output of the attempts `lost` could not be read. The attempt `reader` ends without being charged."""
+    """Report that the outputs of the attempts `lost` are unreadable. `reader` ends without counting as a failure."""
 
     session: SessionId
     reader: AttemptId
@@ -205,16 +202,16 @@ class ReportLostOutput(Message, frozen=True):
 
 
 class GetMapOutputs(Message, frozen=True):
-    """Ask where the outputs of a stage are. Raises Unavailable while outputs are missing or older than `version`."""
+    """Request the locations of a stage's outputs. Raises Unavailable while any are missing or predate `version`."""
 
     job: JobId
     stage: StageName
     version: int
-    offset: int = 0  # The first partition wanted. All pages of one answer must have the same version.
+    offset: int = 0  # First partition of the page. All pages must have the same version.
 
 
 class BlockOwner(Value, frozen=True):
-    """A worker with outputs. `address` is "" if the worker is lost and its outputs are not needed any more."""
+    """A worker that stores outputs. `address` is "" if it is lost and its outputs are no longer needed."""
 
     session: SessionId
     directory: str
@@ -222,7 +219,7 @@ class BlockOwner(Value, frozen=True):
 
 
 class MapOutputs(Message, frozen=True):
-    """Outputs of a stage by partition, as columns. `owner` has positions in `owners`."""
+    """A stage's outputs by partition, as columns. `owner` holds indexes into `owners`."""
 
     version: int
     owners: list[BlockOwner]
@@ -235,7 +232,7 @@ class MapOutputs(Message, frozen=True):
 
 
 class GetWinners(Message, frozen=True):
-    """Ask for the outputs to publish. Raises Unavailable until every partition is sealed."""
+    """Request the outputs to publish. Raises Unavailable until every partition is sealed."""
 
     job: JobId
     offset: int = 0  # Number of winners in earlier pages.
@@ -250,7 +247,7 @@ class Winner(Value, frozen=True):
 
 
 class Winners(Message, frozen=True):
-    """Winners by partition, and the counters of the job. Every master gives the same answer."""
+    """The winners by partition, and the job's counters. All masters return the same response."""
 
     winners: list[Winner]
     counters: dict[str, int]
@@ -259,8 +256,8 @@ class Winners(Message, frozen=True):
 
 # --- master to agent (pushed) ----------------------------------------------------------------------------------------
 
-CHAINED_MAX = 16  # Attempts that may follow the same one. Their tokens come right after its own.
-OLD_CHAINED_MAX = 3  # Masters of log level 1, and workers of their version, find no more.
+CHAINED_MAX = 16  # Attempts that may be chained to one attempt. Their tokens directly follow its token.
+OLD_CHAINED_MAX = 3  # The limit supported by masters at log level 1 and by workers of that version.
 
 
 class Start(Value, tag=True, frozen=True, omit_defaults=True):
@@ -271,23 +268,23 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     kind: TaskKind
     plan: Hash
     reads: StageName = StageName("")  # The stage whose output it reads, or "" for the job's input.
-    version: int = 0  # It must use this version of the outputs, or a later one.
+    version: int = 0  # Minimum version of the upstream outputs.
     share: Share | None = None  # The part of the outputs to read. None: its own partition of every output.
-    schema: str = ""  # Only for tables: the schema of the tables that are sealed already.
+    schema: str = ""  # Tables only: the schema of the tables already sealed.
     size: AttemptSize = AttemptSize()
-    after: Token = Token(0)  # Begin when this attempt has a result here. Drop this one if it ends without.
+    after: Token = Token(0)  # Start once the attempt with this token succeeds on this worker; drop otherwise.
     check: int | None = None  # The paths to check first. None: the masters are too old to understand denials.
 
 
 class Stop(Value, tag=True, frozen=True):
-    """Stop an attempt, or do not start it. Do not report it."""
+    """Stop or cancel an attempt, without reporting it."""
 
     token: Token
     cause: EndCause
 
 
 class Forget(Value, tag=True, frozen=True):
-    """Stop all processes of a job and delete its data. The job needs nothing from this worker any more."""
+    """Stop all processes of a job and delete its data, which is no longer needed."""
 
     job: JobId
 
@@ -298,18 +295,18 @@ Instruction = Start | Stop | Forget
 class Instruct(Message, frozen=True):
     """Instructions for a worker.
 
-    The worker refuses an instruction from a lower epoch or for another session, and one whose sequence number or token
-    is not above the last one. So late instructions do no harm.
+    The worker rejects instructions from a lower epoch or for another session, and those whose sequence number or token
+    is not above the last one. Delayed instructions are therefore harmless.
     """
 
     epoch: Epoch
     session: SessionId
     sequence: int
     items: list[Instruction]
-    void: int = 0  # Earlier instructions up to this number are given up, if they have not arrived.
-    ask: bool = False  # Send a heartbeat at once, because the leader needs to know which attempts are held.
-    blobs: tuple[bytes, ...] = ()  # Small blobs that these attempts need, so that the worker need not ask for them.
-    # Answers to the requests that these attempts would send first.
+    void: int = 0  # Instructions up to this sequence number are void if they have not arrived yet.
+    ask: bool = False  # Requests an immediate heartbeat, because the leader needs the list of held attempts.
+    blobs: tuple[bytes, ...] = ()  # Small blobs that these attempts need, piggybacked to save a round trip.
+    # Piggybacked responses to the first requests that these attempts would send.
     answers: dict[Token, MapOutputs | Winners] = msgspec.field(default_factory=dict)
 
 

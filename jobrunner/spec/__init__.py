@@ -1,14 +1,16 @@
-"""What users ask for: settings, formats and job specs. All of it is checked once, before anything starts.
+"""User-supplied configuration: settings, formats and job specs, all validated once before anything starts.
 
     flags ───────┐
     environment ─┼─► load ─► Settings ─► planner, daemons
     file ────────┘
     Job and options ─► JobSpec ─► planner
 
-`settings.py` is the only list of timeouts and limits. `load.py` reads settings for people and explains mistakes, with
-pydantic. `settings_file.py` reads them for daemons, without it, and writes the files in `conf/`.
+`settings` is the single source of timeouts and limits; `setting_keys` flattens it into keys, and `named_sections`
+handles queues and notification sinks. `load` validates user settings with pydantic. `settings_file` reads settings for
+daemons without pydantic, and generates the files in `conf/`.
 
-`plan_values.py` has the values of a plan that several packages share. `params.py` converts a job's parameters.
+`job` and `formats` describe a job, and `params` parses its parameters. `plan_values`, `column_types` and `file_counts`
+define types shared by several packages.
 
-The package must not know how a job is planned or run, or what a master or a worker is.
+This package must not depend on job planning or execution, masters or workers.
 """

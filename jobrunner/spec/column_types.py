@@ -1,16 +1,15 @@
-"""Column types: which Python values a column of output holds. They are plain JSON, for masters and manifests.
+"""Column types, which describe the Python values in an output column. They are plain JSON, for masters and manifests.
 
     "int" "str" "decimal 2" ...          one of SCALARS, a decimal or a datetime with its zone
-    ["list", item]                       a list whose items have one type
-    ["tuple", first, second, ...]        a tuple of this length
-    {"name": type, ...}                  a dict with these keys; a value may lack some of them
-    "json"                               dicts, lists, text and numbers, as JSON gives them back
-    "mixed"                              values that cannot be told apart by their text
+    ["list", item]                       a homogeneous list
+    ["tuple", first, second, ...]        a fixed-length tuple
+    {"name": type, ...}                  a dict with these keys, all optional
+    "json"                               dicts, lists, strings and numbers, as decoded from JSON
+    "mixed"                              values whose type cannot be recovered from their text
 
-Each task notes the types of its own part of the output. `merge_types` finds the type that holds the values of all
-parts.
+Each task records the types of its own part of the output. `merge_types` computes the common type of all parts.
 
-This module is part of the masters' replicated state machine. A change of behaviour needs a new level of the log.
+This module is part of the masters' replicated state machine. Changing its behaviour requires a new log level.
 """
 
 import json
@@ -23,11 +22,11 @@ ColumnType = Any  # A JSON value, as above.
 
 SCALARS = frozenset(
     {"null", "bool", "int", "uint", "bigint", "float", "str", "bytes", "date", "datetime", "time", "timedelta"}
-)  # "uint" has 64 bits without a sign, "bigint" up to 38 digits.
+)  # "uint" is an unsigned 64-bit integer; "bigint" has up to 38 digits.
 
-SCALE = 18  # Digits after the point, as in Spark, unless a decimal needs another scale. 20 digits are before it.
+SCALE = 18  # Default decimal scale, as in Spark. It leaves 20 digits before the point.
 
-DEPTH_MAX = 128  # Of nested types.
+DEPTH_MAX = 128  # Maximum nesting depth of a type.
 
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 _BRACKET = re.compile(r"[\[\]{}]")
@@ -44,14 +43,14 @@ def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
 
 
 def is_schema(text: str) -> bool:
-    """Return whether a text holds column types as JSON."""
+    """Return whether a string is a valid JSON list of column types."""
     brackets = _BRACKET.findall(_STRING.sub("", text))
-    # How deep Python can recurse differs between processes, and all masters must give the same answer.
+    # Check the depth explicitly: the recursion limit varies between processes, and all masters must agree.
     if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets), default=0) > DEPTH_MAX:
         return False
     try:
         types = json.loads(text)
-        encode_schema(types).encode()  # JSON can have lone surrogates.
+        encode_schema(types).encode()  # JSON can contain lone surrogates.
     except ValueError:
         return False
     return isinstance(types, list) and all(map(_is_type, types))
@@ -66,7 +65,7 @@ def _is_type(kind: object) -> bool:
 
 
 def merge_schemas(one: str, other: str) -> str | None:
-    """Merge two tables' column types, each as JSON. Return None if no table can hold the values of both."""
+    """Merge two JSON-encoded table schemas. Return None if they are incompatible."""
     if one == other or not one or not other:
         return one or other
     if not (is_schema(one) and is_schema(other)):
@@ -79,12 +78,12 @@ def merge_schemas(one: str, other: str) -> str | None:
 
 
 def encode_schema(types: list[ColumnType]) -> str:
-    """Encode column types as JSON. Equal types give equal text."""
+    """Encode column types as canonical JSON."""
     return json.dumps(types, ensure_ascii=False, separators=(",", ":"))
 
 
 def decimal_scale(kind: ColumnType) -> int | None:
-    """Return the digits after the point of a "decimal S", or None for another type."""
+    """Return the scale S of "decimal S", or None for any other type."""
     return int(kind.removeprefix("decimal ")) if isinstance(kind, str) and kind.startswith("decimal ") else None
 
 
@@ -110,7 +109,7 @@ def _merge_scalars(one: str, other: str) -> str | None:
     if kinds <= set(_INTEGERS):
         return "bigint"
     if "float" in kinds and kinds & set(_INTEGERS):
-        return "float"  # The writer refuses ints that a float cannot hold.
+        return "float"  # The writer rejects ints that a float cannot represent.
     scales = [scale for scale in map(decimal_scale, (one, other)) if scale is not None]
     if len(scales) == 1 and kinds & set(_INTEGERS):
         return f"decimal {scales[0]}"
@@ -122,9 +121,9 @@ def _merge_scalars(one: str, other: str) -> str | None:
 
 
 def _merge_scales(one: int, other: int) -> str | None:
-    """A scale other than SCALE was needed for some value.
+    """Merge two decimal scales, or return None if they lie on opposite sides of SCALE.
 
-    If both differ to the same side, the more distant one holds both.
+    A scale differs from SCALE only if some value required it, so the one further from SCALE wins.
     """
     if (one - SCALE) * (other - SCALE) < 0:
         return None

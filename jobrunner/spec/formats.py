@@ -32,16 +32,16 @@ class Format(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Text(Format, tag="text", frozen=True):
-    """Input: lines. Output: `key<TAB>value`.
+    """Lines on input, and `key<TAB>value` on output.
 
-    `encoding` is that of the input; "" means the setting `input.encoding`.
+    `encoding` applies to input; "" selects the setting `input.encoding`.
     """
 
     encoding: str = ""
 
 
 class Lines(Format, tag="lines", frozen=True):
-    """Output only: a line for each pair, with the key and the value as they are and nothing between."""
+    """Output only: one line per pair, with the key and value concatenated verbatim."""
 
 
 class Records(Format, tag="records", frozen=True):
@@ -58,18 +58,18 @@ class Records(Format, tag="records", frozen=True):
 
 
 class Csv(Format, tag="csv", frozen=True):
-    """Rows of fields. A field in quotes can hold any text: delimiters, line ends, and quotes, which are doubled.
+    """Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
 
-    The options are for input. Output has only `delimiter`, and no header.
+    The options apply to input. Output supports only `delimiter`, and has no header.
 
-    - `columns`: names of the columns. Without them, the first row of each file has the names.
-    - `header`: whether the first row is a header. None means yes, unless there are `columns`. Without a header and
+    - `columns`: the column names. By default they are read from the first row of each file.
+    - `header`: whether the first row is a header. None means yes, unless `columns` is given. With neither a header nor
       `columns`, the names are f0, f1 and so on.
-    - `types`: columns of numbers, such as {"amount": "float64"}. All others are text. Unknown names are refused.
-    - `quote`: "" means that quotes are ordinary text.
-    - `escape`: makes the character after it ordinary text.
-    - `multiline`: do not cut files into splits. Otherwise a large file is refused if a cut falls into a quoted field.
-    - `ragged`: "fill" sets missing fields at the end of a row to None, and drops extra ones that are empty.
+    - `types`: numeric columns, such as {"amount": "float64"}. All others are strings. Unknown names are rejected.
+    - `quote`: the quote character; "" disables quoting.
+    - `escape`: the character that escapes the next one.
+    - `multiline`: do not split files. Otherwise a large file is rejected if a split boundary falls in a quoted field.
+    - `ragged`: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
     - `encoding`: as in Text.
     """
 
@@ -96,7 +96,7 @@ class Csv(Format, tag="csv", frozen=True):
             if not (
                 isinstance(character, str) and len(character) == 1 and character.isascii() and character not in "\n\r"
             ):
-                raise SpecError(f"Csv: found {option} {character!r}, allowed: one ASCII character that ends no line")
+                raise SpecError(f"Csv: found {option} {character!r}, allowed: one ASCII character other than a newline")
         if self.delimiter in (self.quote, self.escape) or (self.quote and self.quote == self.escape):
             raise SpecError(
                 f"Csv: found {self.delimiter!r}, {self.quote!r} and {self.escape!r}, allowed: different ones"
@@ -109,9 +109,9 @@ class Csv(Format, tag="csv", frozen=True):
 
 
 class JsonLines(Format, tag="jsonl", frozen=True):
-    """One JSON value on each line.
+    """One JSON value per line.
 
-    `types` (input) names columns whose numbers all have one type, at any depth: {"price": "float64"} reads 10 as 10.0.
+    `types` (input only) fixes the type of all numbers in a column, at any depth: {"price": "float64"} reads 10 as 10.0.
     """
 
     types: dict[str, Literal["int64", "float64"]] = {}
@@ -128,10 +128,10 @@ def _check_types(word: str, types: dict[str, Any]) -> None:
 
 
 class Parquet(Format, tag="parquet", frozen=True):
-    """Input: reads only `columns`, if given. Files are cut at row groups.
+    """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
 
-    Python's times have microseconds. If a file has nanoseconds, functions of single records fail. With `nanoseconds`
-    "drop", all functions get microseconds.
+    Python times have microsecond precision, so per-record functions fail on nanosecond values. With
+    `nanoseconds="drop"`, all functions receive microseconds.
     """
 
     columns: tuple[str, ...] = ()
@@ -164,7 +164,7 @@ _OUTPUTS: dict[str, OutputFormat] = {**_BOTH, "lines": Lines(), "arrow": Arrow()
 
 
 def input_format(value: object) -> InputFormat:
-    """Return an input format, given as a name or a format. Raises SpecError."""
+    """Resolve a name or format object to an input format. Raises SpecError."""
     result: Any = _INPUTS.get(value) if isinstance(value, str) else value
     if not isinstance(result, InputFormat):
         names = ", ".join(_INPUTS)
@@ -176,7 +176,7 @@ _OUTPUT_OPTIONS = {Text: (), Csv: ("delimiter",), JsonLines: (), Parquet: ()}
 
 
 def output_format(value: object) -> OutputFormat:
-    """Return an output format, given as a name or a format. Raises SpecError."""
+    """Resolve a name or format object to an output format. Raises SpecError."""
     result: Any = _OUTPUTS.get(value) if isinstance(value, str) else value
     if not isinstance(result, OutputFormat):
         names = ", ".join(_OUTPUTS)

@@ -1,6 +1,6 @@
-"""JobSpec: what a job is asked to do, without its functions. `job_spec` checks it.
+"""JobSpec, the description of a job without its functions, and its validation.
 
-JobSpec is a msgspec struct. Checking these few keys with pydantic would slow down tiny jobs noticeably.
+JobSpec is a msgspec struct, because validating it with pydantic would noticeably slow down tiny jobs.
 """
 
 import re
@@ -29,29 +29,29 @@ _ALLOWED = {
     "input_errors": "replace, strict or surrogateescape",
     "on_error": "fail, skip or keep",
     "steps": "at least one",
-    "input_format": "a format of input",
+    "input_format": "an input format",
     "more_inputs": "files and their format",
-    "output_format": "a format of output",
+    "output_format": "an output format",
 }
-_LIST_INDEX = re.compile(r"`\$\[(\d+)\]`")  # How msgspec names the wrong element of a list.
+_LIST_INDEX = re.compile(r"`\$\[(\d+)\]`")  # The index of an invalid list element in a msgspec error.
 
 
 class StepSpec(msgspec.Struct, frozen=True):
-    """What the planner needs to know about the functions of a step."""
+    """The properties of a step's functions that the planner needs."""
 
     has_reduce: bool
     sort_values: bool = False
 
 
 class InputSpec(msgspec.Struct, frozen=True):
-    """Files with one format and one map function."""
+    """Files that share a format and a map function."""
 
     urls: tuple[str, ...]
     format: formats.InputFormat
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Steps, inputs and the output of a job. Make it with `job_spec`, which checks all fields."""
+    """A job's steps, inputs and output. Create it with `job_spec`, which validates all fields."""
 
     job: JobId
     name: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"^[^\x00-\x1f\x7f]*\Z")]
@@ -64,7 +64,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     input_format: formats.InputFormat = formats.Text()
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
     input_errors: Literal["replace", "strict", "surrogateescape"] = "surrogateescape"
-    on_error: Literal["fail", "skip", "keep"] = "fail"  # What to do with a record whose map function raises.
+    on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
     output_format: formats.OutputFormat = formats.Text()
 
     @property
@@ -78,9 +78,9 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def job_spec(values: dict[str, object]) -> JobSpec:
-    """Check values and make a JobSpec.
+    """Validate `values` and build a JobSpec.
 
-    Raises SpecError, one line with every wrong key, what was found and what is allowed.
+    Raises SpecError with one line that lists each invalid key, its value and the allowed values.
     """
     known: dict[str, Any] = {}
     wrong = [f"{key}: no such key{nearest(key, _ALLOWED)}" for key in values if key not in JobSpec.__struct_fields__]

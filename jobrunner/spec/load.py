@@ -1,7 +1,7 @@
-"""Loads settings for people: from flags, environment, a file and defaults, in this order of precedence.
+"""Loading of user settings from flags, the environment, a file and defaults, in that order of precedence.
 
-An error names the key and where it was written. The pydantic models are built from `settings.py`. Without any settings,
-pydantic is not imported, because the import would slow down tiny jobs.
+Errors name the key and its source. The pydantic models are built from `settings.py`. pydantic is imported only if a
+setting is given, because the import would slow down tiny jobs.
 """
 
 import contextlib
@@ -29,13 +29,10 @@ _PREFIX = "JOBRUNNER_"
 def load_settings(
     file: Path | None = None, sets: Sequence[str] = (), environ: Mapping[str, str] | None = None
 ) -> Settings:
-    """Load settings from `sets` (each `section.key=value`), `environ` and the TOML `file`.
+    """Load settings from `sets` (each `section.key=value`), `environ` and the TOML `file`, in that precedence.
 
-    The first one that has a key wins.
-
-    `environ` None means the environment of this process. Only names of the form JOBRUNNER_SECTION__KEY are settings.
-
-    Raises SpecError with the key, what was found and what is allowed.
+    `environ` defaults to `os.environ`. Only variables named JOBRUNNER_SECTION__KEY are settings. Raises SpecError with
+    the key, its value and the allowed values.
     """
     origins: dict[str, str] = {}
     layers = [
@@ -53,9 +50,9 @@ def load_settings(
 def override_section(
     settings: Settings, section: str, options: Mapping[str, str | int | None], environ: Mapping[str, str]
 ) -> Settings:
-    """Return `settings` with one section changed by a daemon's `options` or else by `environ`. Raises SpecError.
+    """Return `settings` with one section overridden by a daemon's `options`, then by `environ`. Raises SpecError.
 
-    An option that is None or empty is not given. Daemons do not import pydantic, so this checks the values itself.
+    None and empty options are ignored. Values are validated here because daemons do not import pydantic.
     """
     origins: dict[str, str] = {}
     values = _from_environment(environ, origins).get(section, {})
@@ -136,7 +133,7 @@ def _validate(layers: list[_Layer], origins: dict[str, str]) -> Settings:
 
 @functools.cache
 def _loader() -> Any:
-    """Return a BaseSettings class whose sources are the layers given to it, the strongest first."""
+    """Return a BaseSettings class that reads the layers passed to it, highest precedence first."""
     from pydantic import create_model
     from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource
 
@@ -176,5 +173,5 @@ def _field(key: Key) -> tuple[Any, Any]:
 
 
 def _not_bool(value: object) -> object:
-    # pydantic would read true as 1. In settings, which have no booleans, true is a mistake.
+    # pydantic would accept true as 1, which for a non-boolean setting is a mistake.
     return "true" if value is True else "false" if value is False else value

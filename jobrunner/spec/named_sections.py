@@ -1,6 +1,7 @@
-"""The tables [queues.NAME] of the settings: each queue's share of the slots.
+"""Settings tables with user-chosen names: [queues.NAME] and [notify.NAME].
 
-Unlike the sections in `settings.py`, their names are the user's own. The queue `default` is always there.
+A queue has a share of the slots; the queue `default` always exists. A sink is an external service that receives job
+notifications.
 """
 
 import json
@@ -15,16 +16,16 @@ from jobrunner.spec.setting_keys import check_name, merge_tables, shown_value
 from jobrunner.spec.settings import NotificationEvent, QueueSection, SinkSection
 
 CONF_EXAMPLE = """\
-# Queues, each with a share of the slots: see docs/sharing.md. The queue `default` is always there. An example:
+# Queues, each with a share of the slots: see docs/sharing.md. The queue `default` always exists. Example:
 #   [queues.etl]
 #   share = 0.5       # guaranteed share of all slots: a number from 0 to 1
-#   share_max = 0.8   # highest share, even while other slots are free: a number above 0, at most 1
+#   share_max = 0.8   # maximum share, even if other slots are free: a number above 0, at most 1
 """
 _QUEUE_KEYS = {"share": "a number from 0 to 1", "share_max": "a number above 0, at most 1"}
 
 
 def merge_queues(layers: Sequence[Mapping[str, Any]], origin: Callable[[str], str]) -> dict[str, QueueSection]:
-    """Read the queues from settings of several sources. See `merge_tables`. Raises SpecError."""
+    """Merge the queue tables of several settings layers. See `merge_tables`. Raises SpecError."""
     merged = merge_tables("queues", layers, origin, _read_queue_value)
     queues = {name: QueueSection(**values) for name, values in merged.items()}
     check_queues(queues)
@@ -41,7 +42,7 @@ def _read_queue_value(path: str, key: str, value: object) -> float:
 
 
 def check_queues(queues: Mapping[str, QueueSection], source: str = "") -> None:
-    """Check names and shares. `source` names the file in errors. Raises SpecError."""
+    """Validate queue names and shares. `source` names the file in errors. Raises SpecError."""
     prefix = f"{source}: " if source else ""
     for name, queue in queues.items():
         check_name("queues", name, prefix)
@@ -59,25 +60,24 @@ def check_queues(queues: Mapping[str, QueueSection], source: str = "") -> None:
 
 
 def queues_toml(queues: Mapping[str, QueueSection]) -> str:
-    """Return the tables of these queues."""
+    """Format the queues as TOML tables."""
     return "".join(
         f"\n[queues.{name}]\nshare = {queue.share!r}\nshare_max = {queue.share_max!r}\n"
         for name, queue in queues.items()
     )
 
 
-# --- sinks -----------------------------------------------------------------------------------------------------------
-# The tables [notify.NAME] of the settings: programs outside the cluster that are told about jobs.
+# --- notification sinks ----------------------------------------------------------------------------------------------
 
 SINKS_EXAMPLE = """\
-# Programs that are told about jobs: see docs/monitoring.md. An example:
+# Services that receive job notifications: see docs/monitoring.md. Example:
 #   [notify.oncall]
 #   kind = "webhook"                      # or openlineage, otlp
 #   url = "https://example.com/jobs"
-#   secret_file = "/etc/jobrunner/oncall" # on every master: signs webhooks; others get it as a bearer token
-#   on = ["failed", "killed"]             # of running, committed, failed, killed; default: the end of a job
-#   page = "https://jobs.example.com"     # where people see the cluster's pages: webhooks link to the job
-#   namespace = "jobrunner"               # of jobs, for openlineage
+#   secret_file = "/etc/jobrunner/oncall" # on every master: signs webhooks; a bearer token for other kinds
+#   on = ["failed", "killed"]             # any of running, committed, failed, killed; default: the last three
+#   page = "https://jobs.example.com"     # base URL of the web UI, for job links in webhooks
+#   namespace = "jobrunner"               # job namespace for openlineage
 """
 _ENDS: tuple[NotificationEvent, ...] = ("committed", "failed", "killed")
 _SINK_KEYS = {
@@ -86,12 +86,12 @@ _SINK_KEYS = {
     "secret_file": "the path of a file on every master",
     "on": f"a list of {', '.join(get_args(NotificationEvent))}",
     "namespace": "text",
-    "page": "the address of the pages",
+    "page": "the URL of the web UI",
 }
 
 
 def merge_sinks(layers: Sequence[Mapping[str, Any]], origin: Callable[[str], str]) -> dict[str, SinkSection]:
-    """Read the sinks from settings of several sources. See `merge_tables`. Raises SpecError."""
+    """Merge the sink tables of several settings layers. See `merge_tables`. Raises SpecError."""
     merged = merge_tables("notify", layers, origin, _read_sink_value)
     sinks = {name: SinkSection(**values) for name, values in merged.items()}
     check_sinks(sinks)
@@ -110,9 +110,9 @@ def _read_sink_value(path: str, key: str, value: object) -> object:
 
 
 def check_sinks(sinks: Mapping[str, SinkSection], source: str = "") -> None:
-    """Check names and addresses. `source` names the file in errors. Raises SpecError.
+    """Validate sink names and URLs. `source` names the file in errors. Raises SpecError.
 
-    An address may hold a secret. So no error shows it.
+    Errors never include the URL, because it may contain a secret.
     """
     prefix = f"{source}: " if source else ""
     for name, sink in sinks.items():
@@ -128,12 +128,12 @@ def check_sinks(sinks: Mapping[str, SinkSection], source: str = "") -> None:
 
 
 def events_of(sink: SinkSection) -> tuple[NotificationEvent, ...]:
-    """Return the events that a sink is told. Lineage needs to know when a job begins to run."""
+    """Return the events that a sink subscribes to. By default, OpenLineage also receives job starts."""
     return sink.on or (("running", *_ENDS) if sink.kind == "openlineage" else _ENDS)
 
 
 def sinks_toml(sinks: Mapping[str, SinkSection]) -> str:
-    """Return the tables of these sinks."""
+    """Format the sinks as TOML tables."""
     tables = []
     for name, sink in sinks.items():
         rows = [f"{key} = {json.dumps(value)}".replace("\x7f", "\\u007f")

@@ -1,8 +1,8 @@
-"""The parameters of a job: converts their text to values, and finds those that no function has read.
+"""Job parameters: conversion from strings, and detection of unused parameters.
 
     param(name) ──► TaskParams ──► counters `jobrunner.param.NAME` ──► summed by the masters ──► unread_warnings
 
-An unread parameter is a warning and no error, because a function may read a parameter only for some input.
+An unused parameter is only a warning, because a function may read it for some inputs only.
 """
 
 import json
@@ -15,25 +15,25 @@ from jobrunner.errors import SpecError
 
 MISSING: Any = object()
 
-_SET, _UNSET = "jobrunner.param.", "jobrunner.unset_param."  # Prefixes of counters.
-_SET_MAX = 200  # TaskParams that a task reports. All of its counters must fit into one message.
-_UNSET_MAX = 20  # Names that a task reports although they are not set. They only serve as suggestions.
+_SET, _UNSET = "jobrunner.param.", "jobrunner.unset_param."  # Counter name prefixes.
+_SET_MAX = 200  # Parameters reported per task. All of a task's counters must fit in one message.
+_UNSET_MAX = 20  # Unset names reported per task. They are used only for spelling suggestions.
 _NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
-_LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or what str() makes of a collection.
+_LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
 _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 
 
 class TaskParams:
-    """The parameters as one task reads them."""
+    """One task's view of the parameters, which tracks reads."""
 
     def __init__(self, texts: dict[str, str]) -> None:
         self._texts = texts
         self._read: set[str] = set()
         self._unset: set[str] = set()
-        self._values: dict[str, tuple[Any, Any]] = {}  # By name: a default that is a collection, and the value for it.
+        self._values: dict[str, tuple[Any, Any]] = {}  # Cache: name -> (collection default, parsed value).
 
     def read(self, name: str, default: Any = MISSING) -> Any:
-        """Return a parameter as a value of the type of `default`. Raises SpecError."""
+        """Return a parameter, converted to the type of `default`. Raises SpecError."""
         if name not in self._texts:
             if default is MISSING:
                 known = ", ".join(sorted(self._texts)) or "none"
@@ -47,33 +47,33 @@ class TaskParams:
             return text
         if kind is int or kind is float or not _is_collection(default):
             return _scalar(name, text, kind)
-        known_default, value = self._values.get(name, (None, None))  # Parsing is too slow for each record.
+        known_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
         if type(known_default) is not kind or not _has_same_types(known_default, default):
             value = _collection(name, text, default)
             self._values[name] = default, value
         return value
 
     def read_all(self) -> dict[str, str]:
-        """Return the texts of all parameters, which then count as read."""
+        """Return all parameters as strings, and mark them as read."""
         self._read.update(self._texts)
         return self._texts
 
     def counters(self) -> dict[str, int]:
-        """Return a counter for each parameter, 1 if it was read and else 0, and one for each unset name."""
+        """Return a counter per parameter (1 if it was read, else 0), and one per unset name that was requested."""
         names = [name for name in self._texts if _NAME.fullmatch(name)][:_SET_MAX]
         unset = sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name))
         return {_SET + name: int(name in self._read) for name in names} | {_UNSET + name: 1 for name in unset}
 
 
 def unread_warnings(counters: Mapping[str, int]) -> Iterator[str]:
-    """Yield a message for each parameter that no task has read, given the counters of a job that has succeeded."""
+    """Yield a warning for each parameter that no task read, given the counters of a successful job."""
     unset = [name.removeprefix(_UNSET) for name in counters if name.startswith(_UNSET)]
     for name in (name.removeprefix(_SET) for name, count in counters.items() if name.startswith(_SET) and not count):
         from difflib import get_close_matches
 
         similar = get_close_matches(name, unset, n=1)
         hint = f"; did you mean {similar[0]!r}?" if similar else ""
-        yield f"param {name!r} had no effect, because no function of the job has read it{hint}"
+        yield f"param {name!r} had no effect, because no function of the job read it{hint}"
 
 
 def _is_collection(value: Any) -> bool:
@@ -89,7 +89,7 @@ def _wrong(name: str, text: str, expected: str) -> SpecError:
 
 
 def _scalar(name: str, text: str, kind: Any) -> Any:
-    if kind.__name__ in ("bool", "bool_"):  # Python's and numpy's, for which any text would be true.
+    if kind.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
         if text.lower() not in _BOOLS:
             raise _wrong(name, text, "true or false")
         return _BOOLS[text.lower()]
@@ -100,7 +100,7 @@ def _scalar(name: str, text: str, kind: Any) -> Any:
 
 
 def _collection(name: str, text: str, default: Any) -> Any:
-    """Convert text to a collection like `default`."""
+    """Convert a string to a collection of the same type as `default`."""
     kind: Any = type(default)
     if isinstance(default, Mapping):
         return _literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
@@ -122,7 +122,7 @@ def _collection(name: str, text: str, default: Any) -> Any:
 
 
 def _item_kinds(default: Any, count: int) -> list[type] | None:
-    """Return the types of `count` items, or None if the default does not tell them."""
+    """Return the types of `count` items, or None if they cannot be inferred from the default."""
     if count and any(map(_is_collection, default)):
         return None
     kinds = set(map(type, default)) or {str}

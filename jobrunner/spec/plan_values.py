@@ -1,6 +1,6 @@
-"""Values of a job's plan that storage, shuffle and commit read.
+"""The parts of a job plan that the storage, shuffle and commit packages read.
 
-`planner.plan.JobPlan` holds them. They are here, below all of these packages, so that each can name them.
+`planner.plan.JobPlan` contains them. They are defined here so that those packages need not import the planner.
 """
 
 from typing import Literal
@@ -18,7 +18,7 @@ UNSIZED = -1  # `InputFile.bytes` if the size is unknown, as for files in /proc.
 
 
 class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A part of a plan."""
+    """Base class of plan structs."""
 
 
 class InputFile(PlanValue, frozen=True, omit_defaults=True):
@@ -28,12 +28,12 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True):
     bytes: int
     mtime_ns: int  # -1 if the store has none.
     etag: str = ""
-    source: int = 0  # Index of the job's input that the file belongs to. Inputs have their own format and map function.
-    link: str = ""  # The path through symbolic links by which the file was found, if that path has other columns.
+    source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
+    link: str = ""  # The symlinked path under which the file was listed, if its partition columns differ.
 
 
 class Piece(PlanValue, array_like=True, frozen=True):
-    """Bytes [start, start + length) of one input file. A record belongs to the piece in which it begins."""
+    """The byte range [start, start + length) of an input file. A record belongs to the range in which it starts."""
 
     file: int  # Index into JobPlan.inputs.
     start: int
@@ -41,7 +41,7 @@ class Piece(PlanValue, array_like=True, frozen=True):
 
 
 class DataHost(PlanValue, array_like=True, frozen=True):
-    """A host that has input on its disk."""
+    """A host that stores input on a local disk."""
 
     name: str
     address: str = ""  # Its IP address, if known.
@@ -49,7 +49,7 @@ class DataHost(PlanValue, array_like=True, frozen=True):
 
 
 class Extent(PlanValue, frozen=True):
-    """Bytes [start, end) of a file that lie on the same hosts, such as a block of HDFS."""
+    """A byte range [start, end) of a file that is stored on the same hosts, such as an HDFS block."""
 
     start: int
     end: int
@@ -57,48 +57,48 @@ class Extent(PlanValue, frozen=True):
 
 
 class InputPlan(PlanValue, frozen=True):
-    """How to read the files of one input."""
+    """Options for reading the files of one input."""
 
     format: InputFormat
     errors: Literal["replace", "strict", "surrogateescape"]
     line_bytes_max: int
-    encoding: str = ""  # "" means UTF-8, unless a byte order mark says otherwise.
+    encoding: str = ""  # "" means UTF-8, unless overridden by a byte order mark.
     bad_records: BadRecordPolicy = "fail"  # For records that cannot be read.
     on_error: BadRecordPolicy = "fail"  # For records whose map function raised.
     bad_records_max: int = 1_000
 
     @property
-    def leaves_out(self) -> bool:
-        """True if the job goes on without bad records."""
+    def skips_bad_records(self) -> bool:
+        """True if bad records are skipped or kept instead of failing the job."""
         return (self.bad_records, self.on_error) != ("fail", "fail")
 
     @property
     def keeps_bad_records(self) -> bool:
-        """True if map output has one more partition than there are reducers, for the bad records."""
+        """True if map output has an extra partition for bad records."""
         return "keep" in (self.bad_records, self.on_error)
 
 
 class OutputPlan(PlanValue, frozen=True):
-    """Where and how to write the output. Its parts are named `part-00000` + extension."""
+    """The output's location and format. Its parts are named `part-00000` + extension."""
 
     url: str  # The canonical URL of a directory.
     if_exists: IfExists
     format: OutputFormat
     extension: str
-    commit: CommitKind = "directory"  # How the output is published.
-    can_create: bool = True  # The next three are fields of `storage.capabilities.StoreCapabilities`.
+    commit: CommitKind = "directory"  # The commit protocol.
+    can_create: bool = True  # This field and the next two mirror `storage.capabilities.StoreCapabilities`.
     can_swap: bool = True
     can_withdraw: bool = True
-    not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
+    not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     has_sentinel: bool = (
-        False  # The submitter has made the sentinel (see commit/directory/paths.py). Older clients make none.
+        False  # The submitter created the sentinel (see commit/directory/paths.py). Older clients do not.
     )
     hides_parts: bool = False  # Attempts write files under hidden names. Older workers could not publish those.
-    is_on_overlay: bool = False  # For the submitter, the output is on an overlay file system (see storage/mounts.py).
+    is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
 
 
 class ShufflePlan(PlanValue, frozen=True):
-    """How one step moves map output to its reducers. Names and units are those of the `shuffle` settings."""
+    """Shuffle options for one step. Names and units match the `shuffle` settings."""
 
     reducers: int  # Number of partitions that maps write; 0 if maps write the job's output.
     hash_version: int
@@ -110,7 +110,7 @@ class ShufflePlan(PlanValue, frozen=True):
     fetch_timeout_ms: int
     compression: Literal["lz4", "zstd", "none"]
     sort_values: bool = False
-    cuts: list[bytes] | None = None  # Encoded keys at which reducers 1, 2 ... begin; None: partition by hash.
+    cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.
     record_bytes_max: int = 1 << 28
 
     @property
@@ -125,9 +125,9 @@ class ShufflePlan(PlanValue, frozen=True):
 
     @property
     def merge_bytes(self) -> int:
-        """Largest total size of the batches that a merge holds, one of each run.
+        """Limit on the total size of the batches that a merge holds, one per run.
 
-        Twice the usual size, so that only large rows reach the limit, and below 2 GiB, so that their keys fit into one
+        It is twice the typical total, so that only large rows reach it, and below 2 GiB, so that the keys fit in one
         column.
         """
         return min(2 * self.buffer_bytes, 3 << 29)

@@ -1,4 +1,4 @@
-"""The settings as a flat list of keys, read from `settings.py`. Files, flags, docs and error messages use it."""
+"""The settings as a flat list of keys, derived from `settings.py`, and helpers for validating them."""
 
 import difflib
 import functools
@@ -15,7 +15,7 @@ from jobrunner.spec.settings import SettingInfo, Settings
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
-NAMED_TABLES = ("queues", "notify")  # Their keys have three parts. See named_sections.py and named_sections.py.
+NAMED_TABLES = ("queues", "notify")  # Their keys have three parts. See named_sections.py.
 
 
 class Key(msgspec.Struct, frozen=True):
@@ -38,12 +38,12 @@ class Key(msgspec.Struct, frozen=True):
 
     @property
     def choices(self) -> tuple[str, ...]:
-        """The allowed words of a Literal, otherwise empty."""
+        """The allowed values of a Literal setting, otherwise empty."""
         return typing.get_args(self.kind) if typing.get_origin(self.kind) is Literal else ()
 
     @property
     def allowed(self) -> str:
-        """Describes the allowed values: `an integer from 1 to 7 (ms)`."""
+        """Description of the allowed values: `an integer from 1 to 7 (ms)`."""
         if self.choices:
             return "one of " + ", ".join(self.choices)
         if self.kind is str:
@@ -109,9 +109,9 @@ def nearest(path: str, right: Iterable[str]) -> str:
 def describe_wrong_key(
     error: "ValidationError", *, known: dict[str, str], origin: Callable[[str], str] = lambda _: ""
 ) -> str:
-    """Describe all errors in one line: which key is wrong, what was found and what is allowed.
+    """Describe all validation errors in one line: the key, its value and the allowed values.
 
-    `known` has what each valid key allows. `origin` says where a key was written.
+    `known` maps each valid key to its allowed values. `origin` returns the source of a key.
     """
     lines = []
     for detail in error.errors(include_url=False):
@@ -135,8 +135,7 @@ def shown_value(value: object) -> str:
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-# --- named tables ----------------------------------------------------------------------------------------------------
-# Tables of the settings whose names are the user's own: [queues.NAME] and [notify.NAME].
+# --- tables with user-chosen names: [queues.NAME] and [notify.NAME] --------------------------------------------------
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
@@ -147,10 +146,10 @@ def merge_tables(
     origin: Callable[[str], str],
     read: Callable[[str, str, object], object],
 ) -> dict[str, dict[str, Any]]:
-    """Read the tables of a section from settings of several sources. The first one that has a value wins.
+    """Merge a section's tables across settings layers. The first layer that sets a key wins.
 
-    A layer has {"etl": {"share": 0.5}}, or {"etl.share": "0.5"}. `origin` says where a key was written. `read` gets the
-    path of a value for errors, its key and what was written. Raises SpecError.
+    A layer is either {"etl": {"share": 0.5}} or {"etl.share": "0.5"}. `origin` returns the source of a key. `read`
+    converts a value, given its path (for errors), key and raw value. Raises SpecError.
     """
     merged: dict[str, dict[str, Any]] = {}
     for layer in layers:
@@ -170,6 +169,6 @@ def merge_tables(
 
 
 def check_name(section: str, name: str, prefix: str = "") -> None:
-    """Raises SpecError."""
+    """Validate a table name. Raises SpecError."""
     if not _NAME.fullmatch(name):
         raise SpecError(f"{prefix}{section}: found the name {name!r}, allowed: up to 64 letters, digits, _ and -")

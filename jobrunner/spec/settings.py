@@ -1,6 +1,6 @@
-"""Every timeout and limit, with its default, unit and reason. Files, flags and docs are made from this list.
+"""Every timeout and limit, with its default, unit and description. Config files, flags and docs derive from it.
 
-Each field is `Annotated[type, about("reason", unit=..., ge=..., le=...)]`. A test compares `conf/*.toml` with the list.
+Each field is `Annotated[type, about("reason", unit=..., ge=..., le=...)]`. A test checks that `conf/*.toml` is current.
 """
 
 from typing import Annotated, Literal
@@ -9,7 +9,7 @@ import msgspec
 
 
 class SettingInfo(msgspec.Struct, frozen=True):
-    """Reason, unit and bounds of one setting."""
+    """Description, unit and bounds of one setting."""
 
     reason: str
     unit: str = ""
@@ -26,41 +26,49 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ClusterSection(Section, frozen=True):
-    masters: Annotated[int, about("masters of the group; 3 survive the loss of one, 5 of two", ge=1, le=7)] = 3
+    masters: Annotated[int, about("number of masters; 3 tolerate one failure, 5 tolerate two", ge=1, le=7)] = 3
     workers: Annotated[int, about("worker agents that `cluster up` starts", ge=0, le=1000)] = 2
-    host: Annotated[str, about("address that daemons bind and announce; other than loopback needs TLS")] = "127.0.0.1"
+    host: Annotated[str, about("address that daemons bind and advertise; non-loopback addresses require TLS")] = (
+        "127.0.0.1"
+    )
     bind: Annotated[
         str, about("address or address:port on which a master listens, such as 0.0.0.0; empty: its advertised address")
     ] = ""
-    tls_ca: Annotated[str, about("file of the cluster's own authority; with the two below, TLS everywhere")] = ""
-    tls_cert: Annotated[str, about("certificate file, signed by that authority; both ends show it")] = ""
-    tls_key: Annotated[str, about("key file of that certificate")] = ""
-    join_timeout_ms: Annotated[int, about("how long a new master may take to get the log", unit="ms", ge=100)] = 600_000
-    start_timeout_ms: Annotated[int, about("how long a start may take before it is an error", unit="ms", ge=100)] = (
-        30_000
+    tls_ca: Annotated[
+        str, about("certificate file of the cluster's CA; with tls_cert and tls_key, enables TLS everywhere")
+    ] = ""
+    tls_cert: Annotated[str, about("certificate file signed by that CA, for mutual TLS")] = ""
+    tls_key: Annotated[str, about("private key file for tls_cert")] = ""
+    join_timeout_ms: Annotated[int, about("timeout for a new master to catch up with the log", unit="ms", ge=100)] = (
+        600_000
     )
+    start_timeout_ms: Annotated[int, about("startup timeout", unit="ms", ge=100)] = 30_000
 
 
 class RaftSection(Section, frozen=True):
-    heartbeat_ms: Annotated[int, about("leader's beat to its followers", unit="ms", ge=5)] = 50
-    election_ms: Annotated[
-        int, about("silence before an election; drawn from this to twice this", unit="ms", ge=50)
-    ] = 500
-    append_bytes_max: Annotated[
-        int, about("entries in one message on the control connection", unit="bytes", ge=1024)
-    ] = 65_536
-    bulk_bytes_max: Annotated[int, about("entries in one message on the bulk connection", unit="bytes", ge=65_536)] = (
-        786_432
+    heartbeat_ms: Annotated[int, about("interval of the leader's heartbeats", unit="ms", ge=5)] = 50
+    election_ms: Annotated[int, about("election timeout, randomized between this and twice this", unit="ms", ge=50)] = (
+        500
     )
-    inflight_max: Annotated[int, about("unacknowledged append messages a follower may have", ge=1)] = 64
+    append_bytes_max: Annotated[
+        int, about("size of the entries per message on the control connection", unit="bytes", ge=1024)
+    ] = 65_536
+    bulk_bytes_max: Annotated[
+        int, about("size of the entries per message on the bulk connection", unit="bytes", ge=65_536)
+    ] = 786_432
+    inflight_max: Annotated[int, about("unacknowledged append messages per follower", ge=1)] = 64
     inflight_bytes_max: Annotated[
-        int, about("bytes of them, after which a follower gets no more", unit="bytes", ge=1024)
+        int, about("size of the unacknowledged append messages per follower", unit="bytes", ge=1024)
     ] = 4_194_304
     replace_after_ms: Annotated[
         int,
-        about("silence of a master after which another of its slot, started by whoever supervises, takes its place; "
-              "0: only when an operator says so", unit="ms", ge=0),
-    ] = 0  # fmt: skip
+        about(
+            "how long a master must be unreachable before a new one with the same id may replace it; 0: only an "
+            "operator replaces masters",
+            unit="ms",
+            ge=0,
+        ),
+    ] = 0
     proposals_bytes_max: Annotated[
         int, about("uncommitted bytes before proposals are refused", unit="bytes", ge=65_536)
     ] = 67_108_864
@@ -68,7 +76,7 @@ class RaftSection(Section, frozen=True):
         16_777_216
     )
     cache_bytes_max: Annotated[
-        int, about("recent entries kept in memory; older are read from disk", unit="bytes", ge=65_536)
+        int, about("recent entries cached in memory; older ones are read from disk", unit="bytes", ge=65_536)
     ] = 33_554_432
     queue_bytes_max: Annotated[
         int, about("unsent bytes per peer connection before messages are dropped", unit="bytes", ge=1_048_576)
@@ -79,23 +87,24 @@ class RaftSection(Section, frozen=True):
     snapshot_bytes: Annotated[
         int,
         about(
-            "log applied since the last snapshot before the next is taken, which a restarted master applies again; "
-            "if the last one was larger than twice that, half its size",
+            "size of the log applied between snapshots, which bounds replay on restart; raised to half the last "
+            "snapshot's size if that is larger",
             unit="bytes",
             ge=4096,
         ),
     ] = 4_194_304
-    snapshot_entries: Annotated[int, about("the same, in entries", ge=10)] = 100_000
+    snapshot_entries: Annotated[int, about("entries applied between snapshots", ge=10)] = 100_000
     snapshot_piece_bytes: Annotated[
-        int, about("piece of a snapshot on its way to a follower", unit="bytes", ge=4096, le=786_432)
+        int, about("chunk size for sending a snapshot to a follower", unit="bytes", ge=4096, le=786_432)
     ] = 262_144
     trailing_entries: Annotated[
-        int, about("entries kept before a snapshot, so that a slow follower needs none", ge=0)
+        int, about("entries retained after compaction, so that slow followers need no snapshot", ge=0)
     ] = 10_000
     check_ms: Annotated[
         int,
         about(
-            "how often a part of the masters' states is compared; who differs from a majority stops; 0: never",
+            "interval of the incremental corruption check; a master whose state differs from the majority's stops; 0: "
+            "disabled",
             unit="ms",
             ge=0,
         ),
@@ -103,48 +112,50 @@ class RaftSection(Section, frozen=True):
 
 
 class SessionSection(Section, frozen=True):
-    ttl_ms: Annotated[int, about("silence after which a worker is lost", unit="ms", ge=200)] = 5_000
-    beat_ms: Annotated[int, about("a worker's heartbeat, while workers are few", unit="ms", ge=20)] = 1_000
+    ttl_ms: Annotated[int, about("time without a heartbeat after which a worker is lost", unit="ms", ge=200)] = 5_000
+    beat_ms: Annotated[int, about("worker heartbeat interval in a small cluster", unit="ms", ge=20)] = 1_000
     beats_per_s_max: Annotated[
-        int,
-        about(
-            "heartbeats of all workers together; of more workers each beats less often, and ttl_ms grows alike", ge=1
-        ),
+        int, about("cluster-wide heartbeat rate; above it, beat_ms and ttl_ms are scaled up", ge=1)
     ] = 2_000
-    beacon_ms: Annotated[int, about("the leader's sign of life to clients and workers", unit="ms", ge=20)] = 200
+    beacon_ms: Annotated[
+        int, about("interval of the leader's announcements to clients and workers", unit="ms", ge=20)
+    ] = 200
 
 
 class AttemptSection(Section, frozen=True):
-    faults_max: Annotated[int, about("attempts that may fail by the task's own fault before the job fails", ge=1)] = 4
-    losses_max: Annotated[
-        int, about("workers that may be lost without notice while they run one task, before the job fails", ge=1)
-    ] = 8
+    faults_max: Annotated[int, about("failed attempts caused by one task before the job fails", ge=1)] = 4
+    losses_max: Annotated[int, about("workers lost unexpectedly while running one task before the job fails", ge=1)] = 8
     access_timeout_ms: Annotated[
-        int, about("how long a job waits for a lost worker or mount when no other has its paths", unit="ms", ge=0)
+        int,
+        about(
+            "how long a job waits for a lost worker or mount if no other worker can access its paths", unit="ms", ge=0
+        ),
     ] = 300_000
     timeout_ms: Annotated[
-        int, about("no record read or written and no progress() for this long kills an attempt", unit="ms", ge=100)
+        int,
+        about(
+            "an attempt is killed after this long without reading or writing a record or calling progress()",
+            unit="ms",
+            ge=100,
+        ),
     ] = 600_000
     log_bytes_max: Annotated[
-        int, about("kept of each of stdout and stderr; the rest is counted and dropped", unit="bytes", ge=4096)
+        int, about("limit for each of stdout and stderr; the excess is counted and dropped", unit="bytes", ge=4096)
     ] = 1_048_576
     tail_bytes_max: Annotated[
-        int, about("end of a failed attempt's log that is kept in the masters", unit="bytes", ge=256)
+        int, about("tail of a failed attempt's log that the masters store", unit="bytes", ge=256)
     ] = 16_384
-    show_record: Annotated[
-        bool, about("the masters keep the first 500 characters of a record that made an attempt fail")
-    ] = True
+    show_record: Annotated[bool, about("store the first 500 characters of a failing record on the masters")] = True
     memory_bytes: Annotated[
         int,
-        about("private memory of an attempt's processes, above which it fails; 0: worker.memory_bytes / slots",
-              unit="bytes", ge=0),
-    ] = 0  # fmt: skip
+        about("private memory limit for an attempt's processes; 0: worker.memory_bytes / slots", unit="bytes", ge=0),
+    ] = 0
     slot_attempts_max: Annotated[int, about("attempts after which a slot process is replaced", ge=1)] = 1_000
     speculation_percent: Annotated[
         int,
         about(
-            "tasks of a job, at least 10, that may get a second attempt at another worker because the first is slow; "
-            "0: none, for functions that must not run twice at once",
+            "share of a job's tasks (at least 10 tasks) that may get a speculative attempt on another worker; 0: "
+            "disabled, for functions that must not run twice concurrently",
             unit="%",
             ge=0,
             le=100,
@@ -156,7 +167,7 @@ class ShuffleSection(Section, frozen=True):
     buffer_bytes_max: Annotated[
         int,
         about(
-            "map output or reduce input in memory per slot before it spills; less where attempt.memory_bytes is small",
+            "map output or reduce input buffered per slot before spilling; reduced if attempt.memory_bytes is small",
             unit="bytes",
             ge=65_536,
         ),
@@ -164,63 +175,68 @@ class ShuffleSection(Section, frozen=True):
     merge_runs_max: Annotated[int, about("sorted runs merged at once", ge=2)] = 64
     batch_rows_max: Annotated[int, about("rows in one record batch", ge=16)] = 16_384
     record_bytes_max: Annotated[
-        int, about("largest pair, encoded; a larger one fails the attempt by its key", unit="bytes", ge=65_536,
-                   le=1_073_741_824)
-    ] = 268_435_456  # fmt: skip
+        int,
+        about(
+            "largest encoded pair; a larger one fails the attempt with an error that names its key",
+            unit="bytes",
+            ge=65_536,
+            le=1_073_741_824,
+        ),
+    ] = 268_435_456
     fetch_bytes_max: Annotated[int, about("bytes of map output in flight per reducer", unit="bytes", ge=65_536)] = (
         50_331_648
     )
-    fetch_retries_max: Annotated[int, about("tries of one fetch before it is reported as lost output", ge=1)] = 4
+    fetch_retries_max: Annotated[int, about("fetch attempts before map output is reported as lost", ge=1)] = 4
     fetch_timeout_ms: Annotated[
-        int, about("silence of a block server before a fetch is tried again", unit="ms", ge=100)
+        int, about("time without data from a block server before a fetch is retried", unit="ms", ge=100)
     ] = 10_000
     compression: Annotated[
         Literal["auto", "lz4", "zstd", "none"],
-        about("of block files; auto: none where all workers share a machine whose memory holds them, else lz4"),
+        about(
+            "block file compression; auto: none if all workers share one machine and the files fit in its memory, else"
+            " lz4"
+        ),
     ] = "auto"
     split_factor: Annotated[
         int,
-        about(
-            "a partition of a built-in reducer this many times as large as the median is reduced in parts; 0: never",
-            ge=0,
-        ),
+        about("with a built-in reducer, split partitions that are this many times the median size; 0: disabled", ge=0),
     ] = 3
     split_bytes_min: Annotated[
         int, about("a partition with fewer bytes in block files is never split", unit="bytes", ge=1)
     ] = 33_554_432
-    split_parts_max: Annotated[int, about("parts of one partition", ge=2)] = 8
+    split_parts_max: Annotated[int, about("maximum number of parts per split partition", ge=2)] = 8
 
 
 class InputSection(Section, frozen=True):
     split_bytes: Annotated[
         int,
         about(
-            "size of an input split; small files share one; if not set, batch functions with a built-in reducer "
-            "get up to 4 times that, as long as each slot has 4",
+            "input split size; small files are combined; if unset, batch functions with a built-in reducer get splits "
+            "up to 4 times larger, provided that 4 remain per slot",
             unit="bytes",
             ge=1,
         ),
     ] = 33_554_432
-    split_files_max: Annotated[int, about("small files packed into one split", ge=1)] = 10_000
-    locality: Annotated[bool, about("find the hosts on whose disks the input lies, and run maps there first")] = True
+    split_files_max: Annotated[int, about("small files combined into one split", ge=1)] = 10_000
+    locality: Annotated[bool, about("prefer to run maps on the hosts that store their input")] = True
     directory_checks: Annotated[
         Literal["fail", "warn"],
         about(
-            "directories that are unfinished, belong to a table with a log (Delta, Iceberg, Hudi) or disagree with "
-            "their manifest: the job is refused; or their files are read as they are, with a warning"
+            "policy for directories that are incomplete, belong to a Delta, Iceberg or Hudi table, or do not match "
+            "their manifest: reject the job, or warn and read the files as they are"
         ),
     ] = "fail"
     errors: Annotated[
         Literal["surrogateescape", "replace", "strict"],
-        about("bytes that are no text: kept, so that they come out as they came in; replaced; or the job fails"),
+        about("policy for undecodable bytes: pass them through unchanged, replace them, or fail the job"),
     ] = "surrogateescape"
     encoding: Annotated[
-        str, about("of text, as latin-1 or utf-16-le; empty: UTF-8, unless a byte order mark says otherwise")
+        str, about("text encoding, such as latin-1 or utf-16-le; empty: UTF-8, unless there is a byte order mark")
     ] = ""
     line_bytes_max: Annotated[
         int,
         about(
-            "longest line; a longer one fails the attempt by name; takes up to 6 times its size in memory",
+            "maximum line length; a longer line fails the attempt; a line needs up to 6 times its size in memory",
             unit="bytes",
             ge=1024,
             le=1_610_612_736,
@@ -229,43 +245,48 @@ class InputSection(Section, frozen=True):
     bad_records: Annotated[
         Literal["fail", "skip", "keep"],
         about(
-            "records that cannot be read: the job fails; they are counted and left out; or kept beside the output, in "
+            "policy for unreadable records: fail the job, count and skip them, or keep them in the output's "
             "_bad_records/"
         ),
     ] = "fail"
     bad_records_max: Annotated[
         int,
-        about("records that may be left out, also those whose map function raised; one more fails the job", ge=1),
+        about(
+            "records that may be skipped before the job fails, including those on which the map function raised", ge=1
+        ),
     ] = 1_000
 
 
 class OutputSection(Section, frozen=True):
-    publish_tries_max: Annotated[int, about("tries of a publication that fails for reasons time may mend", ge=1)] = 10
-    retry_ms: Annotated[int, about("pause between such tries", unit="ms", ge=1)] = 500
+    publish_tries_max: Annotated[int, about("attempts to publish the output after transient errors", ge=1)] = 10
+    retry_ms: Annotated[int, about("delay between publish attempts", unit="ms", ge=1)] = 500
     commit_timeout_ms: Annotated[
         int,
         about("how long an interrupted publication waits for a worker that can access the output", unit="ms", ge=0),
     ] = 3_600_000
     commit: Annotated[
         Literal["auto", "manifest"],
-        about("on stores: as each does best, or files stay in place and a manifest lists them"),
+        about(
+            "commit protocol on object stores: the store's best, or leave files in place and list them in a manifest"
+        ),
     ] = "auto"
     compression: Annotated[
         Literal["none", "gzip", "zstd"],
-        about("of parts that are lines (text, csv, jsonl); they end in .gz, .zst"),
+        about("compression of line-based output (text, csv, jsonl); adds the suffix .gz or .zst"),
     ] = "none"
     guard: Annotated[
         str,
         about(
-            "where a job holds a lock for its output, so that tools outside the cluster keep away: "
-            "zookeeper://host:port/path, etcd://... or consul://...; empty: nowhere"
+            "lock service in which a job locks its output against external tools: zookeeper://host:port/path, "
+            "etcd://... or consul://...; empty: none"
         ),
     ] = ""
 
 
 class StorageSection(Section, frozen=True):
     config_dir: Annotated[
-        str, about("fsspec's files of options and credentials per store, on every host; empty: the usual places")
+        str,
+        about("fsspec configuration directory on every host, with options and credentials; empty: fsspec's default"),
     ] = ""
 
 
@@ -278,35 +299,33 @@ class WorkerSection(Section, frozen=True):
         str, about("address or address:port on which a worker listens, such as 0.0.0.0; empty: its advertised address")
     ] = ""
     slots: Annotated[
-        int, about("attempts at once; 0: the CPUs of the worker's own machine, which `cluster up` divides", ge=0)
+        int, about("concurrent attempts; 0: the CPU count, which `cluster up` divides among its workers", ge=0)
     ] = 0
     memory_bytes: Annotated[
         int,
-        about("private memory of all attempts at once, shared by slots; 0: 3/4 of the machine's (or container's)",
-              unit="bytes", ge=0),
-    ] = 0  # fmt: skip
-    gpus: Annotated[
-        str, about("names of the host's GPUs, as in CUDA_VISIBLE_DEVICES; none: no GPUs; empty: those that are found")
-    ] = ""
-    import_timeout_ms: Annotated[int, about("importing a job's modules may take this long", unit="ms", ge=100)] = 60_000
+        about(
+            "total private memory of all attempts, divided among slots; 0: 3/4 of the machine's or container's",
+            unit="bytes",
+            ge=0,
+        ),
+    ] = 0
+    gpus: Annotated[str, about("the host's GPUs, as in CUDA_VISIBLE_DEVICES; none: no GPUs; empty: detect them")] = ""
+    import_timeout_ms: Annotated[int, about("timeout for importing a job's modules", unit="ms", ge=100)] = 60_000
     queue_max: Annotated[
-        int, about("attempts assigned ahead per slot at most, so that no slot waits for the masters", ge=0, le=1_024)
+        int, about("attempts prefetched per slot, so that slots need not wait for the masters", ge=0, le=1_024)
     ] = 512
     avoid_ms: Annotated[
         int,
         about(
-            "how long a worker gets no new tasks after tasks failed or crawled there and did better elsewhere; twice "
-            "as long each time in a row; 0: no worker is avoided",
+            "how long a worker gets no new tasks after tasks failed or ran slowly there but not elsewhere; doubles on "
+            "each consecutive occurrence; 0: disabled",
             unit="ms",
             ge=0,
         ),
     ] = 60_000
     logs_url: Annotated[
         str,
-        about(
-            "where workers copy the logs of ended attempts, such as s3://bucket/logs, so that they outlive the worker; "
-            "empty: nowhere"
-        ),
+        about("URL to which workers archive the logs of finished attempts, such as s3://bucket/logs; empty: disabled"),
     ] = ""
     logs_kept: Annotated[Literal["failed", "all"], about("the attempts whose logs are copied to worker.logs_url")] = (
         "failed"
@@ -317,65 +336,73 @@ class WorkerSection(Section, frozen=True):
 class SharingSection(Section, frozen=True):
     aging_ms: Annotated[
         int,
-        about("who waits so long without a slot comes before all others, one at a time and once in this time",
-              unit="ms", ge=100),
-    ] = 300_000  # fmt: skip
+        about("a job that waits this long without a slot goes first; at most one job per interval", unit="ms", ge=100),
+    ] = 300_000
     preempt_ms: Annotated[
         int,
-        about("who is below their share for so long gets slots of running attempts, which start again; 0: never",
-              unit="ms", ge=0),
-    ] = 0  # fmt: skip
+        about(
+            "time below the fair share before running attempts of others are preempted and rerun; 0: disabled",
+            unit="ms",
+            ge=0,
+        ),
+    ] = 0
 
 
 class QueueSection(Section, frozen=True):
-    """Guaranteed and highest share of all slots, from 0 to 1. `named_sections.py` checks them."""
+    """A queue's guaranteed and maximum share of all slots, from 0 to 1. Validated in `named_sections.py`."""
 
     share: float = 0.0
     share_max: float = 1.0
 
 
-NotificationEvent = Literal["running", "committed", "failed", "killed"]  # Changes of a job that notices tell.
+NotificationEvent = Literal["running", "committed", "failed", "killed"]  # Job states that trigger a notification.
 
 
 class SinkSection(Section, frozen=True):
-    """Where notices go. `named_sections.py` checks it."""
+    """A destination for notifications. Validated in `named_sections.py`."""
 
     kind: Literal["webhook", "openlineage", "otlp"] = "webhook"
     url: str = ""
     secret_file: str = ""
-    on: tuple[NotificationEvent, ...] = ()  # Empty: as the kind needs.
+    on: tuple[NotificationEvent, ...] = ()  # Empty: the default for `kind`.
     namespace: str = "jobrunner"
     page: str = ""
 
 
 class LocksSection(Section, frozen=True):
-    ttl_ms: Annotated[int, about("silence after which a client's locks are lost, if it asks for no other", unit="ms",
-                                 ge=100)] = 10_000  # fmt: skip
+    ttl_ms: Annotated[
+        int,
+        about("default session TTL: time without a keepalive after which a client loses its locks", unit="ms", ge=100),
+    ] = 10_000
     delay_ms: Annotated[
-        int, about("how long a lock stays closed after its holder failed, if it asks for no other", unit="ms", ge=0)
+        int, about("default lock delay: how long a lock stays unavailable after its holder fails", unit="ms", ge=0)
     ] = 1_000
-    ttl_ms_min: Annotated[int, about("shortest ttl a client may ask for", unit="ms", ge=100)] = 500
-    ttl_ms_max: Annotated[int, about("longest ttl a client may ask for", unit="ms", ge=1_000)] = 3_600_000
-    delay_ms_max: Annotated[int, about("longest delay a client may ask for", unit="ms", ge=0)] = 60_000
-    sessions_max: Annotated[int, about("clients' sessions open at once", ge=1)] = 10_000
-    unanswered_max: Annotated[int, about("requests of one session whose answers it has not acknowledged", ge=1)] = 1_024
-    locks_max: Annotated[int, about("locks held, waited for or closed at once", ge=1)] = 100_000
-    waiters_max: Annotated[int, about("clients in line for one lock", ge=1)] = 1_000
+    ttl_ms_min: Annotated[int, about("minimum TTL that a client may request", unit="ms", ge=100)] = 500
+    ttl_ms_max: Annotated[int, about("maximum TTL that a client may request", unit="ms", ge=1_000)] = 3_600_000
+    delay_ms_max: Annotated[int, about("maximum lock delay that a client may request", unit="ms", ge=0)] = 60_000
+    sessions_max: Annotated[int, about("open client sessions", ge=1)] = 10_000
+    unanswered_max: Annotated[int, about("unacknowledged responses per session", ge=1)] = 1_024
+    locks_max: Annotated[int, about("locks that are held, awaited or in their lock delay", ge=1)] = 100_000
+    waiters_max: Annotated[int, about("length of one lock's wait queue", ge=1)] = 1_000
     name_bytes_max: Annotated[
         int, about("length of a lock's name, a key or an owner", unit="bytes", ge=16, le=4096)
     ] = 1_024
-    value_bytes_max: Annotated[int, about("length of one small value", unit="bytes", ge=16, le=262_144)] = 65_536
-    kv_bytes_max: Annotated[int, about("keys and small values together", unit="bytes", ge=4096)] = 67_108_864
-    history_bytes_max: Annotated[int, about("changes kept for those who watch", unit="bytes", ge=4096)] = 8_388_608
+    value_bytes_max: Annotated[
+        int, about("size of one value in the key-value store", unit="bytes", ge=16, le=262_144)
+    ] = 65_536
+    kv_bytes_max: Annotated[int, about("total size of the key-value store", unit="bytes", ge=4096)] = 67_108_864
+    history_bytes_max: Annotated[
+        int, about("size of the change history retained for watches", unit="bytes", ge=4096)
+    ] = 8_388_608
     steps_max: Annotated[int, about("steps in one transaction", ge=1, le=1024)] = 64
 
 
 class RaySection(Section, frozen=True):
     namespace: Annotated[str, about("Ray namespace of the daemons' actors")] = "jobrunner"
-    directory: Annotated[
-        str, about("on each node, where daemons keep what they write; {node} is Ray's id of the node")
-    ] = "/var/tmp/jobrunner"
-    master_milli_cpus: Annotated[int, about("processor reserved for a master", unit="1/1000", ge=0)] = 100
+    directory: Annotated[str, about("data directory of the daemons on each node; {node} is the Ray node id")] = (
+        "/var/tmp/jobrunner"
+    )
+    master_milli_cpus: Annotated[int, about("CPU reserved for a master", unit="1/1000", ge=0)] = 100
     master_memory_bytes: Annotated[int, about("memory reserved for a master; 0: none", unit="bytes", ge=0)] = 0
     worker_memory_bytes: Annotated[int, about("memory reserved for a worker; 0: none", unit="bytes", ge=0)] = 0
     runtime_env: Annotated[str, about("runtime environment of the actors, as JSON: working_dir, pip, env_vars")] = ""
@@ -383,65 +410,72 @@ class RaySection(Section, frozen=True):
     worker_labels: Annotated[str, about('labels of nodes that workers may run on, as JSON: {"zone": "a"}')] = ""
     bind: Annotated[
         Literal["auto", "loopback", "node"],
-        about("where daemons listen: auto: at loopback while all of Ray is on one machine, else at their node's "
-              "address, with TLS; certificates are made if cluster.tls_* names none"),
-    ] = "auto"  # fmt: skip
-    workers_min: Annotated[int, about("workers that stay when there is no work", ge=0, le=1000)] = 0
+        about(
+            "where daemons listen; auto: on loopback if Ray runs on one machine, else on the node's address with TLS; "
+            "certificates are generated unless cluster.tls_* is set"
+        ),
+    ] = "auto"
+    workers_min: Annotated[int, about("minimum number of workers when idle", ge=0, le=1000)] = 0
     workers_max: Annotated[
-        int, about("workers when there is work for them; 0: always as many as cluster.workers", ge=0, le=1000)
+        int, about("maximum number of workers under load; 0: fixed at cluster.workers", ge=0, le=1000)
     ] = 0
     scale_ms: Annotated[
-        int, about("between two looks at the masters' queue, and at which nodes Ray drains", unit="ms", ge=100)
-    ] = 2_000
-    idle_ms: Annotated[int, about("how long a worker is idle before it is given back", unit="ms", ge=0)] = 60_000
-    leave_ms: Annotated[
         int,
-        about("before the end of a node that Ray drains, when its worker stops in the middle of work", unit="ms", ge=0),
+        about("interval at which the autoscaler polls the masters' queue and Ray's draining nodes", unit="ms", ge=100),
+    ] = 2_000
+    idle_ms: Annotated[int, about("idle time after which a worker is removed", unit="ms", ge=0)] = 60_000
+    leave_ms: Annotated[
+        int, about("how long before a draining node's deadline its worker stops, even if busy", unit="ms", ge=0)
     ] = 5_000
     reconnect_timeout_s: Annotated[
-        int, about("how long nodes of a Ray that we start live on without their head", unit="s", ge=60)
+        int, about("how long nodes of a Ray cluster started by jobrunner survive without their head", unit="s", ge=60)
     ] = 3_600
 
 
 class WebSection(Section, frozen=True):
     listen: Annotated[
-        str, about("host:port at which each master also serves pages and REST, for a team; empty: only at its own port")
+        str, about("additional host:port on which each master serves the web UI and REST; empty: only its own port")
     ] = ""
     hosts: Annotated[
-        str, about("names by which browsers reach it, with commas, as jobs.example.com; its own addresses always work")
+        str,
+        about(
+            "comma-separated host names that browsers use, such as jobs.example.com; the master's own addresses always"
+            " work"
+        ),
     ] = ""
     tls_cert: Annotated[
-        str, about("certificate file for web.listen, of an authority that browsers know; needed unless at loopback")
+        str, about("certificate file for web.listen, from a CA that browsers trust; required except on loopback")
     ] = ""
-    tls_key: Annotated[str, about("key file of that certificate")] = ""
+    tls_key: Annotated[str, about("private key file for tls_cert")] = ""
     metric_names_max: Annotated[int, about("job names in metrics; all others count as `other`", ge=0)] = 200
     stalled_ms: Annotated[
-        int, about("a running job of which no task ends for this long counts as stalled", unit="ms", ge=1_000)
+        int, about("a running job counts as stalled if no task finishes for this long", unit="ms", ge=1_000)
     ] = 600_000
 
 
 class LimitsSection(Section, frozen=True):
     frame_bytes_max: Annotated[int, about("largest message between processes", unit="bytes", ge=65_536)] = 1_048_576
-    piece_bytes: Annotated[int, about("piece of a blob in one log entry", unit="bytes", ge=4096)] = 262_144
-    job_bytes_max: Annotated[int, about("code, files and plan of one job in the masters", unit="bytes", ge=65_536)] = (
-        4_194_304
-    )
-    jobs_running_max: Annotated[int, about("jobs not ended before a submission is refused", ge=1)] = 1_000
-    jobs_kept_max: Annotated[int, about("ended jobs remembered; submitted again later they run again", ge=1)] = 1_000
-    tasks_max: Annotated[int, about("tasks in one stage", ge=1)] = 1_000_000
-    attempts_kept_max: Annotated[int, about("ended attempts remembered per job, for `logs` and `status`", ge=10)] = (
+    piece_bytes: Annotated[int, about("size of a blob chunk in one log entry", unit="bytes", ge=4096)] = 262_144
+    job_bytes_max: Annotated[
+        int, about("total size of one job's code, files and plan stored on the masters", unit="bytes", ge=65_536)
+    ] = 4_194_304
+    jobs_running_max: Annotated[int, about("unfinished jobs before submissions are rejected", ge=1)] = 1_000
+    jobs_kept_max: Annotated[int, about("finished jobs retained; resubmitting an evicted job runs it again", ge=1)] = (
         1_000
     )
-    calls_max: Annotated[int, about("unanswered calls per connection", ge=16)] = 4_096
-    reach_timeout_ms: Annotated[int, about("how long a client looks for the cluster", unit="ms", ge=100)] = 60_000
+    tasks_max: Annotated[int, about("tasks in one stage", ge=1)] = 1_000_000
+    attempts_kept_max: Annotated[int, about("finished attempts retained per job, for `logs` and `status`", ge=10)] = (
+        1_000
+    )
+    calls_max: Annotated[int, about("outstanding calls per connection", ge=16)] = 4_096
+    reach_timeout_ms: Annotated[int, about("how long a client tries to reach the cluster", unit="ms", ge=100)] = 60_000
     call_timeout_ms: Annotated[
-        int,
-        about("one call between processes; whoever connects shows the cluster's token within this", unit="ms", ge=100),
+        int, about("timeout of one RPC, and of authenticating a new connection", unit="ms", ge=100)
     ] = 10_000
 
 
 class Settings(Section, frozen=True):
-    """All sections. `queues` has the tables [queues.NAME], `notify` the tables [notify.NAME]."""
+    """All settings. `queues` holds the [queues.NAME] tables, and `notify` the [notify.NAME] tables."""
 
     cluster: ClusterSection = ClusterSection()
     raft: RaftSection = RaftSection()

@@ -112,7 +112,7 @@ def test_unread_param_is_reported_with_similar_name(caplog: pytest.LogCaptureFix
     counters: dict[str, int] = {}
     run_inline(job, ["a", "b"], params={"lenght": 3, "rare": 1, "late": 1}, counters=counters)
     assert caplog.messages == [
-        "param 'lenght' had no effect, because no function of the job has read it; did you mean 'length'?"
+        "param 'lenght' had no effect, because no function of the job read it; did you mean 'length'?"
     ]
     assert counters == {}
 

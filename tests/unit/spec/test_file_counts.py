@@ -25,8 +25,8 @@ def test_the_closing_line_says_how_many_lines_of_which_files_and_what_helps() ->
     assert list(closing_lines({"input.records": 5})) == []
     counters = {UNDECODABLE.total: 9, UNDECODABLE.name("/in/a.txt"): 2, UNDECODABLE.name("/in/b.txt"): 7}
     assert list(closing_lines(counters)) == [
-        "9 lines of the input held bytes that are no text (7 in /in/b.txt, 2 in /in/a.txt): "
-        "input.encoding names the encoding they are in, input.errors says what becomes of them"
+        "9 lines of the input held undecodable bytes (7 in /in/b.txt, 2 in /in/a.txt): "
+        "set input.encoding to their encoding, or input.errors to choose how they are handled"
     ]
     assert "the rest in other files" in next(closing_lines({**counters, UNDECODABLE.total: 10}))
 
@@ -35,10 +35,10 @@ def test_the_closing_line_says_where_bad_records_are() -> None:
     """Who skips some must see how many, each time."""
     counters = {BAD_RECORDS.total: 3, BAD_RECORDS.name("/in/a.csv"): 3}
     assert list(closing_lines(counters)) == [
-        "3 bad records left out (3 in /in/a.csv); to keep them, set input.bad_records = keep and Job(on_error='keep')"
+        "3 bad records skipped (3 in /in/a.csv); to keep them, set input.bad_records = keep and Job(on_error='keep')"
     ]
     assert list(closing_lines({**counters, "input.bad_records_kept": 3})) == [
-        "3 bad records left out (3 in /in/a.csv); all kept in _bad_records/ of the output"
+        "3 bad records skipped (3 in /in/a.csv); all kept in _bad_records/ of the output"
     ]
     printed = next(closing_lines({**counters, "input.bad_records_kept": 3}, output_stays=False))
     assert printed.endswith("; with --output they are kept there, in _bad_records/")
