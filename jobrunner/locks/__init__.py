@@ -1,12 +1,13 @@
-"""Decides who may write: worker sessions, the winner of each output partition, users' locks, and the key-value store.
+"""Write arbitration: worker sessions, the winner of each output partition, named locks, and the key-value store.
 
     register ──► SessionTable ──ended──► its attempts are lost
     seal     ──► LockTable: the winner of (job, stage, partition), and the one live job of each output path
     client   ──► LockService: sessions, named locks with fencing tokens, keys with revisions
-                 └── lease.py, in the client: may it still rely on what it holds?
+                 └── lease.py, in the client: whether its locks are still valid
 
-Every master applies the same operations in the order of the log, with the same result. Leases end sessions of dead
-processes, but a lease decides nothing here: only log entries do.
+`sessions` holds the worker and client session tables, and `table` the LockTable. `service` combines `named_locks` and
+`kv`, subject to `limits`.
 
-This package must not know tasks, schedules, clocks or sockets.
+All masters apply the same operations in log order, with the same result. Lease expiry takes effect only through a log
+entry. This package must not depend on tasks, scheduling, clocks or sockets.
 """

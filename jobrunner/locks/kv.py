@@ -1,10 +1,9 @@
 """Key-value store: keys with revisions, transactions, ephemeral keys, and watches.
 
-Every transaction that changes something creates one revision, which all its changes share. The store keeps the last
-changes, always whole revisions, up to a limit in bytes. A client that asks for older changes gets Compacted, and reads
-all keys again.
+Every transaction that modifies the store creates one revision, shared by all its changes. The store retains a
+size-limited history of whole revisions. A client that requests older changes gets Compacted and must re-read all keys.
 
-Every master applies the same operations in the order of the log, with the same result.
+All masters apply the same operations in log order, with the same result.
 """
 
 from bisect import bisect_left, bisect_right
@@ -28,8 +27,8 @@ from jobrunner.protocol.locks import (
     Transacted,
 )
 
-CHANGE_BYTES = 64  # Size of a kept change, besides its key and value.
-_WITHIN = 1 << 40  # Above every revision. See `_start_within`.
+CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
+_WITHIN = 1 << 40  # Greater than any revision. See `_start_within`.
 
 Staged = dict[str, KeyValue | None]
 
@@ -42,13 +41,13 @@ class KvStore:
         self.of_client: dict[ClientId, dict[str, None]] = {}  # Ephemeral keys by client.
         self.history: deque[KeyChange] = deque()
         self.history_bytes = 0
-        self.compacted = 0  # Changes up to this revision are deleted.
+        self.compacted = 0  # Changes up to this revision have been discarded.
         self._sorted: list[str] | None = None
 
-    # --- changing ----------------------------------------------------------------------------------------------------
+    # --- writing -----------------------------------------------------------------------------------------------------
 
     def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> Transacted:
-        """Carry out all steps or none. Raises Refused, and then nothing has changed."""
+        """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
             raise Refused(f"a transaction has at most {limits.steps_max} steps: locks.steps_max")
         succeeded = all(self._holds(compare) for compare in request.compares)
@@ -129,7 +128,7 @@ class KvStore:
             self.of_client.setdefault(item.client, {})[key] = None
 
     def _compact_one(self) -> None:
-        """Delete the oldest revision. A watch cannot use a part of one."""
+        """Discard the entire oldest revision, since a partial one is useless to a watch."""
         self.compacted = self.history[0].revision
         while self.history and self.history[0].revision == self.compacted:
             self.history_bytes -= _change_bytes(self.history.popleft())
@@ -141,7 +140,7 @@ class KvStore:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> Keys:
-        """Return keys with their values, in the order of keys: as many as fit into `bytes_max`, but at least one."""
+        """Return as many items as fit in `bytes_max` (at least one), sorted by key."""
         if exact:
             item = self.items.get(prefix)
             return Keys(self.revision, [item] if item is not None else [], more=False)
@@ -161,10 +160,10 @@ class KvStore:
         return Keys(self.revision, items, more=False)
 
     def changes(self, prefix: str, start: int, *, bytes_max: int) -> tuple[list[KeyChange], int]:
-        """Return changes from `start` on, and the `start` of the next page. Raises Compacted.
+        """Return a page of changes from `start`, and the `start` of the next page. Raises Compacted.
 
-        `start` is a revision, or was returned here. A page has up to `bytes_max`, but at least one change. It divides a
-        revision only if the revision alone is too large.
+        `start` is a revision or a previously returned cursor. A page holds up to `bytes_max`, but at least one change.
+        A revision is split only if it alone exceeds the limit.
         """
         revision, skipped = _parse_start(start)
         if revision <= self.compacted:
@@ -188,7 +187,7 @@ class KvStore:
         return changes, max(revision, self.revision + 1)
 
     def _history_from(self, revision: int) -> Sequence[KeyChange]:
-        """Return the kept changes from `revision` on. Search from the end, because watches are rarely far behind."""
+        """Return the retained changes from `revision`. Scan from the end, because watches are rarely far behind."""
         changes: list[KeyChange] = []
         for change in reversed(self.history):
             if change.revision < revision:
@@ -207,9 +206,9 @@ def _change_bytes(change: KeyChange) -> int:
 
 
 def _start_within(revision: int, skipped: int) -> int:
-    """Return the start of a page that begins within a revision, after `skipped` changes of the watched prefix.
+    """Return a cursor into a revision, positioned after `skipped` changes under the watched prefix.
 
-    It is one negative number, because clients return it unchanged.
+    It is encoded as a single negative number, which clients pass back unchanged.
     """
     return -(skipped * _WITHIN + revision)
 

@@ -1,17 +1,17 @@
-"""A session's lease, as the client sees it: how long it may rely on its locks.
+"""The client's view of a session lease, which determines how long it may rely on its locks.
 
     HELD ──ttl since the last confirmed keepalive was sent──► IN_DOUBT ──grace──► LOST
-      ▲───────────────a keepalive is confirmed───────────────────┘                 ▲── the masters say so, from either
+      ▲───────────────a keepalive is confirmed───────────────────┘                 ▲── session ended, from any state
 
-Time counts from the moment when the client sends a keepalive. The masters count from its arrival, which is later. A
-tenth of the TTL is subtracted, because clocks run at different speeds. LOST is final.
+The client measures from when it sends a keepalive, whereas the masters measure from its later arrival. A tenth of the
+TTL is subtracted to allow for clock drift. LOST is final.
 
 Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8 (jeopardy).
 """
 
 from enum import StrEnum
 
-MARGIN = 0.1  # Part of the TTL.
+MARGIN = 0.1  # Fraction of the TTL.
 BEATS = 4  # Keepalives per TTL.
 
 
@@ -25,7 +25,7 @@ class Lease:
     """The lease of one session, in monotonic seconds. Check `state` before each step of the protected work."""
 
     def __init__(self, ttl_s: float, *, sent_at: float, grace_s: float) -> None:
-        """`sent_at`: when the request that opened the session was first sent."""
+        """`sent_at` is when the request that opened the session was first sent."""
         self.ttl_s = ttl_s
         self._grace_s = grace_s
         self._until = sent_at + self._good_s
@@ -47,16 +47,16 @@ class Lease:
         return LeaseState.HELD if now < self._until else LeaseState.IN_DOUBT
 
     def confirmed(self, *, sent_at: float, now: float) -> None:
-        """The masters answered a keepalive that was first sent at `sent_at`. A lost lease stays lost."""
+        """Record the acknowledgement of a keepalive first sent at `sent_at`. A lost lease stays lost."""
         if self.state(now) is not LeaseState.LOST:
             self._until = max(self._until, sent_at + self._good_s)
 
     def ended(self) -> None:
-        """The masters say that the session has ended."""
+        """Record that the masters have ended the session."""
         self._ended = True
 
     def left_s(self, now: float) -> float:
-        """Return the seconds until silence changes the state, or 0 if it is LOST."""
+        """Return the seconds until the state changes without a renewal, or 0 if it is LOST."""
         if self.state(now) is LeaseState.LOST:
             return 0.0
         return self._until - now if now < self._until else self._until + self._grace_s - now

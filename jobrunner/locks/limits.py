@@ -1,6 +1,6 @@
-"""Limits for clients: sessions, locks and keys. All masters must use the same ones.
+"""Limits on client sessions, locks and keys.
 
-The result of `apply` must not depend on a master's own settings. So the leader writes its limits to the log.
+The result of `apply` must not depend on a master's local settings, so the leader replicates its limits through the log.
 """
 
 import msgspec

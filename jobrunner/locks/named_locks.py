@@ -3,11 +3,11 @@
     Acquire ──► wait queue ──first, and the lock is free──► held ──Release, session closed──► the next in the queue
                                                              └─session expired, forced──► delayed ──EndDelay──┘
 
-A lock is exclusive or shared. Requests are served in order of arrival in both cases, so readers cannot keep a writer
-waiting for ever. Each grant has a fencing token that is higher than all before it.
+A lock is exclusive or shared. Requests of both modes are served in FIFO order, so readers cannot starve a writer. Each
+grant carries a fencing token higher than all earlier ones.
 
-Every master applies the same operations in the order of the log, with the same result. There is no clock here: a log
-entry ends a delay.
+All masters apply the same operations in log order, with the same result. There is no clock: a delay is ended by a log
+entry.
 
 Source: Burrows, The Chubby lock service, OSDI 2006, section 2.4 (sequencers, lock-delay).
 """
@@ -24,25 +24,25 @@ from jobrunner.protocol.locks import Acquire, AnyOutcome, Busy, Forced, Granted,
 
 FORCED_KEPT_MAX = 100
 WAITERS_SHOWN_MAX = 100
-OWNERS_SHOWN_MAX = 1_000  # Shown holders of a shared lock, and shown delays.
+OWNERS_SHOWN_MAX = 1_000  # Limit on the listed holders, and on the listed delays, of one lock.
 
 Ticket = tuple[ClientId, int]
 
 
 class LockRequest(msgspec.Struct, frozen=True):
-    """A request for a lock. It waits (token 0), holds the lock, or delays it after the holder failed."""
+    """A lock request that is waiting (token 0), holding the lock, or delaying it after its holder failed."""
 
     client: ClientId
     ticket: int
     shared: bool
     delay_ms: int
     owner: str
-    since_ms: int  # When this state began, for display.
+    since_ms: int  # When the request entered its current state. For display only.
     token: Token = Token(0)
 
 
 class NamedLock:
-    """One lock. If it protects the output of a job, `job` holds it, without a session and a token."""
+    """One lock. A lock on a job's output is held by `job`, without a session or token."""
 
     __slots__ = ("delays", "holders", "job", "waiters")
 
@@ -53,14 +53,14 @@ class NamedLock:
         self.job: JobId | None = None
 
     def is_free(self, *, shared: bool) -> bool:
-        """Return whether a request of this mode can be granted, as far as holders and delays allow it."""
+        """Return whether the holders and delays permit a grant in this mode, ignoring the wait queue."""
         if self.job is not None:
             return False
         standing = [*self.holders.values(), *self.delays.values()]
         return all(request.shared for request in standing) if shared else not standing
 
     def owner(self) -> str:
-        """Return who holds the lock, delays it or waits for it, for people."""
+        """Describe the holder, else the failed holder, else the first waiter, for display."""
         if self.job is not None:
             return f"job {self.job}"
         for request in self.holders.values():
@@ -75,11 +75,11 @@ class NamedLock:
 class NamedLocks:
     def __init__(self, next_token: Callable[[], Token]) -> None:
         self._next_token = next_token
-        self.locks: dict[str, NamedLock] = {}  # Only locks with a holder, a waiter or a delay.
-        self.of_client: dict[ClientId, dict[Ticket, str]] = {}  # The locks that each client holds or waits for.
-        self.delayed: dict[Token, str] = {}  # The lock of each delay.
-        self.forced: list[Forced] = []  # The last FORCED_KEPT_MAX.
-        self.granted: list[Ticket] = []  # Waiting requests that the last entry granted. Not a part of the state.
+        self.locks: dict[str, NamedLock] = {}  # Contains only locks with a holder, a waiter or a delay.
+        self.of_client: dict[ClientId, dict[Ticket, str]] = {}  # Held and awaited locks, by client.
+        self.delayed: dict[Token, str] = {}  # Lock name by the delay's token.
+        self.forced: list[Forced] = []  # The most recent FORCED_KEPT_MAX.
+        self.granted: list[Ticket] = []  # Waiters granted by the last entry. Not part of the replicated state.
 
     # --- clients -----------------------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ class NamedLocks:
         return held is not None
 
     def end_client(self, client: ClientId, at_ms: int, *, failed: bool) -> None:
-        """The session has ended: remove its requests and release its locks, with a delay if the client `failed`."""
+        """Remove an ended session's requests and release its locks, with a lock delay if the client `failed`."""
         requests = self.of_client.pop(client, {})
         for ticket, name in requests.items():
             lock = self.locks[name]
@@ -148,14 +148,14 @@ class NamedLocks:
             held = lock.holders.pop(ticket, None)
             if held is not None and failed:
                 self._delay(name, lock, held, at_ms)
-        # Only now, because the ended session must not get the locks that it waited for.
+        # Grant only after all removals, so that the ended session cannot receive a lock it was waiting for.
         for name in dict.fromkeys(requests.values()):
             self._pass_on(name, self.locks[name], at_ms)
 
     # --- delays, operators and jobs -----------------------------------------------------------------------------------
 
     def end_delay(self, token: Token, at_ms: int) -> bool:
-        """End the delay after a failure. Return False if it has ended before."""
+        """End a lock delay. Return False if it has already ended."""
         name = self.delayed.pop(token, None)
         if name is None:
             return False
@@ -165,7 +165,7 @@ class NamedLocks:
         return True
 
     def force(self, name: str, token: Token, reason: str, at_ms: int) -> None:
-        """Take a lock from its holder, who may be alive, for an operator. The lock is delayed. Raises Refused."""
+        """Revoke a lock from a possibly live holder on an operator's request, and start its delay. Raises Refused."""
         lock = self.locks.get(name)
         if lock is not None and lock.job is not None:
             raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
@@ -181,7 +181,7 @@ class NamedLocks:
         self._pass_on(name, lock, at_ms)
 
     def reserve(self, name: str, job: JobId) -> str:
-        """Give a lock to a job. Return "" if the job has it, otherwise who holds it. May be repeated."""
+        """Grant a lock to a job. Return "" on success, otherwise the current owner. Idempotent."""
         lock = self.locks.get(name) or NamedLock()
         if lock.job != job and not (not lock.waiters and lock.is_free(shared=False)):
             return lock.owner()
@@ -190,7 +190,7 @@ class NamedLocks:
         return ""
 
     def unreserve(self, name: str, job: JobId, at_ms: int) -> None:
-        """Release a job's lock. May be repeated."""
+        """Release a job's lock. Idempotent."""
         lock = self.locks.get(name)
         if lock is not None and lock.job == job:
             lock.job = None
@@ -199,7 +199,7 @@ class NamedLocks:
     # --- display ------------------------------------------------------------------------------------------------------
 
     def infos(self, prefix: str, after: str) -> Iterator[LockInfo]:
-        """Return the locks whose names begin with `prefix` and come after `after`, in order of names."""
+        """Yield the locks whose names start with `prefix` and sort after `after`, in order."""
         for name in sorted(name for name in self.locks if name.startswith(prefix) and name > after):
             lock = self.locks[name]
             yield LockInfo(
@@ -211,7 +211,7 @@ class NamedLocks:
                 lock.job or "",
             )
 
-    # ---
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _grant(self, name: str, lock: NamedLock, request: LockRequest, at_ms: int) -> Token:
         held = msgspec.structs.replace(request, token=self._next_token(), since_ms=at_ms)
@@ -225,7 +225,7 @@ class NamedLocks:
             self.delayed[request.token] = name
 
     def _pass_on(self, name: str, lock: NamedLock, at_ms: int) -> None:
-        """Grant the lock to the first in the queue, and to all who can share it. Delete the lock if nobody needs it."""
+        """Grant the lock to compatible waiters at the head of the queue. Delete the lock if it is unused."""
         while lock.waiters:
             ticket, request = next(iter(lock.waiters.items()))
             if not lock.is_free(shared=request.shared):

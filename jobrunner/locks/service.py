@@ -2,7 +2,7 @@
 
     open ─► ClientTable      run(client, sequence, operation) ─► NamedLocks | KvStore      end ─► releases both
 
-Each method is the effect of one log entry. The service knows nothing of jobs, except that a job can hold a lock.
+Each method applies one log entry. The service is independent of jobs, except that a job can hold a lock.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class LockService:
         self.keys = KvStore()
 
     def open(self, key: str, owner: str, ttl_ms: int, at_ms: int) -> ClientId:
-        """Return the session of `key`. Open it if it is new. Raises Refused."""
+        """Return the session for `key`, opening it if necessary. Raises Refused."""
         known = self.clients.by_key.get(key)
         if known is not None:
             return known
@@ -35,7 +35,7 @@ class LockService:
         return id
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
-        """Carry out an operation, or return its earlier answer. Raises SessionEnded, Refused: nothing was done."""
+        """Apply an operation, or return its cached response. Raises SessionEnded or Refused without applying it."""
         known = self.clients.find_response(client, sequence, lowest, self.limits)
         if known is not None:
             return known
@@ -55,7 +55,7 @@ class LockService:
         return self.keys.transact(client, operation, self.limits)
 
     def end(self, client: ClientId, at_ms: int, *, failed: bool) -> bool:
-        """End a session, and release its locks and ephemeral keys. Return False if it has ended before."""
+        """End a session, and release its locks and ephemeral keys. Return False if it has already ended."""
         if self.clients.end(client) is None:
             return False
         self.names.end_client(client, at_ms, failed=failed)

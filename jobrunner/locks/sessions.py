@@ -1,7 +1,7 @@
-"""Sessions of workers.
+"""Session tables for workers and clients.
 
-A session belongs to one process of one worker directory. The leader tracks its keepalives in memory. Only a log entry
-ends the session.
+A worker session belongs to one process of one worker directory. For both kinds, the leader tracks keepalives in memory,
+and only a log entry ends a session.
 
 Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8.
 """
@@ -20,12 +20,12 @@ from jobrunner.protocol.values import Capacity, HostInfo
 
 
 class WorkerSession(msgspec.Struct, frozen=True):
-    """One process of a worker's directory, as it registered."""
+    """The registration of one worker process."""
 
     id: SessionId
     directory: str
     process: str
-    name: int  # The number of the worker. See SessionTable.free_number.
+    name: int  # The worker id. See SessionTable.free_number.
     address: str
     pid: int
     host: HostInfo
@@ -40,9 +40,9 @@ class SessionTable:
         self.live: dict[SessionId, WorkerSession] = {}
         self.by_directory: dict[str, SessionId] = {}
         self.lost: dict[str, WorkerSession] = {}  # By directory, for `cluster status`.
-        # Reasons by directory. A draining worker gets no new attempts, whichever process it has.
+        # Drain reasons by directory, so that draining survives a worker restart.
         self.draining: dict[str, str] = {}
-        self._number_counts: Counter[int] = Counter()  # How many live sessions have each number.
+        self._number_counts: Counter[int] = Counter()  # Live sessions per worker id.
 
     def restore_live(self, sessions: Iterable[WorkerSession]) -> None:
         """Replace the live sessions with those of a snapshot."""
@@ -50,19 +50,19 @@ class SessionTable:
         self._number_counts = Counter(session.name for session in self.live.values())
 
     def find_process(self, directory: str, process: str) -> WorkerSession | None:
-        """Return the live session of this process, or None. A process registers again if the reply was lost."""
+        """Return this process's live session, or None. A process retries its registration if the response was lost."""
         session = self.live.get(self.by_directory.get(directory, SessionId(-1)))
         return session if session is not None and session.process == process else None
 
     def free_number(self, directory: str, wanted: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
-        """Return the number for a worker of this directory that calls itself worker-`wanted`.
+        """Choose the id for a worker of this directory that requests worker-`wanted`.
 
-        Each machine may count its workers from 0. So if a worker of another host has the number, it gets a free one,
-        or the one that it had before.
+        Each machine may number its workers from 0. If a worker on another host has the id, use this directory's
+        previous id or a free one.
         """
         before = self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
         preferred = before.name if before is not None else wanted
-        if not self._number_counts[preferred]:  # The search below reads all workers.
+        if not self._number_counts[preferred]:  # Fast path: the search below scans all workers.
             return preferred
         taken = {one.name for one in self.live.values() if one.directory != directory and not is_same_machine(one)}
         if before is not None and before.name not in taken:
@@ -81,7 +81,7 @@ class SessionTable:
         return replaced
 
     def end(self, id: SessionId) -> WorkerSession | None:
-        """End a session and return it, or None if it has ended before."""
+        """End a session and return it, or None if it has already ended."""
         session = self.live.pop(id, None)
         if session is not None:
             self._number_counts[session.name] -= 1
@@ -93,7 +93,7 @@ class SessionTable:
         return session.directory in self.draining
 
     def all_drain(self) -> bool:
-        """Return whether every live worker drains. True if there is none."""
+        """Return whether every live worker is draining. True if there are none."""
         return len(self.draining) >= len(self.live) and all(map(self.is_draining, self.live.values()))
 
     def drain(self, session: WorkerSession, *, on: bool, reason: str) -> None:
@@ -108,18 +108,18 @@ class SessionTable:
 
 
 # --- client sessions -------------------------------------------------------------------------------------------------
-# Sessions of clients. Each request is carried out at most once, however often it is sent.
+# Each request is applied at most once, however often it is retried.
 #
-#     (client, sequence, lowest) ──► answered before? the same answer. Below `lowest`? refused. Else: carry out, save it
+#     (client, sequence, lowest) ──► cached? same response. Below `lowest`? refused. Else: apply, cache the response
 #
-# An answer is kept until the client says with `lowest` that it no longer needs it. When a session has ended, all its
-# requests are refused. Otherwise a late request could take a lock that nobody would release.
+# A response is cached until the client acknowledges it with `lowest`. All requests of an ended session are refused,
+# because a delayed request could otherwise acquire a lock that would never be released.
 #
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
 
 
 class ClientSession(msgspec.Struct):
-    """A client's session. Requests below `lowest` are refused. `answers` are by number, from `lowest` on."""
+    """A client session. Requests below `lowest` are refused. `answers` caches later responses by sequence number."""
 
     id: ClientId
     key: str
@@ -136,7 +136,7 @@ class ClientTable:
     def __init__(self) -> None:
         self.live: dict[ClientId, ClientSession] = {}
         self.by_key: dict[str, ClientId] = {}
-        self.version = 0  # Rises when a session begins or ends.
+        self.version = 0  # Incremented when a session opens or ends.
 
     def check_open(self, key: str, owner: str, ttl_ms: int, limits: LockLimits) -> None:
         """Raise Refused if this session may not be opened."""
@@ -153,7 +153,7 @@ class ClientTable:
         self.version += 1
 
     def end(self, id: ClientId) -> ClientSession | None:
-        """End a session and return it, or None if it has ended before."""
+        """End a session and return it, or None if it has already ended."""
         session = self.live.pop(id, None)
         if session is not None:
             del self.by_key[session.key]
@@ -167,7 +167,7 @@ class ClientTable:
         return self.live[id]
 
     def find_response(self, id: ClientId, sequence: int, lowest: int, limits: LockLimits) -> AnyOutcome | None:
-        """Return the saved answer of a request, or None if it must be carried out. Then call `save_response`.
+        """Return a request's cached response, or None if the caller must apply it and then call `save_response`.
 
         Raises SessionEnded, Refused.
         """

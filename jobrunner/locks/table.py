@@ -1,14 +1,14 @@
 """The lock table: fencing tokens, output paths, and the winner of each output partition.
 
-A winner is the attempt whose output a partition keeps. Every master applies the same operations in the order of the
-log, with the same result, so nothing here reads a clock, a random number or the order of a set.
+A winner is the attempt whose output a partition keeps. All masters must compute the same result from the log, so
+nothing here depends on a clock, randomness or set order.
 
-The winners of a stage are packed, because those of large jobs are most of the state, and are seldom read:
+Winners are stored packed, because they dominate the state of large jobs and are rarely read:
 
-    data   reserved bytes, then msgpack of a partition, msgpack of its output, the next partition ...  as sealed
-    at     by partition: where its output begins in `data`, shifted by 24 bits, plus its size; 0: not sealed
+    data   reserved bytes, then alternating msgpack of a partition and of its output, in sealing order
+    at     by partition: the offset of its output in `data`, shifted by 24 bits, plus its size; 0: not sealed
 
-With the header of a msgpack map before it, `data` is also the form in a snapshot. So it is copied, not encoded again.
+With a msgpack map header prepended, `data` is also the snapshot format, so it is copied rather than re-encoded.
 
 Source: Burrows, The Chubby lock service, OSDI 2006, section 2.4 (sequencers).
 """
@@ -24,11 +24,11 @@ from jobrunner.protocol.values import OutputFile
 
 
 class SealedOutput(msgspec.Struct, frozen=True):
-    """Output of an attempt, whose files are complete and durable, and a digest of the input that it read."""
+    """An attempt's complete, durable output files, and a digest of the input that it read."""
 
     attempt: int
     token: Token
-    session: SessionId  # Tells where the logs are. Decides nothing.
+    session: SessionId  # Used only to locate the logs.
     files: list[OutputFile]
     input_digest: int
 
@@ -42,10 +42,10 @@ _decode_map = msgspec.msgpack.Decoder(dict[int, msgspec.Raw]).decode
 
 
 class PackedWinners(Mapping[int, SealedOutput]):
-    """Winners of one stage by partition. Each is decoded when it is read. None is ever replaced."""
+    """One stage's winners by partition. Entries are decoded on access and never replaced."""
 
     def __init__(self) -> None:
-        # Reserved for the header of the map, so that a snapshot copies the data only once.
+        # Reserved for the map header, so that a snapshot copies the data only once.
         self._data = bytearray(_HEAD_BYTES_MAX)
         self._at = array("Q")
         self._count = 0
@@ -81,10 +81,10 @@ class PackedWinners(Mapping[int, SealedOutput]):
     def __len__(self) -> int:
         return self._count
 
-    # --- in a snapshot ------------------------------------------------------------------------------------------------
+    # --- snapshots ---------------------------------------------------------------------------------------------------
 
     def pack(self) -> msgspec.Raw:
-        """Return a msgpack map from partition to output, as sealed. It is a view: drop it before the next `add`."""
+        """Return a msgpack map from partition to output. It is a view, and must be released before the next `add`."""
         head = _map_head(self._count)
         first = _HEAD_BYTES_MAX - len(head)
         self._data[first:_HEAD_BYTES_MAX] = head
@@ -118,9 +118,9 @@ PartitionKey = tuple[JobId, StageName, int]
 
 
 class LockTable:
-    """`winners` are written once. A dead worker or a deadline never removes one.
+    """Tokens, output paths and write-once winners. Neither a lost worker nor a timeout removes a winner.
 
-    Only two things do: forgetting the whole job, and the decision to write an output again before any of it is
+    Winners are removed only when the job is evicted (`forget`), or when output must be rewritten before any of it is
     published (`unseal`).
     """
 
@@ -130,7 +130,7 @@ class LockTable:
         self.paths: dict[str, JobId] = {}
 
     def next_token(self) -> Token:
-        """Return a token above all earlier ones. The counter is in the state, so it survives leaders and restarts."""
+        """Return the next fencing token. The counter is replicated, so it survives leader changes and restarts."""
         self.last_token += 1
         return Token(self.last_token)
 
@@ -139,7 +139,7 @@ class LockTable:
         return None if winners is None else winners.get(partition)
 
     def seal(self, job: JobId, stage: StageName, partition: int, output: SealedOutput) -> SealedOutput:
-        """Make `output` the winner, unless there is one. Return the winner. May be repeated."""
+        """Make `output` the winner unless there already is one. Return the winner. Idempotent."""
         winners = self.winners.setdefault((job, stage), PackedWinners())
         if partition in winners:
             return winners[partition]
@@ -155,7 +155,7 @@ class LockTable:
         self.winners[job, stage] = kept
 
     def reserve_path(self, url: str, job: JobId) -> JobId:
-        """Reserve `url` for `job`, unless another live job has it. Return the job that has it. May be repeated."""
+        """Reserve `url` for `job` unless another live job holds it. Return the holder. Idempotent."""
         return self.paths.setdefault(url, job)
 
     def find_overlapping(self, url: str) -> tuple[str, JobId] | None:
@@ -166,11 +166,11 @@ class LockTable:
         return None
 
     def release_path(self, url: str, job: JobId) -> None:
-        """Release `url` if `job` has it. May be repeated."""
+        """Release `url` if `job` holds it. Idempotent."""
         if self.paths.get(url) == job:
             del self.paths[url]
 
     def forget(self, job: JobId, stages: list[StageName]) -> None:
-        """Remove the winners of an ended job, which nobody needs any more."""
+        """Remove the winners of an evicted job."""
         for stage in stages:
             self.winners.pop((job, stage), None)

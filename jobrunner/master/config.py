@@ -1,4 +1,4 @@
-"""Settings of one master process, as its launcher gives them."""
+"""The configuration of one master process, as provided by its launcher."""
 
 from pathlib import Path
 
@@ -9,11 +9,11 @@ from jobrunner.raft.core.interfaces import RaftSettings
 from jobrunner.spec.settings import Settings
 
 _SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_piece_bytes")
-_AROUND_BYTES = 1024  # Size of a Raft message without its entries, or without its piece of a snapshot.
+_AROUND_BYTES = 1024  # Size of a Raft message, excluding its entries or snapshot chunk.
 
 
 class MasterConfig(msgspec.Struct, frozen=True):
-    """`members` has the slot and address of every master that the launcher knows, including this one."""
+    """A master's configuration. `members` holds the id and address of every known master, including this one."""
 
     cluster_id: str
     cluster_token: str
@@ -22,7 +22,7 @@ class MasterConfig(msgspec.Struct, frozen=True):
     member: MemberId
     members: dict[MemberId, tuple[int, str]]
     settings: Settings
-    hash_seed: int = 0  # These two are not for the master. A backup keeps them for the workers of a new group.
+    hash_seed: int = 0  # This field and the next are only stored in backups, for the workers of a new group.
     slots: int = 1
 
     @property
@@ -31,9 +31,9 @@ class MasterConfig(msgspec.Struct, frozen=True):
 
 
 def raft_settings(settings: Settings) -> RaftSettings:
-    """Return the Raft settings, with sizes reduced so that every message fits a frame.
+    """Return the Raft settings, with sizes clamped so that every message fits in a frame.
 
-    A message that does not fit would end one leader after the other.
+    An oversized message would crash every leader in turn.
     """
     section, most = settings.raft, settings.limits.frame_bytes_max - _AROUND_BYTES
     values = {name: getattr(section, name) for name in RaftSettings.__struct_fields__}

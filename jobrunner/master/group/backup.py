@@ -1,9 +1,9 @@
-"""Backups: the masters' state as a file, and how a new group of masters begins with it.
+"""Backups: the file format for the masters' state, and its preparation for a new group of masters.
 
     file  magic 8 "JRBACKUP", version u16, meta length u32, data length u64, sha256 of all the rest, meta, data
-    meta  msgpack of `BackupInfo`            data  as state/snapshot.py writes it
+    meta  msgpack of `BackupInfo`            data  as written by state/snapshot.py
 
-Numbers are little-endian. The digest covers the whole file, so a damaged file is refused.
+Numbers are little-endian. The digest covers the whole file, so a corrupt file is rejected.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state
 
 VERSION = 1
-TOKENS_A_SECOND = 1 << 20  # No group gives out tokens faster than this.
+TOKENS_A_SECOND = 1 << 20  # Upper bound on the rate at which a group issues tokens.
 TOKEN_MAX = 1 << 53
 _MAGIC = b"JRBACKUP"
 _HEAD = struct.Struct("<8sHIQ")
@@ -26,21 +26,18 @@ _DIGEST_BYTES = 32
 
 
 class BackupInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The origin of a backup.
-
-    A new group needs the last three fields for workers that go on with the state's jobs.
-    """
+    """Backup metadata. A new group needs the last three fields to start workers that continue the jobs."""
 
     cluster_id: str
-    member: MemberId  # The master whose state it is.
+    member: MemberId  # The master that the state was taken from.
     index: int  # Last entry that the state contains.
     epoch: int
     made_ms: int  # Unix milliseconds.
-    # True: taken from the leader, so it has all that was acknowledged before. False: taken from one directory.
+    # True if taken from the leader, so that it includes all acknowledged writes. False if read from a directory.
     complete: bool
     masters: int
-    hash_seed: int  # PYTHONHASHSEED of the workers. With another seed a task that runs again might make other output.
-    slots: int  # Slots of each worker.
+    hash_seed: int  # The workers' PYTHONHASHSEED. With a different seed, a rerun task might produce different output.
+    slots: int  # Slots per worker.
     settings: str  # Content of cluster.toml.
 
 
@@ -58,7 +55,7 @@ def encode_backup(backup: Backup) -> bytes:
 
 
 def decode_backup(data: bytes, place: str) -> Backup:
-    """Raises CorruptData if the file is damaged, LogTooNew if a newer version wrote it."""
+    """Decode a backup file. Raises CorruptData if it is damaged, or LogTooNew if a newer version wrote it."""
     start = _HEAD.size + _DIGEST_BYTES
     if len(data) < start or not data.startswith(_MAGIC):
         raise CorruptData(f"{place} is no backup of masters' state", path=place)
@@ -83,19 +80,19 @@ def state_of(backup: Backup, place: str) -> MasterState:
 
 
 def reset_for_new_group(state: MasterState, now_ms: int) -> None:
-    """Prepare `state` for a new group of masters, which may have missed the last entries of the old group.
+    """Prepare `state` for a new group of masters, which may lack the old group's last entries.
 
-    No member of the old group may be believed any more. So tokens continue above all that the old group can have given
-    out. All sessions end: workers register again and offer their map output, and clients learn that their locks are
-    lost. These locks stay closed for their delay. Ephemeral keys are deleted. Jobs go on.
+    Everything that the old group granted must be fenced off, so tokens resume above any that it could have issued. All
+    sessions end: workers re-register and offer their map output, and clients learn that their locks are lost. Lock
+    delays apply to those locks. Ephemeral keys are deleted. Jobs continue.
 
-    Raises Refused if the clock of this machine is obviously wrong.
+    Raises Refused if the system clock is implausible.
     """
     floor = now_ms // 1000 * TOKENS_A_SECOND
     if not 0 < floor < TOKEN_MAX - TOKENS_A_SECOND:
         raise Refused(f"the clock of this machine cannot be right: it says {now_ms} ms since 1970")
     state.locks.last_token = max(state.locks.last_token, floor)
-    state.at_ms = now_ms  # Jobs' stories show it as the time of these events.
+    state.at_ms = now_ms  # The timestamp of the resulting events in job histories.
     for session in list(state.sessions.live.values()):
         state.sessions.end(session.id)
         worker_lost(state, session, "the masters began anew")

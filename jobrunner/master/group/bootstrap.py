@@ -1,9 +1,9 @@
-"""Lets a master that starts ask the others whether it may vote. The rules are in raft/core/admission.py.
+"""Startup admission: a master queries its peers to learn whether it may vote. See raft/core/admission.py for the rules.
 
-    GET /testimony/MEMBER    MEMBER asks before it takes part; every master answers, also a new one
+    GET /testimony/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
 
-A new directory keeps `founding.json` with its own id. When the group begins, the file also gets the ids of the other
-new directories.
+A new directory stores its own id in `founding.json`. When the group is bootstrapped, the ids of the other new
+directories are added to the file.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ PATH = "/testimony/"
 _ANSWER_S = 0.5
 _ANSWER_BYTES_MAX = 4096
 _POLL_S = 0.1
-_WAIT_FOR_ALL_S = 10.0  # For so long a new group waits for all its masters. Then a majority begins.
+_WAIT_FOR_ALL_S = 10.0  # How long a new group waits for all its masters before a majority suffices.
 _REMIND_S = 10.0
 
 
@@ -50,7 +50,7 @@ class Founding(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, directory: Path) -> "Founding":
-        """Read the file. The id is "" if a launcher has made the directories of all masters together."""
+        """Read the file. The id is "" if a launcher created all masters' directories together."""
         path = directory / FOUNDING_FILE
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
@@ -68,7 +68,7 @@ class Founding(msgspec.Struct, frozen=True):
 
 
 async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str]) -> dict[MemberId, PeerStatus]:
-    """Return what each of the `others` says about `member`. Masters that do not answer at once are left out."""
+    """Fetch each peer's status for `member`. Peers that do not respond promptly are omitted."""
 
     async def one(address: str) -> PeerStatus | None:
         try:
@@ -83,7 +83,7 @@ async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str
 
 
 async def check_promises(config: MasterConfig, store: Store) -> None:
-    """Raise CorruptData if this directory has forgotten votes or entries that another master remembers."""
+    """Raise CorruptData if this directory has lost votes or entries that another master has on record."""
     named = {one.id: one.address for one in store.log.memberships.current.members.values()}
     others = {one: address for one, address in named.items() if one != config.member}
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
@@ -97,7 +97,7 @@ async def check_promises(config: MasterConfig, store: Store) -> None:
 
 
 class Witness:
-    """Answers for a master that takes part in the group."""
+    """Serves peer status requests on a running master."""
 
     def __init__(self, config: MasterConfig, driver: Driver) -> None:
         self._config = config
@@ -107,14 +107,14 @@ class Witness:
     async def answer(self, request: web.Request) -> web.Response:
         member = MemberId(request.match_info["member"])
         term, index = self._driver.acknowledged_by(member)
-        # This master joins, and has no log yet.
+        # A joining master has no log yet.
         new = self._config.member if self._driver.status().last_index == 0 else ""
         said = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
         return web.Response(body=msgspec.json.encode(said))
 
 
 class _Nobody:
-    """Handles the requests of a server that refuses all connections."""
+    """The handler for a server that rejects all connections."""
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         raise AssertionError
@@ -130,16 +130,16 @@ class _Nobody:
 
 
 async def wait_admission(config: MasterConfig, sock: socket | None, host: str, port: int) -> Admission:
-    """Run a new directory until it may take part in a group, or the process is to end (WAIT).
+    """Wait until a new directory may participate in a group. Return WAIT if the process is terminated first.
 
-    It does not vote meanwhile. If it may begin a new group, founding.json names the other new directories. Raises
-    SpecError if the port is taken.
+    The master does not vote in the meantime. If the result is BOOTSTRAP, founding.json lists the other new directories.
+    Raises SpecError if the port is in use.
     """
     founding = Founding.read(config.directory)
     if not founding.directory:
         founding = Founding(uuid.uuid4().hex)
         founding.write(config.directory)
-    if founding.heard:  # The process ended before it could write its first record.
+    if founding.heard:  # The process exited before writing its first log record.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
     said: dict[MemberId, PeerStatus] = {}

@@ -1,17 +1,18 @@
-"""Finds masters whose state has become different from the others', by comparing hashes.
+"""Detection of masters whose state has diverged, by comparing hashes.
 
     leader proposes HashState(part) ──► every master hashes this part right after the entry ──► leader compares
     the hashes ──if a master differs from a majority──► StopMaster(member), through the log
 
-A state becomes different if memory fails, or by a bug. Such a master would answer wrongly, and spread the damage as
-leader or in a snapshot. Because StopMaster is in the log, the master stops again if it is started on the same
-directory. Hashes never enter the state.
+A state can diverge because of faulty memory or a bug. Such a master would serve wrong responses, and spread the
+corruption as leader or through snapshots. Because StopMaster is in the log, the master stops again if restarted on the
+same directory. Hashes are never part of the state.
 
-The state is hashed in parts of bounded size, so that no check stops a master for long:
+The state is hashed in parts of bounded size, so that no check blocks a master for long:
 
-    "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows from a Cursor on
+    "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows, starting at a Cursor
 
-A part covers all that `apply_entry` reads. Blobs are known by their hashes. corruption_monitor.py does the I/O.
+The parts cover everything that `apply_entry` reads. Blobs are represented by their hashes. corruption_monitor.py does
+the I/O.
 """
 
 import hashlib
@@ -38,10 +39,7 @@ _REST_COST, _JOB_COST, _RECORD_COST, _ITEM_COST, _EVENT_COST, _LOCK_COST = 256, 
 
 
 class Cursor(NamedTuple):
-    """A position in the state.
-
-    `source` is a job id, or "" for all but jobs. `row` counts through the items of the source.
-    """
+    """A position in the state. `source` is a job id, or "" for all other state. `row` indexes the source's items."""
 
     source: str
     row: int
@@ -52,17 +50,17 @@ START = Cursor("", 0)
 
 class _Block(NamedTuple):
     rows: int
-    cost: int  # Cost of each row.
-    values: Callable[[int, int], object]  # Called with first and last: returns rows first to last - 1.
+    cost: int  # Cost per row.
+    values: Callable[[int, int], object]  # (first, last) -> rows first to last - 1.
 
 
 _encoder = BigIntegerEncoder(enc_hook=lambda of: [getattr(of, name) for name in type(of).__slots__])
 
 
 def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cursor]:
-    """Encode about `rows` rows from `start` on. Return them, and where the next part begins.
+    """Encode about `rows` rows from `start`. Return the bytes and the cursor of the next part.
 
-    The next part begins at START after the last row, and also if the job of `start` is gone.
+    The cursor wraps to START after the last row, or if the job of `start` no longer exists.
     """
     pieces: list[bytes] = []
     room, row = rows, start.row
@@ -105,15 +103,12 @@ def _blocks(state: MasterState, source: str) -> Iterator[_Block]:
 
 
 def _several(values: dict[Any, Any], cost: int) -> _Block:
-    """Make a block of the items of a dict.
-
-    Their order counts, because `apply_entry` depends on the order of some dicts.
-    """
+    """Build a block from a dict's items. Order is significant, because `apply_entry` depends on it for some dicts."""
     return _Block(len(values), cost, lambda first, last: [_plain(item) for item in islice(values.items(), first, last)])
 
 
 def _plain(item: tuple[Any, Any]) -> object:
-    """Turn dicts into lists of pairs, because msgpack has no dicts with tuples as keys."""
+    """Convert dicts to lists of pairs, because msgpack maps cannot have tuple keys."""
     key, value = item
     if isinstance(value, dict):
         return key, list(value.items())
@@ -190,12 +185,12 @@ def _rows(stage: Stage, winners: Mapping[int, Any], first: int, last: int) -> ob
     return columns, found, reopened
 
 
-KEPT_MAX = 16  # Hashes that a master remembers, so that a slow leader still gets its answer.
-AGAIN_MAX = 64  # Longest pause between repeated checks of an idle cluster, as a multiple of `check_s`.
+KEPT_MAX = 16  # Hashes retained per master, so that a slow leader can still fetch them.
+AGAIN_MAX = 64  # Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
 
 
 class StateHash(msgspec.Struct, frozen=True):
-    """`version` is that of the program. Different versions may encode the same state differently."""
+    """The hash of one part. `version` is the program version, since versions may encode the state differently."""
 
     index: int
     version: str
@@ -203,16 +198,16 @@ class StateHash(msgspec.Struct, frozen=True):
 
 
 class HashComparison(msgspec.Struct, frozen=True):
-    """`differing` masters have another hash than a majority. If `undecided`, the hashes differ without a majority."""
+    """`differing` lists masters that disagree with the majority. `undecided`: hashes differ, with no majority."""
 
     differing: tuple[MemberId, ...] = ()
     undecided: bool = False
 
 
 def compare_hashes(voters: int, answers: Mapping[MemberId, StateHash], own: StateHash) -> HashComparison:
-    """Compare the answers of all masters, including the leader's `own`.
+    """Compare the hashes of all masters, including the leader's `own`.
 
-    Answers from another version of the program, or for another entry, are left out.
+    Hashes from another program version or for another entry are ignored.
     """
     comparable = {
         member: answer.hash
@@ -229,23 +224,23 @@ def compare_hashes(voters: int, answers: Mapping[MemberId, StateHash], own: Stat
 
 
 class CorruptionCheck:
-    """Hashes the parts that the log names. On the leader, also decides when to check which part."""
+    """Hashes the parts that log entries request. On the leader, also schedules the checks."""
 
     def __init__(self, member: MemberId, *, version: str, check_s: float) -> None:
-        """`check_s` is the time between two parts. With 0 the leader checks nothing."""
+        """`check_s` is the interval between parts. 0 disables scheduling."""
         self._member = member
         self._version = version
         self._check_s = check_s
         self._next = START
         self._hashes: dict[int, StateHash] = {}
-        self._changed = True  # Another entry was applied since the check last began at START.
+        self._changed = True  # An entry was applied since the current round started.
         self._due = 0.0
-        self._inconclusive = False  # In this round a master did not answer, or there was no majority.
+        self._inconclusive = False  # In this round, a master did not respond or there was no majority.
         self._again_at, self._pause_s = 0.0, check_s
         self.newest: StateHash | None = None
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
-        """Do what an applied entry asks for. Raises CorruptData if this master must stop."""
+        """Process an applied entry. Raises CorruptData if this master must stop."""
         if isinstance(command, HashState):
             self._hash(index, command, state)
         elif isinstance(command, StopMaster):
@@ -269,27 +264,24 @@ class CorruptionCheck:
             del self._hashes[next(iter(self._hashes))]
 
     def restored(self) -> None:
-        """Forget all hashes, because a snapshot has replaced the state."""
+        """Discard all hashes after a snapshot has replaced the state."""
         self._hashes.clear()
 
     def at(self, index: int) -> StateHash | None:
-        """Return the hash that this master had after an entry, or None if it is not known."""
+        """Return this master's hash at a log index, or None if it is unknown."""
         return self._hashes.get(index)
 
     def mark_inconclusive(self) -> None:
-        """Note that a part could not be compared.
-
-        So the check is repeated, even if the state does not change any more.
-        """
+        """Record that a part could not be compared, so that the check is repeated even if the state is unchanged."""
         self._inconclusive = True
 
     def may_be_due(self, now: float) -> bool:
         return bool(self._check_s) and now >= self._due
 
     def due(self, state: MasterState, now: float) -> HashState | None:
-        """Return the command to propose, if a part is due. Only the leader asks, at each tick.
+        """Return the command to propose if a part is due. The leader calls this on every tick.
 
-        An idle cluster is checked until all masters have answered, with ever longer pauses.
+        An idle cluster is rechecked with exponential backoff until all masters have responded.
         """
         if not self.may_be_due(now):
             return None
@@ -299,7 +291,7 @@ class CorruptionCheck:
         return HashState(self._next.source, self._next.row, PART_ROWS)
 
     def _begins(self, now: float) -> bool:
-        """Decide whether to begin another round at START."""
+        """Decide whether to start another round."""
         if self._changed:
             self._pause_s = self._check_s
         elif not self._inconclusive or now < self._again_at:

@@ -1,7 +1,7 @@
-"""Asks the other masters for their hashes and stops those that differ: the I/O around corruption_check.py.
+"""The I/O around corruption_check.py: fetches the other masters' hashes and stops those that differ.
 
-GET /state-hash/INDEX answers the hash that this master had after an entry. The answer is 404 if this master has not
-applied the entry yet, or has forgotten the hash. One part is compared at a time.
+GET /state-hash/INDEX returns this master's hash at a log index, or 404 if it has not applied the entry yet or has
+discarded the hash. One part is compared at a time.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from jobrunner.raft.core.messages import Member
 
 logger = logging.getLogger(__name__)
 
-_PAUSES_S = (0.0, 0.05, 0.2, 0.8)  # Pause before each try, because a follower may be some entries behind.
+_PAUSES_S = (0.0, 0.05, 0.2, 0.8)  # Delay before each request, because a follower may be lagging.
 _ANSWER_BYTES_MAX = 4096
 
 Fetch = Callable[[str, str, int], Awaitable[bytes]]  # Called with address, path and bytes_max. Raises JobrunnerError.
@@ -50,10 +50,10 @@ class CorruptionMonitor:
         self._undecided = False
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
-        """Pass an applied entry on to the check. Raises CorruptData if this master must stop."""
+        """Forward an applied entry to the check. Raises CorruptData if this master must stop."""
         if isinstance(command, HashState) and not (
             command.source or command.row
-        ):  # What it alters is in the first part.
+        ):  # The injected corruption is in the first part.
             _corrupt_if_asked(state)
         self._check.applied(index, command, state)
 
@@ -118,7 +118,7 @@ class CorruptionMonitor:
 
 
 def _corrupt_if_asked(state: MasterState) -> None:
-    """Change this master's state by hand, if a test has set the failpoint."""
+    """Corrupt this master's state if a test has set the failpoint."""
     try:
         failpoint("master.state.altered")
     except StorageFailed:

@@ -1,7 +1,6 @@
-"""Changes the group of masters, as operators ask for it, and replaces lost masters.
+"""Membership changes requested by operators, and automatic replacement of lost masters.
 
-Only the leader changes the group, and only by one member at a time. Requests can be repeated: a change that was made
-before is not made again.
+Only the leader changes the membership, one member at a time. Requests are idempotent.
 """
 
 import asyncio
@@ -35,12 +34,12 @@ from jobrunner.rpc.client import MasterClient
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 1.0  # Time between checks for lost masters.
-_SILENT_S = 1.0  # Silent for so long, a member is lost if another one listens at its address.
-_ALONE_S = 3.0  # After this time without a leader, a master asks the others whether it still belongs to the group.
+_SILENT_S = 1.0  # A member that is unreachable for this long is lost if another one listens at its address.
+_ALONE_S = 3.0  # After this long without a leader, a master checks with its peers whether it is still a member.
 
 
 def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
-    """Return who has joined the group, votes now, or has left it."""
+    """Return events for the masters that joined, were promoted or were removed."""
     known, found = ({one.member: one for one in group.masters} for group in (before, after))
     new = [one for id, one in found.items() if known.get(id) != one]
     came = [(one, "votes" if one.votes else "joined, and learns the log") for one in new]
@@ -49,7 +48,10 @@ def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
 
 
 class GroupMembership:
-    """`leading` raises NotLeader. `addresses` returns those of the other masters. `on_fatal` ends the process."""
+    """Handles membership changes.
+
+    `leading` raises NotLeader on a non-leader. `addresses` returns the peers' addresses. `on_fatal` exits the process.
+    """
 
     def __init__(
         self,
@@ -68,11 +70,11 @@ class GroupMembership:
         self._replacing: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
         self._looked_at = 0.0
-        self._group: MasterList | None = None  # As this leader saw it last.
+        self._group: MasterList | None = None  # The membership at this leader's last check.
         self._led_since: float | None = None
 
     def start(self, *, fresh: bool) -> None:
-        """With `fresh`, this master has an empty directory and joins the group."""
+        """Start the background task. With `fresh`, this master has an empty directory and joins the group."""
         self._watching = asyncio.get_running_loop().create_task(self._join() if fresh else self._watch())
 
     async def stop(self) -> None:
@@ -81,7 +83,7 @@ class GroupMembership:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # --- what is asked of the leader ---------------------------------------------------------------------------------
+    # --- requests to the leader --------------------------------------------------------------------------------------
 
     async def answer(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
         match message:
@@ -99,14 +101,14 @@ class GroupMembership:
         return master_list(self._driver.status().members)
 
     async def add(self, wanted: AddMaster) -> MasterList:
-        """Add a learner. Raises Refused if its slot already has a learner, or its address belongs to another master."""
+        """Add a learner. Raises Refused if its id already has a learner or its address belongs to another master."""
         self._leading()
         members = self._driver.status().members
         for one in (*members.voters, *members.learners):
             if one.id == wanted.member:
                 return await self.masters()
             if one.slot == wanted.id and one in members.learners:
-                # That learner was lost before it could vote, and the new one listens in its place.
+                # The old learner was lost before promotion, and the new one listens at its address.
                 if one.address == wanted.address:
                     await self._driver.remove(one.id)
                     continue
@@ -117,7 +119,7 @@ class GroupMembership:
         return master_list(await self._driver.add_learner(Member(MemberId(wanted.member), wanted.id, wanted.address)))
 
     async def promote(self, member: MemberId) -> MasterList:
-        """Let a learner vote. Raises Unavailable until the learner has caught up."""
+        """Promote a learner to voter. Raises Unavailable until it has caught up."""
         self._leading()
         if self._votes(member):
             return await self.masters()
@@ -129,7 +131,7 @@ class GroupMembership:
         except MemberBehind as error:
             raise Unavailable(str(error)) from None
         except MemberRefused:
-            if self._votes(member):  # Another request has promoted it meanwhile.
+            if self._votes(member):  # A concurrent request promoted it.
                 return await self.masters()
             raise
 
@@ -138,7 +140,7 @@ class GroupMembership:
         if not self._belongs(member):
             return await self.masters()
         await self._check_answers(lambda voters: voters - {member}, member)
-        if not self._belongs(member):  # Another request has removed it meanwhile.
+        if not self._belongs(member):  # A concurrent request removed it.
             return await self.masters()
         logger.info("member %s is to leave", member)
         return master_list(await self._driver.remove(member))
@@ -151,10 +153,10 @@ class GroupMembership:
         return any(one.id == member for one in (*members.voters, *members.learners))
 
     async def _check_answers(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
-        """Make sure that a majority answers after the change of voters.
+        """Raise QuorumAtRisk unless a majority of the voters after the change is responsive.
 
-        Only answers from now on count, because a master may have died a moment ago. Without a majority the group could
-        never commit anything again, and nobody could repair it. Raises QuorumAtRisk.
+        Only responses received from now on count, because a master may have just died. Without a majority, the group
+        could never commit again, not even to undo the change.
         """
         section = self._config.settings.raft
         loop, answering, voters = asyncio.get_running_loop(), 0, set[MemberId]()
@@ -164,7 +166,7 @@ class GroupMembership:
             status, waited_ms = self._driver.status(), (loop.time() - since) * 1000
             voters = change({one.id for one in status.members.voters})
             silent_ms = {one.member: one.answered_ms for one in status.followers if one.answered_ms is not None}
-            late_ms = 2 * section.heartbeat_ms  # For messages on their way and for the driver's coarse clock.
+            late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
             heard = {one for one, silent in silent_ms.items() if silent < waited_ms - late_ms}
             answering = len(voters & (heard | {self._config.member}))
             if 2 * answering > len(voters):
@@ -175,12 +177,13 @@ class GroupMembership:
             member=member, voters=len(voters), answering=answering,
         )  # fmt: skip
 
-    # --- what a leader does by itself --------------------------------------------------------------------------------
+    # --- automatic replacement ---------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> list[RecordEvent]:
-        """Replace a lost master, if the launcher has started another one for its slot.
+        """Replace a lost master if the launcher has started another one with its id.
 
-        Only the leader calls this, often. Return the changes of the group since the last call, for the chronicle.
+        The leader calls this on every tick. Return the membership changes since the last call, for the cluster event
+        log.
         """
         if self._led_since is None:
             self._led_since = now
@@ -215,10 +218,10 @@ class GroupMembership:
         finally:
             self._replacing = None
 
-    # --- a master that is not, or perhaps no longer, one of the group -------------------------------------------------
+    # --- joining, and detecting removal ------------------------------------------------------------------------------
 
     async def _join(self) -> None:
-        """Join the group as a learner. Vote, unless another member has this slot."""
+        """Join the group as a learner, then request promotion unless another voter has this master id."""
         config, others = self._config, self._others()
         try:
             while True:
@@ -242,7 +245,7 @@ class GroupMembership:
             await others.close()
 
     async def _watch(self) -> None:
-        """Find out whether this master was removed while it did not run. Nobody else would tell it."""
+        """Detect whether this master was removed while it was down, in which case no peer would notify it."""
         while True:
             await asyncio.sleep(_ALONE_S)
             config, status = self._config, self._driver.status()
@@ -290,9 +293,9 @@ class GroupMembership:
 
 
 def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member, Member] | None:
-    """Find a lost voter and the member of the same slot that can replace it.
+    """Find a lost voter and a member with the same master id that can replace it.
 
-    A voter is lost if it was silent for `after_s`. A shorter time is enough if the other member listens at its address.
+    A voter is lost after being unreachable for `after_s`, or sooner if the other member listens at its address.
     """
     status = driver.status()
     known: dict[MemberId, FollowerStatus] = {one.member: one for one in status.followers}
@@ -312,7 +315,7 @@ def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member
 
 
 def when_replaced(lost: MasterMember, config: MasterConfig) -> str:
-    """Tell people when the master of `config` will replace the voter `lost`. The rule is that of `replaceable`."""
+    """Describe when the master of `config` will replace the voter `lost`, following the rule in `replaceable`."""
     after_ms = config.settings.raft.replace_after_ms
     if lost.address == config.address:
         return "when it has caught up"

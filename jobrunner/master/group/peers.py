@@ -1,8 +1,8 @@
-"""Knows the other masters: their addresses, the links to them, and their status.
+"""The roster of other masters: their addresses, connections and status.
 
-The log names the members. A master that joins has no log yet, and uses its configuration. If an unknown master
-connects, it may have been added by entries that are not here yet, and may lead or be able to supply those entries. So
-it gets a link too.
+Membership comes from the log. A joining master has no log yet and uses its configuration. An unknown master that
+connects also gets a link: it may have been added by entries that have not arrived yet, and may be the leader or able to
+supply them.
 """
 
 import asyncio
@@ -34,14 +34,14 @@ class PeerAddress(msgspec.Struct, frozen=True):
 
 
 def master_list(members: Members) -> MasterList:
-    """Describe the group for clients."""
+    """Convert the Raft membership to its client-facing form."""
     peers = [MasterMember(one.slot, one.id, one.address, votes=True) for one in members.voters]
     peers += [MasterMember(one.slot, one.id, one.address, votes=False) for one in members.learners]
     return MasterList(members.index, sorted(peers, key=lambda peer: (peer.id, peer.member)))
 
 
 class Roster:
-    """`on_change` is called with each new group that is committed, `on_removed` when this master has left the group."""
+    """The known masters. Calls `on_change` for each committed membership, and `on_removed` if this one is removed."""
 
     def __init__(
         self,
@@ -58,16 +58,16 @@ class Roster:
         self._links = links
         self._http = http
         self._on_change, self._on_removed = on_change, on_removed
-        # Members that were just removed. They stay in `peers` for a while, so that they learn of it.
+        # Recently removed members. They stay in `peers` for a while so that they learn of their removal.
         self._leaving: set[MemberId] = set()
-        self._belonged = False  # True if the log has named this master since it started.
+        self._belonged = False  # True if this master has been a member at any time since it started.
         self._unknown_peers: dict[MemberId, tuple[str, int]] = {}  # Address, and number of connections.
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
 
-    # --- from the log, and from the network ---
+    # --- log and connection events ---
 
     def on_members(self, members: Members) -> None:
-        """Take over the members that the log names."""
+        """Adopt the membership from the log."""
         if members.voters:
             self.peers = {one.id: PeerAddress(one.slot, one.address) for one in members.reachable}
             self._leaving = {one.id for one in members.leaving}
@@ -84,7 +84,7 @@ class Roster:
             self._on_change(found)
 
     def opened(self, peer: Peer) -> None:
-        """Note that another master has connected."""
+        """Record an incoming connection from another master."""
         member = MemberId(peer.identity)
         if peer.reached_at:
             _, count = self._unknown_peers.get(member, ("", 0))
@@ -104,7 +104,7 @@ class Roster:
         unknown = {member: address for member, (address, _) in self._unknown_peers.items()}
         self._links.set_members(unknown | {member: peer.address for member, peer in self.peers.items()})
 
-    # --- who is who ---
+    # --- lookups ---
 
     @property
     def own_address(self) -> str:
@@ -122,7 +122,7 @@ class Roster:
         return next((peer.slot for peer in self.peers.values() if peer.address == address), None)
 
     def connected(self) -> dict[int, bool]:
-        """Return by slot whether each other master is connected."""
+        """Return the connection state of each other master, by master id."""
         others = [(member, peer) for member, peer in self.peers.items() if member != self._config.member]
         return {peer.slot: self._links.connected(member) for member, peer in others}
 
@@ -130,19 +130,16 @@ class Roster:
         return [peer.address for member, peer in self.peers.items() if member != self._config.member]
 
     def voter_of(self, slot: int) -> MemberId:
-        """Return the member of this slot that can lead. Raises Refused if there is none."""
+        """Return the voter with this master id. Raises Refused if there is none."""
         for one in self.committed.masters:
             if one.id == slot and one.votes:
                 return MemberId(one.member)
         raise Refused(f"there is no master {slot} that votes")
 
-    # --- what each says of itself ---
+    # --- member status ---
 
     async def infos(self, own: MasterInfo) -> list[MasterInfo]:
-        """Return the status of all members by slot.
-
-        Members that do not answer are "down", with their last known pid.
-        """
+        """Return the status of all members, sorted by id. Unresponsive ones are "down", with their last known pid."""
         members = [member for member in self.peers if member not in self._leaving]
         found = await asyncio.gather(*(self._info_of(member, own) for member in members))
         return sorted(found, key=lambda info: (info.id, info.member))

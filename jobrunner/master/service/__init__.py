@@ -1,1 +1,5 @@
-"""The master process: its server, request handlers and integrations. All I/O of a master is here or in `group`."""
+"""The master process. All of a master's I/O is here or in `group`.
+
+`server` runs the process. `handlers` and `lock_handlers` serve requests, after `validation` has checked them.
+`integrations` drives notifications and external locks, and `clones` detects copied worker directories.
+"""

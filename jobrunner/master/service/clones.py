@@ -1,11 +1,11 @@
-"""Tells a restarted worker from a copy of a worker's directory, such as one in a cloned machine image.
+"""Detection of copied worker directories, such as those in a cloned machine image.
 
-Both register with the uuid of a directory that has a live session. Nothing on a machine proves which is which: a clone
-may have the same machine id and host name, and a pod returns with new ones. But a directory is locked while it is in
-use, so a restarted worker's predecessor is dead and stays silent. If the session is still heard from, the newcomer has
-a copy. It is refused and takes a new uuid.
+A restarted worker and a clone both register with the uuid of a directory that has a live session. Host identity cannot
+distinguish them: a clone may have the same machine id and host name, and a restarted pod has new ones. But a directory
+is locked while in use, so a restarted worker's predecessor is dead. If the existing session still sends requests, the
+new process is a clone. It is rejected and generates a new uuid.
 
-A copy that starts while the original is silent takes over its session. The original is then the newcomer.
+A clone that starts while the original is unreachable takes over its session. The original is then treated as the clone.
 """
 
 import asyncio
@@ -16,18 +16,18 @@ from jobrunner.ids import SessionId
 from jobrunner.locks.sessions import SessionTable, WorkerSession
 from jobrunner.rpc.connection import Connection
 
-_SETTLE_S = 0.1  # The last request of a dead process may be read just before the end of its connection.
+_SETTLE_S = 0.1  # A dead process's last request may be read just before its connection closes.
 
 
 class CloneWatch:
-    """Listens for the sessions that other processes want to replace."""
+    """Watches for activity on sessions that another process is trying to replace."""
 
     def __init__(self) -> None:
         self._waiting: dict[SessionId, set[asyncio.Future[Connection]]] = {}
-        self._last_number = 0  # Offered to a copy. Several copies may start at the same time.
+        self._last_number = 0  # Last worker id offered to a clone. Several clones may start concurrently.
 
     def heard(self, session: SessionId, connection: Connection) -> None:
-        """Note a request of a session."""
+        """Record a request from a session."""
         for future in self._waiting.get(session, ()):
             if not future.done():
                 future.set_result(connection)

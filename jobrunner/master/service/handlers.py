@@ -1,7 +1,7 @@
-"""Answers requests of workers and clients, with one method for each request.
+"""Handlers for worker and client requests, piggybacking of small data, and the relay for doctor checks.
 
-A leader that was stopped or cut off may have been replaced without knowing it. So reads wait for the barrier, in which
-a majority confirms the leader. Reads with `stale` do not wait, and any master answers them.
+A paused or partitioned leader may have been deposed without knowing it, so reads wait for the read barrier, in which a
+majority confirms its leadership. Reads with `stale` skip the barrier, and any master serves them.
 """
 
 import asyncio
@@ -113,25 +113,25 @@ from jobrunner.protocol.worker import (
 from jobrunner.rpc.connection import Connection
 from jobrunner.spec import file_counts
 
-_ENVELOPE_BYTES = 1_024  # Of an answer, around the status of a job.
+_ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
 
 
 class Master(StateAccess, Protocol):
-    """The master process, as requests use it."""
+    """The interface of the master process that request handlers use."""
 
     async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
-        """Propose `command`, and `then` right behind it in the same round of the log. Wait only for `command`."""
+        """Propose `command`, followed by `then` in the same replication round. Wait only for `command`."""
         ...
 
     @property
     def membership(self) -> GroupMembership: ...
 
     async def transfer(self, slot: int) -> int:
-        """Make the master of this slot lead. Return the slot that leads. Raises NotLeader, Refused, Unavailable."""
+        """Transfer leadership to this master id and return the leader's id. Raises NotLeader, Refused, Unavailable."""
         ...
 
     def wake(self) -> None:
-        """Run the controller's tick soon."""
+        """Schedule a controller tick."""
         ...
 
     def wall_ms(self) -> int: ...
@@ -147,7 +147,7 @@ class _Waiter(msgspec.Struct, eq=False):
 
 
 class Requests:
-    """Calls the method that belongs to a request."""
+    """Dispatches each request to its handler."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -200,13 +200,13 @@ class Requests:
     async def _register(self, message: RegisterWorker) -> Registered:
         controller = self._master.leading()
         known = self._master.state.sessions.find_process(message.directory, message.process)
-        if known is not None:  # The worker asks again. Its lease must not end before this answer.
+        if known is not None:  # A retry: the lease must not expire before the response is sent.
             controller.leases.renew(known.id, self._master.now())
         session: SessionId = await self._master.propose(
             RegisterSession(message.directory, message.process, message.name, message.address, message.pid,
                             message.host, message.slots, message.capacity)
         )  # fmt: skip
-        # A process that registers again because a reply was lost has not sent a heartbeat yet.
+        # A process that retries after a lost response has not sent a heartbeat yet.
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
         beat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
@@ -217,7 +217,7 @@ class Requests:
         await self._check_session(message.session)
         controller.beat(message, self._master.now())
         self._master.wake()
-        # If this master was replaced, the worker must look for the new leader. So it gets no answer.
+        # A deposed leader must not acknowledge, so that the worker looks for the new leader.
         await self._master.barrier()
         return WorkerHeartbeatAck(
             controller.epoch, heartbeat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
@@ -232,7 +232,7 @@ class Requests:
     async def _check_session(self, session: SessionId) -> None:
         """Raise SessionEnded if the session has ended.
 
-        The worker then stops all its attempts. So the barrier makes sure that this master is not just behind.
+        The worker then stops all its attempts, so the barrier first rules out that this master's state is stale.
         """
         if session not in self._master.state.sessions.live:
             await self._master.barrier()
@@ -248,7 +248,7 @@ class Requests:
         return Reported(verdicts)
 
     def _without_surplus(self, item: Ended) -> Ended:
-        """Drop counters of bad records per file, beyond the number of files that a job counts."""
+        """Drop per-file counters of bad input that exceed the job's limit on files."""
         job = self._master.state.jobs.get(item.attempt.job)
         if job is None or not isinstance(item, MapDone | OutputDone):
             return item
@@ -265,10 +265,10 @@ class Requests:
         return Offered(await self._master.propose(Offer(message.session, blocks)))
 
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
-        """Have lost map output made again.
+        """Schedule lost map output for recomputation.
 
-        Missing or damaged output is believed at once. An unreachable worker may be alive. Below log level 3, which
-        tracks broken links in the state, that needs a second report.
+        Reports of missing or corrupt output are trusted immediately, but an unreachable worker may still be alive.
+        Below log level 3, which tracks broken links in the state, that case requires a second report.
         """
         controller = self._master.leading()
         await self._check_session(message.session)
@@ -281,7 +281,7 @@ class Requests:
         return Ack()
 
     def _sources(self, message: ReportLostOutput) -> dict[AttemptId, SessionId]:
-        """Return the worker that has each of the outputs that could not be read."""
+        """Return the session that stores each of the unreadable outputs."""
         job = self._master.state.job(message.reader.job)
         sources = {}
         for attempt in message.lost:
@@ -361,12 +361,12 @@ class Requests:
         if message.job not in self._master.state.jobs:
             self._check_new(message)
         if name := message.stages[0].locations:
-            from jobrunner.protocol.locations import check_locations  # A cluster on one host never needs it.
+            from jobrunner.protocol.locations import check_locations  # Unused on single-host clusters.
 
             for data in filter(None, (blobs.get(name), self._master.state.blobs.get(name))):
                 check_locations(data, splits=message.stages[0].tasks)
         if guard := message.guard or self._master.settings.output.guard:
-            from jobrunner.external_locks.address import check_external_lock  # Most clusters have none.
+            from jobrunner.external_locks.address import check_external_lock  # Lazy: rarely needed.
 
             check_external_lock(guard, message.output)
             message = msgspec.structs.replace(message, guard=guard)
@@ -376,7 +376,7 @@ class Requests:
         return Submitted(message.job, existing)
 
     def _check_new(self, message: SubmitJob) -> None:
-        """Raise Refused for a job that this cluster cannot take."""
+        """Raise Refused if the cluster cannot accept the job."""
         state, settings = self._master.state, self._master.settings
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
@@ -385,13 +385,13 @@ class Requests:
             raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs run already: limits.jobs_running_max")
-        # An older client makes no sentinel, so a worker could commit the job to its own disk.
+        # Older clients create no sentinel, so a worker could commit the job to its local disk.
         is_unproved = not message.hosts and state.level >= HOSTS_LEVEL and "://" not in message.output
         if is_unproved and len({session.host for session in state.sessions.live.values()}) > 1:
             raise Refused(f"this client is too old to prove that all hosts share {message.output}: update it")
 
     async def _propose_with_follow_ups(self, controller: Controller, command: AnyCommand) -> Any:
-        """Propose `command` together with the commands that will probably be due right after it."""
+        """Propose `command` together with the commands that are expected to follow it."""
         then = controller.follow_ups(self._master.state, command, self._master.now())
         return await self._master.propose(command, then)
 
@@ -418,7 +418,7 @@ class Requests:
         return self._for_reader(views.job_status(self._master.state, self._master.state.job(job), workers=workers))
 
     def _for_reader(self, status: JobStatus) -> JobStatus:
-        """Make a status fit a frame. Let the job wait for a majority of the masters if none of them leads."""
+        """Trim a status to fit in a frame, and report a missing majority as the wait reason if there is no leader."""
         status = views.fit_status(status, self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES)
         try:
             self._master.leading()
@@ -429,7 +429,7 @@ class Requests:
     async def _wait_job(self, message: WaitJob) -> JobStatus:
         self._master.leading()
         if message.job not in self._master.state.jobs:
-            await self._master.barrier()  # The job may be unknown here only because this master was replaced as leader.
+            await self._master.barrier()  # A deposed leader may have missed the submission.
         waiter = _Waiter(message.job, message.version, message.cleaned_up, asyncio.get_running_loop().create_future())
         if not self._is_due(waiter):
             self._waiters.add(waiter)
@@ -449,17 +449,17 @@ class Requests:
         return job.version > waiter.version or (job.cleaned_up if waiter.cleaned_up else job.ended)
 
     def applied(self) -> None:
-        """Wake requests that wait for an entry."""
+        """Wake requests that are waiting for a log entry."""
         self._locks.applied()
 
     def changed(self) -> None:
-        """Answer the requests that wait for a job."""
+        """Wake requests whose awaited job has changed."""
         for waiter in list(self._waiters):
             if not waiter.future.done() and self._is_due(waiter):
                 waiter.future.set_result(None)
 
     def not_leading(self, leader: str) -> None:
-        """Raise NotLeader in all requests that wait, so that they ask the new leader."""
+        """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
         self._locks.not_leading(leader)
         for waiter in list(self._waiters):
             if not waiter.future.done():
@@ -515,14 +515,14 @@ class Requests:
         return Transferred(await self._master.transfer(message.master))
 
 
-# --- piggyback -------------------------------------------------------------------------------------------------------
-# Sends small data along with an instruction: what the worker would ask for next.
+# --- piggybacking ----------------------------------------------------------------------------------------------------
+# An instruction can carry the small data that the worker would request next: the plan and code of a new job, the map
+# outputs of a reduce, or the winners to publish. This saves small jobs several round trips.
 #
-# This is the plan and code of a new job, the map outputs of a reduce, or the winners to publish. Small jobs save
-# several round trips. Workers do not rely on it: they ask for all that is missing. The data may be outdated, like an
-# answer to a request. A result from outdated input is refused by its digest.
+# It is only an optimization: workers request whatever is missing. Like any response, the data may be stale. A result
+# computed from stale input is rejected because of its digest.
 
-_ITEMS_MAX = 16  # Longer instructions take so much time that round trips do not matter.
+_ITEMS_MAX = 16  # For larger instructions, the round trips are negligible.
 _ANSWER_BYTES = 4_096
 
 
@@ -556,7 +556,7 @@ def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int)
 
 
 def _answer(state: MasterState, start: Start) -> MapOutputs | Winners | None:
-    """Return the answer that the worker would get, if it is short."""
+    """Return the response to the attempt's first request, if it is small."""
     job = start.attempt.job
     try:
         if start.reads:
@@ -565,21 +565,21 @@ def _answer(state: MasterState, start: Start) -> MapOutputs | Winners | None:
         if start.kind is TaskKind.PUBLISH:
             winners = jobs.winners(state, job, bytes_max=_ANSWER_BYTES)
             return None if winners.more or len(big_integers.encode(winners)) > 2 * _ANSWER_BYTES else winners
-    except (Refused, Unavailable):  # The worker gets the same error when it asks.
+    except (Refused, Unavailable):  # The worker gets the same error from its own request.
         pass
     return None
 
 
 # --- doctor ----------------------------------------------------------------------------------------------------------
-# Relays the checks of `jobrunner doctor` to workers, whose ports the client may not reach.
+# The leader relays `jobrunner doctor` checks, because the client may be unable to reach the workers' ports.
 
 _POLL_S = 0.1
 
 
 async def relay_check(master: Master, workers: Mapping[str, Connection], message: RelayCheck) -> RelayedCheck:
-    """Run a check on a worker. `workers` has their connections by directory. Raises NotLeader.
+    """Run a check on a worker. `workers` maps directories to connections. Raises NotLeader.
 
-    A worker that does not answer is an outcome, not an error: the client would retry an error.
+    An unresponsive worker is reported as an outcome, because the client would retry an error.
     """
     timeout_s = message.timeout_ms / 1000
     outcome: object = CheckFailed("silent", f"no answer within {timeout_s:g} s")
@@ -602,7 +602,7 @@ async def relay_check(master: Master, workers: Mapping[str, Connection], message
 async def _wait_for_connection(
     master: Master, workers: Mapping[str, Connection], message: RelayCheck
 ) -> Connection | None:
-    """Return None if the worker is lost. A new leader knows a connection only after the next heartbeat."""
+    """Return the worker's connection, or None if it is lost. A new leader learns it at the next heartbeat."""
     while True:
         master.leading()
         live = master.state.sessions.live.values()

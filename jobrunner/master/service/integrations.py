@@ -1,4 +1,4 @@
-"""Sends notices while this master leads: connects the sender to the master's state and log."""
+"""The leader's glue between the replicated state and external services: notification sinks and lock services."""
 
 import asyncio
 import logging
@@ -14,8 +14,8 @@ from jobrunner.notifications.outbox import Notification
 
 
 async def send_notifications(master: Master, requests: Requests, controller: Controller) -> None:
-    """Send notices until `controller` leads no longer."""
-    from jobrunner.notifications.sender import NotificationSender  # Most clusters tell nobody.
+    """Send notifications until `controller` loses leadership."""
+    from jobrunner.notifications.sender import NotificationSender  # Lazy: most clusters have no sinks.
 
     def leads() -> bool:
         try:
@@ -33,10 +33,10 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
     await sender.run()
 
 
-# --- guard keepers ---------------------------------------------------------------------------------------------------
-# Has a keeper for each guard while this master leads, and takes what they say to the log.
+# --- external locks --------------------------------------------------------------------------------------------------
+# The leader runs one LockHolder per lock service, and records their reports in the log.
 #
-# state.guards ─► keeper's thread ─► answers ─► those that are news ─► RecordExternalLock ─► state.guards
+# state.guards ─► LockHolder thread ─► report ─► changes only ─► RecordExternalLock ─► state.guards
 
 logger = logging.getLogger(__name__)
 
@@ -46,11 +46,11 @@ class LockHolders:
         self._master = master
         self._loop = asyncio.get_running_loop()
         self._lock_holders: dict[str, LockHolder] = {}
-        self._recording: dict[str, asyncio.Task[None]] = {}  # By guard. One entry at a time is enough.
+        self._recording: dict[str, asyncio.Task[None]] = {}  # At most one pending entry per lock service.
         self._seen = -1
 
     def update(self, table: ExternalLockTable) -> None:
-        """Tell the keepers which locks the jobs need now. This is cheap if nothing has changed."""
+        """Pass the locks that jobs currently need to the holders. This is cheap if nothing has changed."""
         if table.version == self._seen:
             return
         self._seen = table.version
@@ -64,7 +64,7 @@ class LockHolders:
             keeper.want(table.sessions.get(guard, ""), table.of(guard))
 
     def stop(self) -> None:
-        """Let go of all sessions, so that the next leader can go on with them."""
+        """Detach from all sessions, so that the next leader can resume them."""
         for keeper in self._lock_holders.values():
             keeper.stop()
         self._lock_holders.clear()
@@ -72,10 +72,10 @@ class LockHolders:
             task.cancel()
 
     def _tell(self, guard: str, report: ExternalLockReport) -> None:
-        """Pass a report from the keeper's thread to the loop."""
+        """Forward a report from the holder's thread to the event loop."""
         try:
             self._loop.call_soon_threadsafe(self._heard, guard, report)
-        except RuntimeError:  # The loop has ended, and this process will too.
+        except RuntimeError:  # The loop is closed, so the process is exiting.
             self._lock_holders.clear()
 
     def _heard(self, guard: str, report: ExternalLockReport) -> None:
@@ -89,7 +89,7 @@ class LockHolders:
     async def _record(self, command: RecordExternalLock) -> None:
         try:
             await self._master.propose(command)
-        except JobrunnerError as error:  # The keeper will say it again.
+        except JobrunnerError as error:  # The holder will report again.
             logger.info("%s: %s", type(command).__name__, error)
         finally:
             del self._recording[command.guard]

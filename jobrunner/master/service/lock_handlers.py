@@ -1,7 +1,7 @@
-"""Answers requests about clients' sessions, locks and keys.
+"""Request handlers for client sessions, locks and the key-value store.
 
-Changes go through the log. Reads and keepalives wait for the barrier, because this master may have been replaced as
-leader without knowing it. Requests that wait for a lock or for a change of a key are woken by `applied`.
+Writes go through the log. Reads and keepalives wait for the read barrier, because this master may have been deposed
+without knowing it. `applied` wakes requests that are waiting for a lock or a key change.
 """
 
 import asyncio
@@ -44,9 +44,9 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.spec.settings import Settings
 
 _PAGE_BYTES_MAX = 262_144
-_OWNERS_SHOWN_MAX = 200  # Holders and waiters in one page of the list of locks.
-_FOUND_BYTES = 80  # Largest size of an item in an answer, without its key and value.
-_ENVELOPE_BYTES = 256  # Largest size of an answer without its items.
+_OWNERS_SHOWN_MAX = 200  # Holders and waiters per page of the lock listing.
+_FOUND_BYTES = 80  # Maximum size of a response item, excluding its key and value.
+_ENVELOPE_BYTES = 256  # Maximum size of a response, excluding its items.
 
 Ticket = tuple[ClientId, int]
 Handler = Callable[[Any], Awaitable[msgspec.Struct]]
@@ -55,40 +55,37 @@ Submit = Callable[[RunOperation, Callable[[object], None]], None]
 
 
 class StateAccess(Protocol):
-    """The replicated state, as requests read and change it."""
+    """The interface through which handlers read and modify the replicated state."""
 
     state: MasterState
     settings: Settings
 
     def now(self) -> float: ...
     def wall_ms(self) -> int:
-        """Return unix milliseconds, which only people read."""
+        """Return Unix time in milliseconds, for display only."""
         ...
 
     def leading(self) -> Controller:
-        """Return the controller if this master leads. Raises NotLeader, with the leader's address if it is known."""
+        """Return the controller if this master is the leader. Raises NotLeader, with the leader's address if known."""
         ...
 
     async def propose(self, command: AnyCommand) -> Any:
-        """Return the result of the command when it is applied. Raises its refusal, NotLeader or Unknown."""
+        """Propose a command and return its result once applied. Raises the command's error, NotLeader or Unknown."""
         ...
 
     async def barrier(self) -> None:
-        """Wait until this master has applied all that was committed before the call, and still leads.
-
-        Raises NotLeader.
-        """
+        """Wait until everything committed before the call is applied and leadership is confirmed. Raises NotLeader."""
         ...
 
 
 class LockRequests:
-    """Answers requests about clients' sessions, locks and keys."""
+    """Handles requests for client sessions, locks and keys."""
 
     def __init__(self, master: StateAccess) -> None:
         self._master = master
-        self._grants: dict[Ticket, set[asyncio.Future[None]]] = {}  # Requests that wait for a lock.
-        self._watchers: set[asyncio.Future[None]] = set()  # Requests that wait for changes of keys.
-        self._seen = (0, 0)  # Revision of the keys and version of the sessions, when `applied` last woke anyone.
+        self._grants: dict[Ticket, set[asyncio.Future[None]]] = {}  # Requests waiting for a lock.
+        self._watchers: set[asyncio.Future[None]] = set()  # Requests waiting for key changes.
+        self._seen = (0, 0)  # Key revision and session table version at the last wake-up.
         self.handlers: dict[type, Handler] = {
             OpenClient: self._open,
             KeepAlive: self._keep_alive,
@@ -114,7 +111,7 @@ class LockRequests:
     async def _open(self, message: OpenClient) -> ClientOpened:
         controller = self._master.leading()
         known = self._service.clients.by_key.get(message.key)
-        if known is not None:  # The client asks again. Its lease must not end before this answer.
+        if known is not None:  # A retry: the lease must not expire before the response is sent.
             controller.lock_timers.renew(self._service, known, self._master.now())
         client: ClientId = await self._master.propose(BeginClient(message.key, message.owner, message.ttl_ms))
         controller.lock_timers.renew(self._service, client, self._master.now())
@@ -144,10 +141,7 @@ class LockRequests:
         return _answered(await self._master.propose(_operation(message)))
 
     def _check_answer(self, message: Ask, request: Transact) -> None:
-        """Raise Refused if the answer to a transaction would not fit a frame.
-
-        After the transaction it would be too late.
-        """
+        """Raise Refused if a transaction's response would not fit in a frame. This must precede applying it."""
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.answers:
             return
@@ -169,7 +163,7 @@ class LockRequests:
                 if not self._grants[ticket]:
                     del self._grants[ticket]
         outcome = self._outcome(message)
-        if outcome is None:  # This leader may only be behind.
+        if outcome is None:  # This master's state may be stale.
             await self._master.barrier()
             self._service.clients.session(message.client)
             outcome = self._outcome(message)
@@ -202,10 +196,10 @@ class LockRequests:
         except Refused:
             wanted = (message.name, message.token, message.reason)
             if wanted not in [(one.name, one.token, one.reason) for one in self._service.names.forced]:
-                raise  # Otherwise the lock was taken by an earlier try, whose reply was lost.
+                raise  # Otherwise this is a retry of a request that already succeeded.
         return Ack()
 
-    # --- small values ------------------------------------------------------------------------------------------------
+    # --- key-value store ---------------------------------------------------------------------------------------------
 
     async def _read(self, message: ReadKeys) -> Keys:
         await self._master.barrier()
@@ -222,10 +216,10 @@ class LockRequests:
                 return KeyChanges(changes, after)
             await self._wait(self._watchers, int(left_s * 1000) + 1)
 
-    # --- who waits ---------------------------------------------------------------------------------------------------
+    # --- waiting requests --------------------------------------------------------------------------------------------
 
     async def _wait(self, waiters: set[asyncio.Future[None]], timeout_ms: int) -> None:
-        """Wait until `applied` wakes this request, or the time is over. Raises NotLeader."""
+        """Wait until `applied` wakes this request or the timeout expires. Raises NotLeader."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiters.add(future)
         try:
@@ -237,7 +231,7 @@ class LockRequests:
             waiters.discard(future)
 
     def applied(self) -> None:
-        """Wake the requests that wait for what an entry has done."""
+        """Wake the requests affected by the entry that was just applied."""
         service = self._service
         for ticket in service.names.granted:
             _tell(self._grants.get(ticket, ()))
@@ -253,7 +247,7 @@ class LockRequests:
                     _tell(futures)
 
     def not_leading(self, leader: str) -> None:
-        """Raise NotLeader in all requests that wait, so that they ask the new leader."""
+        """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
         for futures in [*self._grants.values(), self._watchers]:
             for future in list(futures):
                 if not future.done():
@@ -261,10 +255,10 @@ class LockRequests:
 
 
 def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
-    """Answer a client's operation without starting a task, which would cost time.
+    """Handle a client operation on the fast path, which avoids the cost of an asyncio task.
 
-    Return False, and do nothing, for any other request and for transactions of several operations. `submit(command,
-    done)` proposes a command. It raises NotLeader, or calls `done` with the result or the error.
+    Return False, and do nothing, for other requests and for multi-step transactions. `submit(command, done)` proposes a
+    command. It either raises NotLeader or calls `done` with the result or error.
     """
     if not isinstance(message, Ask):
         return False
@@ -290,7 +284,7 @@ def _operation(message: Ask) -> RunOperation:
 
 
 def _answered(outcome: AnyOutcome) -> Answered:
-    """Turn the outcome of an operation into an answer. Raises Refused."""
+    """Convert an operation's outcome to a response. Raises Refused."""
     if isinstance(outcome, OperationRefused):
         raise Refused(outcome.reason)
     return Answered(outcome)

@@ -1,6 +1,6 @@
-"""The master process: a Raft member, the replicated state, and the port for workers and clients.
+"""The master process: a Raft member, the replicated state, and the RPC server for workers and clients.
 
-On the leader, a tick runs the controller after each change, and every TICK_S for deadlines.
+On the leader, a tick runs the controller after each change, and every TICK_S to check deadlines.
 """
 
 import asyncio
@@ -81,21 +81,20 @@ from jobrunner.spec.named_sections import events_of
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system import process_alive
 
-# --- failpoints ------------------------------------------------------------------------------------------------------
-# Failpoints where a test can kill or pause a leader: right after commands that matter to a job.
+# --- failpoints: where a test can kill or pause the leader after a job's key commands --------------------------------
 
 
 def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> None:
-    """Pass the failpoints that belong to a command. The command was applied and not refused."""
+    """Trigger the failpoints of a successfully applied command."""
     if isinstance(command, Submit):
         failpoint("master.submit.applied")
     elif isinstance(command, Assign):
         failpoint("master.assign.applied")
-    elif isinstance(command, CommitJob) and result is True:  # It does nothing if it was proposed too early.
+    elif isinstance(command, CommitJob) and result is True:  # A premature CommitJob is a no-op.
         failpoint("master.commit.applied")
     elif isinstance(command, EndAttempts):
         for item in command.items:
-            job = state.jobs.get(item.attempt.job)  # None: the job was forgotten before the worker has reported.
+            job = state.jobs.get(item.attempt.job)  # None if the job was evicted before the report arrived.
             stage = job.stage(item.attempt.stage) if job is not None else None
             if stage is None:
                 continue
@@ -112,11 +111,11 @@ def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> 
 logger = logging.getLogger(__name__)
 
 TICK_S = 0.05
-# The process of a killed worker may still be visible for a moment after its sockets are closed.
+# A killed worker's process may remain visible briefly after its sockets close.
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _MEMBER_S = 0.5
-_FAILING_S = 10.0  # Time between reports of failing ticks. At the second report in a row, the leader hands over.
+_FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
 
@@ -127,7 +126,7 @@ class RaftFrame(msgspec.Struct, frozen=True):
 
 
 class _Machine:
-    """Gives the server's methods the names that the Raft driver calls."""
+    """Adapter from MasterServer to the Raft driver's state machine interface."""
 
     def __init__(self, server: "MasterServer") -> None:
         self.apply = server.apply
@@ -138,7 +137,7 @@ class _Machine:
 
 
 class MasterParts(msgspec.Struct, frozen=True):
-    """A master, as pages, REST and metrics see it."""
+    """The parts of a master that the web UI, REST and metrics use."""
 
     master: "MasterServer"
     config: MasterConfig
@@ -150,7 +149,7 @@ class MasterParts(msgspec.Struct, frozen=True):
 
 
 class MasterServer:
-    """Connects Raft, state, controller and network. Must be created in a running event loop."""
+    """Wires together Raft, the state, the controller and the network. Must be created in a running event loop."""
 
     def __init__(self, config: MasterConfig, store: Store) -> None:
         self.settings = config.settings
@@ -163,15 +162,15 @@ class MasterServer:
         self._decoder = message_decoder(strict=True)
         self._requests = Requests(self)
         self._fresh = store.log.last_index == 1
-        self._joins = store.log.last_index == 0  # The directory is empty, so this master joins the group.
+        self._joins = store.log.last_index == 0  # An empty directory: this master must join the group.
         self._controller: Controller | None = None
         self._leader_address = ""
         self._epoch, self._awake = 0, False
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
-        self._guards: Any = None  # LockHolders, while this master leads and a job has a guard.
+        self._guards: Any = None  # LockHolders, created on the leader once a job needs an external lock.
         self._beacon_at = 0.0
-        self._failure_logged_at = -math.inf  # Of a tick that has raised.
+        self._failure_logged_at = -math.inf  # When a failed tick was last logged.
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
         self._clones = CloneWatch()
@@ -223,7 +222,7 @@ class MasterServer:
         self._roster.link()
         if self.settings.web.listen:
             self._web_handler.begin()
-        # In a new group all masters are equal. So one starts an election at once, and nobody waits for a timeout.
+        # In a new group all logs are equal, so one master campaigns immediately instead of waiting for a timeout.
         await self._driver.start(campaign=self._fresh and self._config.slot == 0)
         self.membership.start(fresh=self._joins)
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
@@ -257,10 +256,9 @@ class MasterServer:
         await self._http.close()
 
     async def hand_over(self) -> None:
-        """Let another master lead before this one stops, so that nobody waits for an election.
+        """Transfer leadership before stopping, to avoid waiting for an election.
 
-        This takes no longer than the timeout of a transfer. If all masters stop at once, it ends when the others are
-        gone.
+        This is bounded by the transfer timeout. If all masters stop at once, it returns when the others are gone.
         """
         if self._controller is not None and any(self._links.connected(one.id) for one in self._voters()):
             try:
@@ -269,7 +267,7 @@ class MasterServer:
                 logger.info("stops while it leads: %s", error)
 
     def ask_to_stop(self) -> None:
-        """Let `serve_master` return 0."""
+        """Request a graceful shutdown, after which `serve_master` returns 0."""
         if not self.stopped.done():
             self.stopped.set_result(None)
 
@@ -277,7 +275,7 @@ class MasterServer:
         if not self.stopped.done():
             self.stopped.set_result(error)
 
-    # --- the log's machine -------------------------------------------------------------------------------------------
+    # --- Raft state machine ------------------------------------------------------------------------------------------
 
     def apply(self, index: int, epoch: int, data: bytes) -> object:
         entry = decode_entry(data)
@@ -288,7 +286,7 @@ class MasterServer:
         if self._controller is not None:
             if not isinstance(result, JobrunnerError):
                 pass_failpoints(entry.command, result, self.state)
-            if not isinstance(entry.command, RunOperation):  # These commands concern neither jobs nor workers.
+            if not isinstance(entry.command, RunOperation):  # Client operations affect neither jobs nor workers.
                 self.wake()
         return result
 
@@ -325,9 +323,9 @@ class MasterServer:
         self.wake()
 
     async def _agree_on_level(self, controller: Controller) -> None:
-        """Wait until every master understands our log level, and then use it.
+        """Raise the log level to ours once every master supports it.
 
-        A new group has masters of one version only.
+        A new group need not wait, because all its masters have the same version.
         """
         fresh = self.state.epoch == 0
         while not fresh and self._controller is controller:
@@ -353,7 +351,7 @@ class MasterServer:
             self._requests.not_leading("")
 
     def _announce(self, epoch: int, address: str) -> None:
-        """Tell all workers and clients who leads."""
+        """Announce the leader to all workers and clients."""
         self._epoch, self._leader_address = epoch, address
         self._tell_clients(LeaderChanged(Epoch(epoch), address))
 
@@ -396,7 +394,7 @@ class MasterServer:
         try:
             self._corruption.tick(self.state, self.now())
             if self._guards is not None or self.state.guards.locks:
-                from jobrunner.master.service.integrations import LockHolders  # Few jobs have a guard.
+                from jobrunner.master.service.integrations import LockHolders  # Lazy: rarely needed.
 
                 self._guards = self._guards or LockHolders(self)
                 self._guards.update(self.state.guards)
@@ -411,10 +409,10 @@ class MasterServer:
             self._tick_failed(controller, error)
 
     def _tick_failed(self, controller: Controller, error: Exception) -> None:
-        """Go on after a bug in a tick, and hand over leadership if it persists: another master may do better.
+        """Report a failed tick and continue. If the failure persists, transfer leadership.
 
-        A tick does not change the state, and later ticks make up for what it has left undone. If this master ended
-        instead, a job that triggers the bug would end every leader in turn, and nobody could kill that job.
+        A tick does not modify the state, and later ticks redo its unfinished work. If the master exited instead, a job
+        that triggers the bug would crash every leader in turn, and could never be killed.
         """
         since_s = self.now() - self._failure_logged_at
         if since_s < _FAILING_S:
@@ -428,7 +426,7 @@ class MasterServer:
             self._start_task(self.hand_over())
 
     def _instruct(self, controller: Controller, instruct: Instruct) -> None:
-        """Push an instruction. If it is lost, the worker's heartbeats show it, and it is sent again."""
+        """Push an instruction. If it is lost, the worker's heartbeats reveal that, and it is resent."""
         session = self.state.sessions.live[instruct.session]
         connection = self._workers.get(session.directory)
         if connection is None:
@@ -437,7 +435,7 @@ class MasterServer:
             connection.push(
                 attach_small_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8)
             )
-        except SpecError as error:  # It does not fit a frame. Only a schema has no bound of its own.
+        except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
             start = max((item for item in instruct.items if isinstance(item, Start)), key=lambda item: len(item.schema))
             message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
             failed = Failed(start.attempt, start.token, EndCause.FATAL, message)
@@ -497,7 +495,7 @@ class MasterServer:
         return await self._requests.answer(message)
 
     async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
-        """Raise DirectoryCopied if another live process has the directory that a worker registers."""
+        """Raise DirectoryCopied if another live process uses the directory of a registering worker."""
         self.leading()
         sessions = self.state.sessions
         session = sessions.live.get(sessions.by_directory.get(message.directory, SessionId(-1)))
@@ -532,7 +530,7 @@ class MasterServer:
                 self._start_task(self._probe(self.state.sessions.live[id]))
 
     async def _probe(self, session: WorkerSession) -> None:
-        """Give up a worker at once if it runs on this host and its process is gone."""
+        """Expire a worker's lease immediately if it ran on this host and its process is gone."""
         if not same_pid_space(session.host):
             return
         for pause_s in _PROBES_S:
@@ -543,7 +541,7 @@ class MasterServer:
                 self.wake()
                 return
 
-    # --- HTTP, and what is shown -------------------------------------------------------------------------------------
+    # --- HTTP endpoints and status -----------------------------------------------------------------------------------
 
     async def _get_blob(self, request: web.Request) -> web.StreamResponse:
         blob = self.state.blobs.get(Hash(request.match_info["hash"]))
@@ -553,7 +551,7 @@ class MasterServer:
         return web.Response(body=msgspec.json.encode((await self.member_info()).info))
 
     async def _get_backup(self, request: web.Request) -> web.StreamResponse:
-        """Answer with a backup that has all that was acknowledged before the request. Only the leader can do this."""
+        """Respond with a backup that includes every write acknowledged before the request. Leader only."""
         try:
             await self.barrier()
         except JobrunnerError as error:
@@ -578,7 +576,7 @@ class MasterServer:
         return MemberInfo(self._own_info())
 
     def suspects(self) -> set[SessionId]:
-        """Return the workers that were silent for a while. Only the leader knows."""
+        """Return the workers with overdue heartbeats. Only the leader tracks them."""
         if self._controller is None:
             return set()
         worried_s = (self.settings.session.ttl_ms - 2 * self.settings.session.beat_ms) / 1000
@@ -601,7 +599,6 @@ class MasterServer:
 
 
 # --- daemon ----------------------------------------------------------------------------------------------------------
-# Runs a master until it is told to stop, or cannot go on.
 
 
 async def serve_master(config: MasterConfig, sock: socket | None, host: str, port: int, *, handle_sigint: bool) -> int:

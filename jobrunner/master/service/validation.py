@@ -1,16 +1,16 @@
-"""Checks what clients and workers send, before the leader proposes it.
+"""Validation of client and worker requests before the leader proposes them.
 
-A decoded message has the right types, and its integers fit 64 bits. This module checks the rest: ranges, lengths, and
-how the stages of a job fit together.
+Decoding guarantees the types, and that integers fit in 64 bits. This module checks the rest: ranges, lengths, and the
+consistency of a job's stages.
 
-    request                     if a value is invalid
-    --------------------------  --------------------------------------------------------------------------------------
-    of a client, a registration The request is refused with a SpecError that names the field.
-    a worker's report           The attempt fails its job. A refusal would make the worker repeat the report for ever.
-    text that is only shown     The text is truncated.
+    source                        handling of an invalid value
+    ----------------------------  --------------------------------------------------------------------------------
+    client request, registration  Rejected with a SpecError that names the field.
+    worker report                 The attempt fails its job. A rejection would make the worker retry indefinitely.
+    display-only text             Truncated.
 
 These checks are not part of the replicated state machine, so they can change without a new log level. For the same
-reason, `apply_entry` cannot rely on them: the log may have entries of older versions. See apply/state_machine.py.
+reason, `apply_entry` cannot rely on them: the log may contain entries from older versions. See apply/state_machine.py.
 """
 
 import math
@@ -45,7 +45,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.rpc.address import parse_host_port
 from jobrunner.spec.column_types import is_schema
 
-NAME_CHARS_MAX = 1_024  # Of a job, a user, a host, an address or a key.
+NAME_CHARS_MAX = 1_024  # For job names, users, hosts, addresses and keys.
 URL_CHARS_MAX = 8_192
 MESSAGE_CHARS_MAX = 4_000
 TRACEBACK_CHARS_MAX = 32_000
@@ -61,7 +61,7 @@ _Output = TypeVar("_Output", MapDone, BlockOffer)
 
 
 def validate(message: msgspec.Struct) -> msgspec.Struct:
-    """Return the request as the leader may use it. Raises SpecError."""
+    """Return the validated, possibly sanitized, request. Raises SpecError."""
     check = _CHECKS.get(type(message))
     return (check and check(message)) or message
 
@@ -103,7 +103,7 @@ def _check_job(job: SubmitJob) -> None:
 
 
 def kills_of_invalid_jobs(state: MasterState) -> Iterator[Kill]:
-    """Yield a Kill for each job that an older version has accepted, although its stages cannot be scheduled."""
+    """Yield a Kill for each job with unschedulable stages that an older version accepted."""
     for id, job in state.active.items():
         try:
             _check_stages(job.submit)
@@ -166,7 +166,7 @@ def _check_worker(worker: RegisterWorker) -> None:
 
 
 def _without_invalid_load(beat: WorkerHeartbeat) -> WorkerHeartbeat | None:
-    """A heartbeat is never refused, because the worker would lose its session."""
+    """Drop an invalid load. Rejecting the heartbeat instead would cost the worker its session."""
     if beat.load is None or all(0 <= number < math.inf for number in msgspec.structs.astuple(beat.load)):
         return None
     return replace(beat, load=None)
@@ -178,9 +178,9 @@ def _check_report(report: Report) -> Report | None:
 
 
 def validate_result(job: JobRecord | None, item: Ended) -> Ended:
-    """Return the end of an attempt as it may enter the log.
+    """Return a sanitized attempt result for the log.
 
-    A repeated report must get the same verdict. So this depends only on the item and on what was submitted.
+    A retried report must get the same verdict, so this depends only on the item and the job's submission.
     """
     if isinstance(item, MapDone):
         return without_invalid_weights(job, item)
@@ -208,11 +208,11 @@ def _check_files(item: OutputDone) -> None:
 
 
 def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
-    """Drop the weights of a map output if they are invalid. They only help to balance the reduces."""
+    """Drop the weights of a map output if they are invalid. They are only a hint for balancing reduces."""
     if item.weights is None:
         return item
     readers = [spec for spec in job.submit.stages if spec.reads == item.attempt.stage] if job is not None else []
-    # One more partition holds the bad records of a job that keeps them. Such a job is never split.
+    # A job that keeps bad records has an extra partition for them, and is never split.
     partitions = readers[0].tasks + (job.submit.split is None) if job is not None and readers else 0
     return item if _are_valid(item.weights, partitions) else replace(item, weights=None)
 

@@ -1,1 +1,4 @@
-"""Read-only queries on the replicated state, for `status`, REST and workers."""
+"""Read-only queries on the replicated state, for `status`, REST and workers.
+
+`jobs` covers jobs, workers and the change feed, `tasks` individual tasks, and `wait_reasons` why a job is waiting.
+"""

@@ -1,7 +1,7 @@
-"""Answers questions about the state: statuses, lists, stories, map outputs and winners.
+"""Queries on the state: job status, listings, event history, map outputs, winners, workers and the change feed.
 
-Long answers come in pages. `bytes_max` limits the size of a page, so that the message fits a frame. `more` says that
-another page follows.
+Large responses are paginated. `bytes_max` limits a page so that it fits in a frame, and `more` indicates that another
+page follows.
 """
 
 import fnmatch
@@ -43,18 +43,16 @@ from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, TaskKi
 from jobrunner.protocol.views import Changes, JobChange, StageChange
 from jobrunner.protocol.worker import CHAINED_MAX, BlockOwner, MapOutputs, Winner, Winners
 
-# --- time left -------------------------------------------------------------------------------------------------------
-# Estimates how long a job will still run, from the run times of its finished tasks.
-#
-# The answer is a range, because the times of tasks vary. There is none before every stage that is left has enough
-# finished tasks, or while the job has no slot: a wrong number is worse than none.
+# --- remaining time --------------------------------------------------------------------------------------------------
+# The estimate is a range, based on the durations of finished tasks. It is withheld until every remaining stage has
+# enough finished tasks, and while the job has no slot, because a wrong estimate is worse than none.
 
-FINISHED_MIN = 10  # Tasks of a stage. In smaller stages half of them are enough.
-_VARIANCE = 1.3  # The tasks that are left may take this much longer than those before.
+FINISHED_MIN = 10  # Finished tasks required per stage, or half the tasks of a smaller stage.
+_VARIANCE = 1.3  # The remaining tasks may be slower than the finished ones by this factor.
 
 
 def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
-    """Return the shortest and the longest time that is likely, in milliseconds. `slots`: how many the job has now."""
+    """Estimate the range of a job's remaining time in milliseconds, given its current number of slots."""
     left = [stage for stage in job.stages.values() if not stage.complete]
     if job.phase != JobPhase.RUNNING or not left or not slots:
         return None
@@ -71,7 +69,7 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
 
 
 def _long_ms(stage: Stage) -> int:
-    """Return a time that three quarters of the finished tasks have not exceeded. The last task may end alone."""
+    """Return an upper bound on the 75th percentile of task durations, to allow for a last task that runs alone."""
     left = 3 * sum(stage.run_times) // 4
     for power, count in enumerate(stage.run_times):
         left -= count
@@ -80,24 +78,24 @@ def _long_ms(stage: Stage) -> int:
     return 0
 
 
-# --- views -----------------------------------------------------------------------------------------------------------
+# --- pagination ------------------------------------------------------------------------------------------------------
 
 PAGE_BYTES = 524_288
-_ROW_BYTES = 33  # Largest size of a row in MapOutputs: attempt and owner have 3 bytes each, the other columns 9.
+_ROW_BYTES = 33  # Maximum size of a MapOutputs row: 3 bytes each for attempt and owner, 9 for each other column.
 _OWNER_BYTES = 160
-_ROWS_MAX = 6_144  # In one answer. A master's other work must not wait for more.
-_LOOKED_MAX = 5_000  # Jobs that one request for a list looks at.
-_JOBS_MAX = 50  # Statuses in one answer. The leader makes them on its event loop.
-_FOUND_MAX = 10  # Ids that an answer to FindJobs names.
-_TEXT_MAX = 1_000  # Characters of each text in a status that is too large.
+_ROWS_MAX = 6_144  # Rows per response, so that the event loop is not blocked for long.
+_LOOKED_MAX = 5_000  # Jobs scanned per list request.
+_JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
+_FOUND_MAX = 10  # Ids per response to FindJobs.
+_TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
 OMITTED = "jobrunner.omitted"
 _Row = TypeVar("_Row")
 
 
 def _page(rows: Iterable[_Row], bytes_max: int, limit: int = 0) -> tuple[list[_Row], bool]:
-    """Return the rows that fit into `bytes_max`, at least one, and whether there are more.
+    """Return the rows that fit in `bytes_max` (at least one), and whether more remain.
 
-    There are at most `limit` rows. 0: any number.
+    `limit` caps the number of rows; 0 means no limit.
     """
     page: list[_Row] = []
     size = 0
@@ -119,7 +117,7 @@ def job_status(
     in_list: bool = False,
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
 ) -> JobStatus:
-    """Return the status of a job. Only the leader has `workers`, which tell whether attempts run or still import."""
+    """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing."""
     error, reason = job.error if job.ended else None, wait_reason(state, job, workers)
     if error is not None and job.cleanup_error:
         message = f"{error.message} (and clean-up was given up: {job.cleanup_error})"
@@ -155,14 +153,14 @@ def job_status(
         ahead=reason.ahead if reason else (),
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
         lock=external_lock_status(state, job) if job.submit.guard else None,
-        excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients refuse the field.
+        excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients reject the field.
     )
 
 
 def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
-    """Leave out the largest parts of a status until it fits. Otherwise one job would break the list of all jobs.
+    """Drop the largest parts of a status until it fits, so that one job cannot break the job listing.
 
-    The parameter or counter OMITTED then says how many are left out.
+    The parameter or counter named OMITTED then holds the number of dropped items.
     """
     if len(big_integers.encode(status)) <= bytes_max:
         return status
@@ -200,9 +198,9 @@ def _skew(job: JobRecord) -> JobSkew | None:
 
 
 def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:
-    """Return a page of the jobs that the request asks for, newest first.
+    """Return a page of the jobs that match the request, newest first.
 
-    The page is empty if `request.after` was forgotten: then all older jobs were forgotten too.
+    The page is empty if `request.after` was evicted, because all older jobs were then evicted too.
     """
     ids = list(state.jobs)
     if request.after is not None:
@@ -234,16 +232,16 @@ def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
 
 
 def jobs_found(state: MasterState, prefix: str) -> JobsFound:
-    """Find the jobs whose ids begin with `prefix`."""
+    """Find jobs by id prefix."""
     found = [id for id in state.jobs if id.startswith(prefix)]
     return JobsFound(found[: -_FOUND_MAX - 1 : -1], len(found))
 
 
-# --- stories ---------------------------------------------------------------------------------------------------------
+# --- event history ---------------------------------------------------------------------------------------------------
 
 
 def story(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
-    """Return a page of events, and what the job or task does now. Raises UnknownJob, UnknownTask."""
+    """Return a page of events, and the job's or task's current activity. Raises UnknownJob, UnknownTask."""
     job, task = state.job(request.job), request.task
     now = _job_now(state, job) if task is None else _task_now(state, job, task)
     events = (event for event in job.story.events() if event.number > request.after)
@@ -253,7 +251,7 @@ def story(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTE
 
 
 def chronicle(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
-    """Return a page of what happened to workers and masters."""
+    """Return a page of the cluster event log."""
     log = state.chronicle
     page, more = _page((event for event in log.events if event.number > request.after), bytes_max)
     return ClusterEventLog(page, log.count - len(log.events), more)
@@ -295,10 +293,10 @@ def _task_now(state: MasterState, job: JobRecord, task: TaskId) -> str:
 def map_outputs(
     state: MasterState, job_id: JobId, name: StageName, version: int, offset: int = 0, *, bytes_max: int = PAGE_BYTES
 ) -> MapOutputs:
-    """Return the outputs of a stage from partition `offset` on, and which workers have them.
+    """Return a stage's outputs and their locations, starting at partition `offset`.
 
-    Raises Unavailable while an output is missing, or while this master has not reached `version` of the outputs.
-    Raises Refused if the outputs are gone because no partition needs them any more.
+    Raises Unavailable while an output is missing or this master has not reached `version`. Raises Refused if the
+    outputs are gone because no partition needs them any more.
     """
     job = state.job(job_id)
     stage = job.stages.get(name)
@@ -306,7 +304,7 @@ def map_outputs(
         raise Refused(f"job {job_id} has no stage {name}", job=job_id)
     if not stage.complete or stage.version < version:
         raise Unavailable(f"map output of {job_id}/{name} is being made: {stage.done} of {stage.spec.tasks}")
-    # Rows share their owners if there are few workers. At worst each row has its own owner.
+    # With few workers, rows share owners. In the worst case each row has its own.
     most = (bytes_max - _OWNER_BYTES * len(state.sessions.live)) // _ROW_BYTES
     size = min(_ROWS_MAX, max(1, most, bytes_max // (_ROW_BYTES + _OWNER_BYTES)))
     rows = slice(offset, offset + size)
@@ -328,14 +326,14 @@ def map_outputs(
 
 
 def _block_owner(session: WorkerSession | None) -> BlockOwner:
-    """Describe the owner of an output. None stands for a lost worker whose outputs are needed no more."""
+    """Describe the owner of an output. None stands for a lost worker whose outputs are no longer needed."""
     return BlockOwner(session.id, session.directory, session.address) if session else BlockOwner(SessionId(0), "", "")
 
 
 def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: int = PAGE_BYTES) -> Winners:
-    """Return the winners after the first `offset`. The first page also has the job's counters.
+    """Return a page of winners, starting at `offset`. The first page includes the job's counters.
 
-    Every master gives the same answer. Raises Unavailable until every partition is sealed.
+    All masters return the same result. Raises Unavailable until every partition is sealed.
     """
     job = state.job(job_id)
     if not job.all_sealed():
@@ -357,9 +355,9 @@ def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[W
 
 
 def misfit(state: MasterState, needs: ResourceRequest) -> str:
-    """Say why a task with these needs can run at no worker that is alive or was lost lately, or return "".
+    """Explain why no live or recently lost worker can satisfy the resource request, or return "".
 
-    While no worker is known, any task might fit.
+    Any request is accepted while no worker is known.
     """
     if needs == DEFAULT_REQUEST or not state.assigned.shapes:
         return ""
@@ -380,7 +378,7 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
 
 
 def draining(state: MasterState, sessions: list[SessionId]) -> Draining:
-    """Tell how much these workers still have to do. A worker that has ended meanwhile counts as drained."""
+    """Return the remaining work of these workers. A worker whose session has ended counts as drained."""
     live = [state.sessions.live[id] for id in sessions if id in state.sessions.live]
     return Draining(
         all(state.sessions.is_draining(session) for session in live),
@@ -390,7 +388,7 @@ def draining(state: MasterState, sessions: list[SessionId]) -> Draining:
 
 
 def _attempts_in_slots(state: MasterState, session: WorkerSession) -> list[AssignedAttempt]:
-    """Return the attempts that do not wait at their worker."""
+    """Return the worker's attempts that occupy a slot, excluding queued and chained ones."""
     waiting = state.assigned.waiting.get(session.id, ())
     attempts = state.attempts[session.id].values()
     return [one for one in attempts if one.token not in waiting and not state.assigned.follows(one)]
@@ -402,9 +400,9 @@ def worker_infos(
     avoided: Mapping[SessionId, str] | None = None,
     loads: Mapping[SessionId, WorkerLoad] | None = None,
 ) -> list[WorkerInfo]:
-    """List live and recently lost workers by name.
+    """List live and recently lost workers by id.
 
-    `suspect` has the sessions that were silent for a while. `avoided` has the reasons why workers get no new attempts.
+    `suspect` holds the sessions with overdue heartbeats. `avoided` maps avoided workers to the reason.
     """
     infos, losses = [], state.chronicle.losses()
     for session in state.sessions.live.values():
@@ -425,24 +423,23 @@ def worker_infos(
     return sorted(infos, key=lambda info: (info.id, info.state))
 
 
-# --- changes ---------------------------------------------------------------------------------------------------------
-# Tells which jobs have changed after an entry of the log. Followers of events ask this several times a second.
-#
-# It begins with the first question. Of what was before, nothing is known.
+# --- change feed -----------------------------------------------------------------------------------------------------
+# Tracks which jobs changed after a log index. Event streams poll it several times per second. Tracking starts with the
+# first request, so earlier changes are unknown.
 
-_SHOWN_MAX = 1_000  # More changed jobs than this count as unknown: then it is better to load all again.
+_SHOWN_MAX = 1_000  # With more changed jobs than this, the client is told to reload instead.
 
 
 class ChangeLog:
     def __init__(self) -> None:
-        self._begun = -1  # Index of the log at the first question.
+        self._begun = -1  # Log index at the first request.
         self._versions: dict[JobId, int] = {}
-        self._changed: dict[JobId, int] = {}  # Index at which the change was seen, maybe a little after it happened.
-        self._cluster = -1  # Number of events in the chronicle.
+        self._changed: dict[JobId, int] = {}  # Index at which each change was detected, which may lag slightly.
+        self._cluster = -1  # Number of events in the cluster event log.
         self._cluster_changed = 0
 
     def since(self, state: MasterState, index: int, after: int) -> Changes:
-        """Return what has changed after the entry `after`. `index`: the last entry that `state` has."""
+        """Return the changes after log index `after`. `index` is the last entry applied to `state`."""
         self._update(state, index)
         found = [id for id, changed in self._changed.items() if changed > after and id in state.jobs]
         if after < self._begun or len(found) > _SHOWN_MAX:

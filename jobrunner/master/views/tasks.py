@@ -1,7 +1,7 @@
-"""Answers questions about single tasks of a job, which may have a million of them.
+"""Queries on the individual tasks of a job, which may have a million of them.
 
-The leader answers on its event loop, and the other masters elect a new one if it is silent for long. So an answer looks
-at a limited number of tasks, whatever the request is, and says where the next page begins.
+The leader serves them on its event loop, and blocking it for long would trigger an election. Every request therefore
+scans a bounded number of tasks and returns a cursor for the next page.
 """
 
 import sys
@@ -27,13 +27,13 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.values import EndCause
 
-LOOKED_MAX = 2_000  # Tasks that one request for attempts looks at.
+LOOKED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
-_Step = tuple[str, list[AttemptInfo]]  # Attempts that come together, and the cursor behind them.
+_Step = tuple[str, list[AttemptInfo]]  # The cursor after a group of attempts, and the group, which stays on one page.
 
 
 def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
-    """Return how up to COLUMN_ROWS_MAX tasks went. This copies memory, and looks at no single task."""
+    """Return statistics for up to COLUMN_ROWS_MAX tasks, by slicing arrays rather than iterating over tasks."""
     job = state.job(request.job)
     stage = job.stage(request.stage)
     if stage is None:
@@ -49,7 +49,7 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
 
 
 def _short(column: "array[int]") -> "array[int]":
-    """Return the column with 16 bits for each number. Higher ones are dropped."""
+    """Truncate each number in the column to its low 16 bits."""
     halves = array("H", column.tobytes())
     return halves[sys.byteorder == "big" :: 2]
 
@@ -61,9 +61,9 @@ def _little_endian(column: "array[int]") -> bytes:
 
 
 def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) -> AttemptList:
-    """Return a page of attempts: those that ended without a result and are kept, then those that run or count.
+    """Return a page of attempts: retained unsuccessful ones first, then running and winning ones.
 
-    Raises UnknownJob, Refused if `request.after` is no `next` of a page.
+    Raises UnknownJob, or Refused if `request.after` is not a valid cursor.
     """
     job = state.job(request.job)
     dropped = job.unsuccessful_count - len(job.unsuccessful)
@@ -80,9 +80,9 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
 
 
 class _AttemptWalk:
-    """Iterates over the attempts that a request asks for, from its cursor on.
+    """Iterates over the attempts that match a request, starting at its cursor.
 
-    A cursor is the token of an attempt without a result, or STAGE/N: the tasks of a stage from partition N on.
+    A cursor is either the token of an unsuccessful attempt, or STAGE/N for a stage's tasks from partition N.
     """
 
     def __init__(self, state: MasterState, job: JobRecord, request: GetAttempts) -> None:
@@ -125,7 +125,7 @@ class _AttemptWalk:
             yield f"{stage.spec.name}/{partition + 1}", list(self._of_task(stage, partition))
 
     def _of_task(self, stage: Stage, partition: int) -> Iterator[AttemptInfo]:
-        """Yield the attempts of a task that run, and the one whose output counts."""
+        """Yield a task's running attempts and its winning attempt."""
         for running in stage.attempts_of(partition):
             waits = running.token in self._state.assigned.waiting.get(running.session, ())
             began_at = None if waits else running.at_ms

@@ -1,9 +1,9 @@
-"""Tells what a job waits for, since when, and behind whom.
+"""Wait reasons: what a job is waiting for, since when, and which jobs are ahead of it.
 
     a slot of queue etl        since 18:00:40        words uses 12 of 12 slots
 
-Every state in which a job can stand has a reason here. An answer costs the same in a small and in a large cluster: it
-reads counts that the state keeps, and never looks at all tasks or at all workers.
+Every state in which a job can be blocked has a reason here. The cost is independent of cluster size, because the code
+reads counts maintained in the state and never scans all tasks or workers.
 """
 
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
 IMPORTS = "its workers: they import its modules, or install what it requires"
 NO_MAJORITY = "a majority of the masters: none of them leads"
-_LOOKED_MAX = 100  # Attempts of a job that are looked at, to see whether any of them runs.
+_LOOKED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200
 _COMMIT_TASKS = {
     TaskKind.SETUP: "set-up of the output's staging directory",
@@ -34,20 +34,20 @@ _COMMIT_TASKS = {
 
 
 class WaitReason(msgspec.Struct, frozen=True):
-    """`text` completes the sentence "The job waits for ...". `since_ms` is None if the job makes progress meanwhile."""
+    """A wait reason. `text` completes "The job waits for ...". `since_ms` is None if the job is making progress."""
 
     text: str
     since_ms: int | None = None
-    behind: str = ""  # Who has what the job waits for.
-    ahead: tuple[JobAhead, ...] = ()  # The same, if it is slots that other jobs have.
+    behind: str = ""  # The holder of the awaited resource.
+    ahead: tuple[JobAhead, ...] = ()  # The jobs that occupy the awaited slots.
 
 
 def wait_reason(
     state: MasterState, job: JobRecord, workers: Mapping[SessionId, WorkerReconciler] | None = None
 ) -> WaitReason | None:
-    """Return what a job waits for, or None if the job has ended.
+    """Return a job's wait reason, or None if the job has ended.
 
-    Only the leader has `workers`, which tell whether attempts run or still import.
+    `workers` (leader only) distinguishes running attempts from those still importing.
     """
     if job.cleaned_up or job.ended:
         return None
@@ -84,7 +84,7 @@ def waiting_for(state: MasterState, job: JobRecord) -> str | None:
 
 
 def without_majority(status: JobStatus) -> JobStatus:
-    """Return the status of a job for an answer of a master that knows no leader."""
+    """Return the status with the wait reason that a master without a leader reports."""
     if status.waiting_for is None:
         return status
     return msgspec.structs.replace(status, waiting_for=NO_MAJORITY, waiting_since_ms=None, waiting_behind="")
@@ -97,11 +97,11 @@ def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, sinc
 
 
 def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStatus | None:
-    """Return the lock of a job at its guard, if it has or wants one."""
+    """Return the status of the external lock that a job holds or needs, if any."""
     lock = state.guards.locks.get(job.submit.job)
     if lock is None:
         return None
-    from jobrunner.external_locks.address import parse_external_lock  # Few jobs have a guard.
+    from jobrunner.external_locks.address import parse_external_lock  # Lazy: rarely needed.
 
     address = parse_external_lock(lock.guard)
     return ExternalLockStatus(address.lock_name(lock.output), address.shown, lock.state, lock.since_ms)
@@ -126,7 +126,7 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since
 
 
 def _failures(job: JobRecord, stage: Stage) -> str:
-    """Say how often a commit task has failed, and why the last time."""
+    """Describe a commit task's failure count and most recent error."""
     count = sum(stage.faults.values())
     if not count:
         return ""
@@ -135,11 +135,11 @@ def _failures(job: JobRecord, stage: Stage) -> str:
     return f", which has failed {count} time{'s' if count > 1 else ''} and is tried again: {message}"
 
 
-# --- tasks of the user -----------------------------------------------------------------------------------------------
+# --- map and reduce tasks --------------------------------------------------------------------------------------------
 
 
 def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> bool:
-    """Return whether attempts of the job have slots and none has started to run, in a job without any result."""
+    """Return whether the job has attempts in slots, but none is running or has finished yet."""
     if job.phase != JobPhase.RUNNING or any(stage.done for stage in job.stages.values()):
         return False
     running = (one for stage in job.stages.values() for one in stage.running.values())
@@ -151,7 +151,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
 
 
 def _wants_slots(job: JobRecord) -> bool:
-    """Return whether tasks of the job could run now, or wait at a worker."""
+    """Return whether the job has runnable or assigned tasks."""
     return any(stage.running or (job.inputs_complete(stage) and job.assignable(stage)) for stage in job.stages.values())
 
 
@@ -165,7 +165,7 @@ def _capacity_for(job: JobRecord) -> str:
 
 
 def _whole_worker_for(job: JobRecord) -> str:
-    """Name an open task that has to run alone, if there is one."""
+    """Describe an open task that must run alone on a worker, or return ""."""
     for name, stage in job.stages.items():
         for partition in islice(job.losses.get(name, ()), _LOOKED_MAX):
             if job.runs_alone(stage, partition) and stage.state_of(partition) == TaskState.OPEN:
@@ -174,13 +174,13 @@ def _whole_worker_for(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return the queue of a job that waits although slots are free, else "". Other queues are then not in its way."""
+    """Return the job's queue if it is waiting despite free slots, so other queues are not the cause. Else ""."""
     queues = state.assigned.slots.queues
     return job.submit.queue if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total else ""
 
 
 def _behind_others(state: MasterState, text: str, since_ms: int, *, queue: str = "") -> WaitReason:
-    """Return a reason that names the jobs with the most slots, of one queue or of all queues."""
+    """Return a wait reason that names the jobs with the most slots, in `queue` or overall."""
     slots = state.assigned.slots
     ahead = tuple(JobAhead(id, state.jobs[id].submit.name, slots.jobs[id]) for id in slots.largest(state.jobs, queue))
     behind = f"{ahead[0].name} uses {ahead[0].slots} of {state.assigned.slots_total}" if ahead else ""
@@ -188,7 +188,7 @@ def _behind_others(state: MasterState, text: str, since_ms: int, *, queue: str =
 
 
 def _progress(job: JobRecord, wanted: str) -> str:
-    """Tell how far each stage is. Open tasks wait for `wanted`."""
+    """Describe the progress of each stage. Open tasks are reported as waiting for `wanted`."""
     parts = []
     for stage in job.stages.values():
         if stage.complete:
