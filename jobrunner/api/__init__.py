@@ -1,17 +1,18 @@
-"""The Python API: describe a job, run it on this machine or on a cluster, and use the cluster's locks and keys.
+"""The Python API: define jobs, run them locally or on a cluster, and use the cluster's locks and key-value store.
 
-    job.py        Job, Step and Input: plain values
-    prepare.py    checks a job and makes its plan     shipping/pickling.py, shipping/side_files.py   code and files that
-    travel with it
-                                                      shipping/snapshot.py                  the values of its globals
-    run.py        Job.run                             client.py, handle.py         submit and follow jobs
-    locks.py, kv.py ──► sessions.py                   async_client.py              the same for asyncio
+    job.py, run.py, client.py, handle.py    define, run, submit and monitor jobs
+    prepare.py, input_check.py              validate and plan a job; input_sampler.py samples for TotalOrder()
+    shipping/                               bundle the code, values and files that ship with a job
+    sentinel.py, leftovers.py               prepare the output location
+    locks.py, kv.py, sessions.py            locks and the key-value store; async_client.py for asyncio
+    doctor.py, diagnosis.py                 cluster health checks
+    notebook.py, secret_masking.py          notebook display; redaction of secrets in the job status
 
     Job ──► prepare ──► Client.submit ──► JobHandle.wait ──► JobResult
                               └─► cluster_connection.py ──► masters
 
-Users import these names from `jobrunner`. All calls block, except those of AsyncClient. What can be refused is refused
-before anything starts. If the outcome of a call is unknown, the call raises Unknown and may be repeated.
+Users import the public names from `jobrunner`. All calls block, except those of AsyncClient. Invalid jobs are rejected
+as early as possible. A call whose outcome is indeterminate raises Unknown and can be retried.
 
-This package must not know how masters agree, how workers run tasks, or what the command line prints.
+This package must not depend on the details of consensus, task execution or command-line output.
 """

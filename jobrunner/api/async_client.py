@@ -1,4 +1,4 @@
-"""AsyncClient: locks and the key-value store of a running cluster, for programs that use asyncio."""
+"""The asyncio client for a running cluster's locks and key-value store."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -14,14 +14,14 @@ from jobrunner.spec.settings import Settings
 
 
 class AsyncClient:
-    """A connection to a running cluster. Use it in an `async with` statement, or close it.
+    """An asyncio connection to a running cluster. Use it as an async context manager, or call `close`.
 
         async with AsyncClient.from_dir(".jobrunner") as client:
             async with client.lock("warehouse/orders", ttl=10) as lock:
                 await load_orders(token=lock.token)  # Cancelled when the lock is in doubt.
 
-    The attribute `client` is a Client of the same cluster, for all other calls. These block, so call them in a thread:
-    `await asyncio.to_thread(client.client.jobs)`.
+    For all other operations, the `client` attribute holds a blocking Client. Call its methods in a thread: `await
+    asyncio.to_thread(client.client.jobs)`.
     """
 
     def __init__(
@@ -32,19 +32,19 @@ class AsyncClient:
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
     ) -> None:
-        """Take the arguments of Client."""
+        """Create a client. Arguments and errors are as for Client."""
         self.client = Client(addresses, token=token, cluster_id=cluster_id, settings=settings)
 
     @classmethod
     def from_dir(
         cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
     ) -> "AsyncClient":
-        """Return a client of the cluster that `jobrunner cluster up --dir DIRECTORY` started. Raises SpecError."""
+        """Return a client for the cluster started by `jobrunner cluster up --dir DIRECTORY`. See `Client.from_dir`."""
         return cls.of(Client.from_dir(directory, settings=settings))
 
     @classmethod
     def of(cls, client: Client) -> "AsyncClient":
-        """Return an AsyncClient that uses the connections of `client`, and closes it at its own end."""
+        """Wrap `client` in an AsyncClient, which takes ownership and closes it in `close`."""
         made = cls.__new__(cls)
         made.client = client
         return made
@@ -58,7 +58,7 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """End the connections, release this client's locks and delete its ephemeral keys."""
+        """Close the connections, release this client's locks and delete its ephemeral keys."""
         await asyncio.shield(asyncio.to_thread(self.client.close))
 
     def lock(
@@ -71,10 +71,10 @@ class AsyncClient:
         delay: float | None = None,
         interrupt: bool = True,
     ) -> AsyncLock:
-        """Return the lock `name` for an `async with` statement. The arguments are those of Client.lock.
+        """Return an async context manager for the lock `name`. See `Client.lock` for arguments and errors.
 
-        With `interrupt`, the task is cancelled when the lock is in doubt or lost. The `async with` then raises
-        LockInDoubt or LockLost.
+        With `interrupt`, the task is cancelled when the lock is in doubt or lost, and `async with` raises LockInDoubt
+        or LockLost.
         """
         sessions = self.client.lock_sessions
         handle = make_lock_handle(
@@ -83,11 +83,11 @@ class AsyncClient:
         return AsyncLock(sessions.connection, handle, interrupt=interrupt)
 
     async def locks(self, prefix: str = "") -> LockList:
-        """Return what Client.locks returns."""
+        """List the locks whose names start with `prefix`. See `Client.locks`."""
         return await asyncio.to_thread(self.client.locks, prefix)
 
     async def release_lock(self, name: str, *, reason: str) -> list[LockOwner]:
-        """Do what Client.release_lock does."""
+        """Force-release a lock and return its former holders. See `Client.release_lock`."""
         return await asyncio.to_thread(self.client.release_lock, name, reason=reason)
 
     @property

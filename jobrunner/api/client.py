@@ -1,4 +1,4 @@
-"""Client: talks to the masters of a running cluster."""
+"""The blocking client for a running cluster."""
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -66,20 +66,20 @@ if TYPE_CHECKING:
 _BACKUP_BYTES_MAX = 1 << 32
 _BACKUP_S = 600.0
 _PAUSE_S = 0.2
-_CLEAN_UP_S = 10.0  # An ended job's clean-up takes no longer.
-_SMALL_BLOB_SHARE = 16  # A blob of at most this part of a piece travels with its job: asking first would take longer.
+_CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
+_SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
 _SUBMIT_TRIES = 3
 
 
 class Client:
-    """A connection to a running cluster. Use it in a `with` statement, or close it.
+    """A connection to a running cluster. Use it as a context manager, or call `close`.
 
         with Client.from_dir(".jobrunner") as client:
             handle = client.submit(job, input="books/", output="counts")
             print(handle.wait().output)
 
-    The client connects at the first call. Its methods raise Unavailable if no master answers for a minute
-    (`limits.reach_timeout_ms`), and Unknown if the masters may or may not have done what was asked.
+    The client connects on first use. Its methods raise Unavailable if no master responds within
+    `limits.reach_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
     """
 
     def __init__(
@@ -90,10 +90,12 @@ class Client:
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
     ) -> None:
-        """Take the addresses of the masters, as "host:port,host:port" or as a list.
+        """Create a client for the masters at `addresses`, given as "host:port,host:port" or as a list.
 
-        `token` is the cluster's secret. Without it, the client reads the file that JOBRUNNER_TOKEN_FILE names, or the
-        one in ./.jobrunner. Raises SpecError.
+        `token` is the cluster's shared secret. By default it is read from the file named by JOBRUNNER_TOKEN_FILE, or
+        from ./.jobrunner. `settings` is a Settings object or a dict {"section.key": value}.
+
+        Raises SpecError if an address or setting is invalid, or if no token is found.
         """
         self.addresses = parse_addresses(addresses)
         self.settings = resolve_settings(settings)
@@ -108,12 +110,12 @@ class Client:
     def from_dir(
         cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
     ) -> "Client":
-        """Return a client of the cluster that `jobrunner cluster up --dir DIRECTORY` started.
+        """Return a client for the cluster started by `jobrunner cluster up --dir DIRECTORY`.
 
-        `settings` None: those of the cluster. A dict overrides some of them.
-        Raises SpecError if there is no cluster in `directory`.
+        `settings` defaults to the cluster's settings; a dict {"section.key": value} overrides individual keys.
+        Raises SpecError if `directory` contains no cluster.
         """
-        from jobrunner.cluster.directory import SETTINGS_FILE, ClusterDir  # Slow, and not needed with addresses.
+        from jobrunner.cluster.directory import SETTINGS_FILE, ClusterDir  # Slow to import.
 
         cluster = ClusterDir.read(Path(directory))
         settings = cluster.settings() if settings is None else resolve_settings(settings, cluster.path / SETTINGS_FILE)
@@ -123,7 +125,7 @@ class Client:
 
     @classmethod
     def over(cls, calls: Calls, *, settings: Settings | None = None) -> "Client":
-        """Return a client that sends its calls to `calls`, for tests with a fake cluster."""
+        """Return a client that sends its requests to `calls`, for tests with a fake cluster."""
 
         async def connect() -> Calls:
             return calls
@@ -142,7 +144,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """End the connections, release this client's locks and delete its ephemeral keys. Jobs go on."""
+        """Close the connections, release this client's locks and delete its ephemeral keys. Jobs keep running."""
         if self.lock_sessions:
             self._connection.run(self.lock_sessions.close())
         self._connection.close()
@@ -163,13 +165,16 @@ class Client:
         slots_max: int | None = None,
         user: str = "",
     ) -> JobHandle:
-        """Check and plan the job, submit it, and return its handle. The arguments are those of Job.run.
+        """Validate, plan and submit a job, and return its handle. See Job.run for the shared arguments.
 
-        When this returns, no crash of a master loses the job. `name` is what `jobrunner jobs` shows. `user`: submit for
-        somebody else, whose share of the slots the job then gets.
-        Raises SpecError before anything is sent, and OutputBusy if another job writes the same output. After Unknown,
-        submit again with `job_id` set to the error's field `job`. The same id is the same job, however often it is
-        submitted.
+        Once this returns, the job survives master crashes.
+
+        name: Name shown by `jobrunner jobs`, unless the Job has its own.
+        user: Submit on behalf of this user; the job counts against that user's share of the slots.
+
+        Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
+        same output. After Unknown, resubmit with `job_id` set to the error's `job` field: submission is idempotent per
+        job id.
         """
         request = make_request(
             job,
@@ -188,16 +193,16 @@ class Client:
         return self.submit_request(job, request)
 
     def submit_request(self, job: Job, request: JobRequest) -> JobHandle:
-        """Submit a job whose arguments are in `request`."""
+        """Submit a job with the arguments in `request`, and return its handle."""
         if request.is_repeatable and self._knows(request.job_id):
-            return JobHandle(self._connection, request.job_id)  # No checks: its own output may be there by now.
+            return JobHandle(self._connection, request.job_id)  # Skip validation: its output may exist by now.
         one_host = all(is_loopback(address.rpartition(":")[0]) for address in self.addresses)
         return self.submit_built(prepare(job, request, self.settings, slots=self.slots, one_host=one_host))
 
     def submit_built(self, built: "BuiltJob") -> JobHandle:
         """Upload the blobs (plan and code) that the masters lack, and submit the job.
 
-        Raises Unknown with field `job`.
+        Raises Unknown, with the job id in its `job` field, if the outcome is indeterminate.
         """
         failpoint("client.submit.before")
         bytes_max = self.settings.limits.piece_bytes // _SMALL_BLOB_SHARE
@@ -214,19 +219,19 @@ class Client:
         return JobHandle(self._connection, answer.job)
 
     def _submit_uploaded(self, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
-        """Submit the job, and try again as long as the reason for a refusal goes away."""
+        """Submit the job, retrying a limited number of times after transient refusals."""
         for _ in range(_SUBMIT_TRIES - 1):
             try:
                 return self._connection.call(message, Submitted)
             except Refused as refusal:
-                # In this order: the clean-up of an ended job also deletes its code, which this job may share.
+                # Order matters: cleaning up a finished job also deletes its code, which this job may share.
                 output_is_free = self._wait_for_clean_up(refusal)
                 if not (self._upload_missing(built, message) or output_is_free):
                     raise
         return self._connection.call(message, Submitted)
 
     def _upload_missing(self, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
-        """Upload the blobs that neither the masters nor `message` have. Return whether there was one."""
+        """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
         piece_bytes = self.settings.limits.piece_bytes
         large = [name for name in built.blobs if name not in message.blobs]
         missing = self._connection.call(HaveBlobs(large), BlobsHeld).missing if large else []
@@ -237,7 +242,7 @@ class Client:
         return bool(missing)
 
     def _wait_for_clean_up(self, refusal: Refused) -> bool:
-        """Return True if an ended job had the output only until its clean-up, which is over now."""
+        """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
         if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
             return False
         holder = self.job(refusal.fields["job"])
@@ -247,9 +252,9 @@ class Client:
             return False
 
     def job(self, job_id: str) -> JobHandle:
-        """Return the handle of a job that was submitted before. Does not ask the masters.
+        """Return a handle for a previously submitted job, without contacting the masters.
 
-        Raises SpecError if `job_id` is no job id.
+        Raises SpecError if `job_id` is malformed.
         """
         try:
             return JobHandle(self._connection, parse_job_id(job_id))
@@ -257,10 +262,10 @@ class Client:
             raise SpecError(str(error)) from error
 
     def find_job(self, text: str, *, stale: bool = False) -> JobId:
-        """Return the whole id of a job. `text` is a job id, a uuid, or the beginning of a job id, such as "j-06f0".
+        """Resolve `text` to a full job id. It may be a job id, a UUID, or a job id prefix such as "j-06f0".
 
-        Asks the masters only for the beginning of an id. Raises SpecError if several jobs have it, or if `text` cannot
-        be a job id, and UnknownJob if no job has it.
+        Only a prefix requires a request to the masters; see `jobs` for `stale`. Raises SpecError if `text` is malformed
+        or ambiguous, and UnknownJob if no job matches the prefix.
         """
         if not is_job_prefix(text):
             return self.job(text).id
@@ -277,13 +282,13 @@ class Client:
         until: datetime | None = None,
         stale: bool = False,
     ) -> list[JobStatus]:
-        """Return the status of the jobs that the cluster remembers, newest first.
+        """Return the status of each retained job that matches all filters, newest first.
 
-        user:         Only jobs of this user.
-        name:         Only jobs whose names match this pattern, such as "etl-*".
-        states:       Only jobs in one of these states, such as "running".
-        since, until: Only jobs that were submitted at `since` or later, and before `until`.
-        stale:        Let any master answer. The answer may be old, but also comes while no master leads.
+        user:         Owner of the job.
+        name:         Glob pattern for the job name, such as "etl-*".
+        states:       Job states to include, such as "running".
+        since, until: Range of submission times; `since` is inclusive and `until` exclusive.
+        stale:        Allow any master to respond. The response may be out of date, but does not require a leader.
         """
         request = ListJobs(
             stale,
@@ -301,11 +306,11 @@ class Client:
         return jobs
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
-        """Return the masters, the workers, and how many jobs are in which state. `stale`: as for `jobs`."""
+        """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
         return self._connection.call(GetCluster(stale), ClusterInfo)
 
     def chronicle(self) -> ClusterEventLog:
-        """Return what happened to workers and masters, as far as it is kept, in order."""
+        """Return the cluster event log: the retained worker and master events, oldest first."""
         found = self._connection.call(GetClusterEvents(), ClusterEventLog)
         events = [*found.events]
         while found.more:
@@ -314,21 +319,22 @@ class Client:
         return ClusterEventLog(events, found.dropped)
 
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
-        """Give a worker no new attempts; `on=False`: give it new attempts again.
+        """Stop scheduling new attempts on a worker, or resume with `on=False`.
 
-        Returns how much is left to do there. Repeat the call until the worker is drained: then it may be stopped, and
-        no task runs again for it. Raises Refused if no live worker has this number.
+        Returns the work remaining on the worker. Repeat the call until the worker is drained; it can then be stopped
+        without any task being rerun. Raises Refused if no live worker has this number.
         """
         return self._connection.call(DrainWorker(number, on, reason), Draining)
 
     def forget_worker(self, number: int) -> None:
-        """Stop listing a lost worker that will not come back. Raises Refused if the worker is live."""
+        """Remove a permanently lost worker from the worker list. Raises Refused if the worker is live."""
         self._connection.call(ForgetWorker(number), Ack)
 
     def doctor(self, urls: Sequence[str] = (), *, timeout: float = 10.0) -> "DoctorReport":
-        """Check the cluster and its access to `urls`, as `jobrunner doctor` does. Raises SpecError for a wrong URL.
+        """Check the cluster and its access to `urls`, as `jobrunner doctor` does, and return the report.
 
-        `timeout`: seconds to wait for each connection, worker and URL.
+        `timeout` is in seconds and applies to each connection, worker and URL. Raises SpecError if a URL or the timeout
+        is invalid.
         """
         from jobrunner.api.doctor import Doctor, check_arguments  # Slow to import.
 
@@ -336,18 +342,21 @@ class Client:
         return self._connection.run(Doctor(self._connection, self.settings, timeout).run(checked))
 
     def is_shared(self, url: str, *, timeout: float = 10.0) -> bool:
-        """Return whether most hosts with a worker see the same storage at `url` as this machine. Raises SpecError."""
+        """Return whether most worker hosts see the same storage at `url` as this machine.
+
+        Arguments and errors are as for `doctor`.
+        """
         from jobrunner.api.doctor import Doctor, check_arguments
 
         (checked,) = check_arguments([url], timeout)
         return self._connection.run(Doctor(self._connection, self.settings, timeout).is_shared(checked))
 
     def transfer(self, master: int | None = None) -> int:
-        """Make another master the leader and return its number. None: the master with the most complete log.
+        """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.
 
-        Raises Refused if this master cannot lead, and Unavailable if it does not take over in time.
+        Raises Refused if that master cannot become leader, and Unavailable if it does not take over in time.
         """
-        if master is None:  # Chosen here, once: if the call is repeated, the new leader must not hand over again.
+        if master is None:  # Choose on the client, so that a retried request does not transfer leadership twice.
             info = self.cluster()
             others = [one for one in info.masters if one.id != info.leader and one.role != "down"]
             if not others:
@@ -355,33 +364,37 @@ class Client:
             master = max(others, key=lambda one: (one.commit_index, -one.id)).id
         return self._connection.call(TransferLeadership(master), Transferred).leader
 
-    # --- the group of masters ----------------------------------------------------------------------------------------
+    # --- master membership -------------------------------------------------------------------------------------------
 
     def masters(self) -> list[MasterMember]:
-        """Return the members of the group of masters. `cluster` returns how they are."""
+        """Return the members of the master group. Use `cluster` for their current status."""
         return self._connection.call(GetMasters(), MasterList).masters
 
     def remove_master(self, member: str) -> list[MasterMember]:
-        """Remove a member from the group for good, by its uuid. Safe to repeat. Raises MemberRefused."""
+        """Permanently remove the master whose UUID is `member`, and return the remaining members.
+
+        Idempotent. Raises MemberRefused if the membership change is not allowed.
+        """
         return self._connection.call(RemoveMaster(member), MasterList).masters
 
     def backup(self) -> bytes:
-        """Return the masters' state as the content of a file for `jobrunner masters restore`. Jobs go on meanwhile.
+        """Return a backup of the masters' state, in the file format that `jobrunner masters restore` reads.
 
-        The state holds all that the masters had acknowledged before the call. Raises Unavailable.
+        The backup includes everything acknowledged before the call. Jobs keep running. Raises Unavailable if no leader
+        responds in time.
         """
         deadline = time.monotonic() + self.settings.limits.reach_timeout_ms / 1000
         while True:
-            self.cluster()  # Finds the leader: only the leader makes backups.
+            self.cluster()  # Locate the leader, since only it serves backups.
             try:
                 return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
             except Unavailable:
                 if time.monotonic() >= deadline:
                     raise
-                time.sleep(_PAUSE_S)  # Another master may lead soon.
+                time.sleep(_PAUSE_S)  # A new leader may be elected soon.
 
     def slots(self) -> int:
-        """Return the number of slots of all workers that take new attempts."""
+        """Return the total number of slots on workers that accept new attempts."""
         return self._connection.call(GetSlots(), Slots).count
 
     # --- locks and the key-value store -------------------------------------------------------------------------------
@@ -397,19 +410,21 @@ class Client:
         on_doubt: "OnDoubt | None" = None,
         interrupt: bool = False,
     ) -> "Lock":
-        """Return the lock `name` for a `with` statement, which acquires and releases it.
+        """Return a context manager that acquires and releases the lock `name`.
 
             with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
                 load_orders(token=lock.token)
 
-        ttl:       Seconds without an answer of the masters after which the lock is lost.
-        wait:      Seconds in the wait queue before LockBusy is raised. None: no limit. 0: do not wait.
-        shared:    Let others hold the lock at the same time, if they also ask for it shared.
-        delay:     Seconds before others get the lock if this program dies. After a release they get it at once.
-        on_doubt:  Called with the lock when it is in doubt or lost, in another thread. Must not use this client.
-        interrupt: Then also raise LockInDoubt or LockLost in the body of the `with`. Only in the main thread.
+        ttl:       Lease duration in seconds: without a response from the masters for this long, the lock is no longer
+                   safely held. Defaults to `locks.ttl_ms`.
+        wait:      Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
+        shared:    Acquire in shared mode, which excludes only exclusive holders.
+        delay:     Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
+        on_doubt:  Called with the lock, in another thread, when it is in doubt or lost. Must not use this client.
+        interrupt: Also raise LockInDoubt or LockLost in the `with` body at that point. Main thread only.
 
-        A job holds the lock "output:URL" of its output's canonical URL while it runs. Raises SpecError.
+        A running job holds the lock "output:URL", where URL is the canonical URL of its output.
+        Raises SpecError if `ttl`, `wait` or `delay` is out of range.
         """
         handle = make_lock_handle(
             self.lock_sessions, self.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
@@ -417,9 +432,9 @@ class Client:
         return Lock(self._connection, handle, on_doubt=on_doubt, interrupt=interrupt)
 
     def locks(self, prefix: str = "") -> "LockList":
-        """Return the locks that are held, waited for, or closed by their delay. `prefix`: how their names begin.
+        """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.
 
-        The answer also lists the locks that operators released lately.
+        The result also lists the locks that operators recently force-released.
         """
         page = self._connection.call(ListLocks(prefix), LockList)
         locks = [*page.locks]
@@ -429,10 +444,10 @@ class Client:
         return LockList(locks, False, page.forced, page.now_ms)
 
     def release_lock(self, name: str, *, reason: str) -> "list[LockOwner]":
-        """Take a lock from its holders, who learn of it with their next keepalive. Return these holders.
+        """Force-release a lock and return its former holders, which find out at their next keepalive.
 
-        A lock that thousands share is taken from the first thousand. Raises Refused if nobody holds the lock, or if a
-        job does.
+        One call releases at most 1,000 holders of a shared lock. Raises Refused if the lock is not held, or is held by
+        a job.
         """
         lock = next((info for info in self.locks(name).locks if info.name == name), None)
         if lock is None or not (lock.holders or lock.job):
@@ -462,7 +477,7 @@ class Client:
 
 
 def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
-    """Split and check addresses, given as "host:port,host:port" or as a list. Raises SpecError naming the wrong one."""
+    """Parse addresses given as "host:port,host:port" or as a list. Raises SpecError naming the invalid one."""
     parts = text.split(",") if isinstance(text, str) else text
     addresses = tuple(part.strip() for part in parts if part.strip())
     for address in addresses:
@@ -477,9 +492,9 @@ def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def only_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
-    """Return the job whose id begins with `text`. `jobs` are some of the `count` jobs that have this beginning.
+    """Return the only job whose id starts with `text`. `jobs` is a subset of the `count` matching jobs.
 
-    Raises UnknownJob if there is none, and SpecError if there are several.
+    Raises UnknownJob if no job matches, and SpecError if several do.
     """
     if not count:
         raise UnknownJob(f"no job {text}", job=text)

@@ -1,7 +1,7 @@
-"""ClusterConnection: calls to the masters for code that does not use asyncio.
+"""A blocking connection to the masters, and lookup of the cluster token.
 
-The calls run in an event loop in a thread of its own. This thread starts with the first call, so that a program may
-still fork after it has made a ClusterConnection.
+Requests run in an event loop on a background thread. The thread starts on first use, so a program can still fork after
+creating a ClusterConnection.
 """
 
 import asyncio
@@ -30,8 +30,8 @@ Reply = TypeVar("Reply", bound=msgspec.Struct)
 T = TypeVar("T")
 
 _CLOSE_S = 2.0
-_SILENT_S = 5.0  # Then a warning says that no master has answered yet.
-_SIGNAL_S = 0.2  # A signal that arrives just before a wait begins does not end the wait: look for one this often.
+_SILENT_S = 5.0  # Log a warning if no master has responded after this long.
+_SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
 
 
 class Calls(Protocol):
@@ -43,10 +43,10 @@ class Calls(Protocol):
 
 
 class ClusterConnection:
-    """Blocking calls to the masters. Safe to use from several threads."""
+    """A thread-safe, blocking connection to the masters."""
 
     def __init__(self, connect: Callable[[], Awaitable[Calls]], limits: LimitsSection, options: str = "") -> None:
-        """`options`: how the command line finds the same cluster, for messages, such as "--dir .jobrunner"."""
+        """Create a connection. `options` holds the equivalent CLI options for hints, such as "--dir .jobrunner"."""
         self.options = options
         self._connect = connect
         self._limits = limits
@@ -60,17 +60,17 @@ class ClusterConnection:
     def call(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
-        """Send `message` and return the answer. The masters may hold the answer back for `long_poll_ms`.
+        """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
 
-        Raises the masters' error, or Unavailable or Unknown if no master was reached for `deadline_s` (None:
-        `limits.reach_timeout_ms`).
+        Raises the error returned by the masters, or Unavailable or Unknown if none was reached within `deadline_s`
+        (default: `limits.reach_timeout_ms`).
         """
         return self.run(self.ask(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
 
     def start(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0
     ) -> "concurrent.futures.Future[Reply]":
-        """Send `message` and return at once a future of the answer."""
+        """Send `message` and return a future for the response."""
         return self.spawn(self.ask(message, reply, long_poll_ms=long_poll_ms))
 
     def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
@@ -78,7 +78,7 @@ class ClusterConnection:
         return self.run(self._fetch(path, bytes_max, timeout_s))
 
     def close(self) -> None:
-        """Cancel the calls that wait, end the connections and the thread. Safe to repeat."""
+        """Cancel pending calls, close the connections and stop the thread. Idempotent."""
         with self._lock:
             self._closed = True
             loop, thread = self._loop, self._thread
@@ -89,7 +89,7 @@ class ClusterConnection:
         try:
             ending.result(_CLOSE_S)
         except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError, OSError, Unavailable):
-            pass  # Connections that do not end in time end with the process.
+            pass  # Any remaining connections are closed at process exit.
         loop.call_soon_threadsafe(loop.stop)
         thread.join(_CLOSE_S)
 
@@ -117,9 +117,9 @@ class ClusterConnection:
             return asyncio.run_coroutine_threadsafe(coroutine, self._running_loop(coroutine))
 
     def _running_loop(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.AbstractEventLoop:
-        """Return the loop, and start it if needed. The caller holds the lock.
+        """Return the loop, starting it if needed. The caller holds the lock.
 
-        After `close` there is no loop: then close `coroutine` and raise Unavailable.
+        After `close`, close `coroutine` and raise Unavailable instead.
         """
         if self._closed:
             coroutine.close()
@@ -131,16 +131,16 @@ class ClusterConnection:
         return self._loop
 
     async def awaited(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Do the same as `run`, for a caller in another event loop.
+        """Run a coroutine as `run` does, from another event loop.
 
-        If the caller is cancelled, the coroutine is cancelled too, but the caller does not wait for its end.
+        Cancelling the caller cancels the coroutine, without waiting for it to finish.
         """
         return await asyncio.wrap_future(self.spawn(coroutine))
 
     async def ask(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
-        """Do the same as `call`, for a caller in the loop's thread."""
+        """Send a request as `call` does, from the loop's thread."""
         calls = await self._connected()
         if deadline_s is None:
             deadline_s = self._limits.reach_timeout_ms / 1000
@@ -170,7 +170,7 @@ class ClusterConnection:
             self._calls = asyncio.ensure_future(self._open())
         if self._calls.done():
             return self._calls.result()
-        # Shielded: a caller that gives up must not cancel the connecting that others wait for.
+        # Shielded, so that a cancelled caller does not abort the connection attempt that others share.
         return await asyncio.shield(self._calls)
 
     async def _open(self) -> Calls:
@@ -187,31 +187,31 @@ class ClusterConnection:
 
 
 class _BlockingTask(Generic[T]):
-    """A coroutine in the loop and a thread that waits for its end.
+    """A coroutine that runs in the loop while another thread blocks on its result.
 
-    The thread waits for a plain lock. A concurrent.futures.Future would take twice the time of a whole call.
+    It uses a plain lock, because a concurrent.futures.Future would take twice as long as an entire call.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self._coroutine = coroutine
         self._task: asyncio.Task[T] | None = None
-        self._running = threading.Lock()  # Held until the task has ended.
+        self._running = threading.Lock()  # Held until the task finishes.
         self._running.acquire()
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Called in the loop's thread."""
+        """Start the task. Called in the loop's thread."""
         self._task = loop.create_task(self._coroutine)
         self._task.add_done_callback(lambda _: self._running.release())
 
     def cancel(self) -> None:
-        """Called in the loop's thread."""
+        """Cancel the task. Called in the loop's thread."""
         if self._task is None:
             self._coroutine.close()
         else:
             self._task.cancel()
 
     def wait(self) -> None:
-        """Called in the thread that waits."""
+        """Block the calling thread until the task finishes."""
         while not self._running.acquire(timeout=_SIGNAL_S):
             pass
 
@@ -245,7 +245,7 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
 def connect_masters(
     addresses: Sequence[str], *, cluster_id: str, cluster_token: str, settings: Settings
 ) -> "MasterClient":
-    """Return a client that follows the masters' leader and group. Call it in an event loop."""
+    """Return a client that tracks leader and membership changes. Must be called in an event loop."""
     from jobrunner.protocol.messages import LeaderChanged, message_decoder
     from jobrunner.rpc.client import MasterClient  # Imports aiohttp, which is slow.
 
@@ -267,7 +267,7 @@ def connect_masters(
     return masters
 
 
-# --- the token of a cluster, which its clients and daemons share -----------------------------------------------------
+# --- the cluster token, shared by clients and daemons ----------------------------------------------------------------
 
 
 TOKEN_FILE = "JOBRUNNER_TOKEN_FILE"  # An environment variable.
@@ -286,9 +286,9 @@ def read_token(path: Path) -> str:
 
 
 def usual_token(environ: Mapping[str, str] | None = None, home: Path = HOME) -> str:
-    """Return the token in the file that JOBRUNNER_TOKEN_FILE names, else that of the cluster in `home`.
+    """Return the token from the file named by JOBRUNNER_TOKEN_FILE, or else from the cluster directory `home`.
 
-    Raises SpecError.
+    Raises SpecError if there is no readable token.
     """
     named = (os.environ if environ is None else environ).get(TOKEN_FILE)
     if named:

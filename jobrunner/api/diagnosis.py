@@ -1,6 +1,6 @@
-"""Turns what `jobrunner doctor` has measured into problems, each with its fix. Pure functions.
+"""Pure functions that turn `jobrunner doctor` measurements into problems and suggested fixes.
 
-One cause gives one problem: workers with the same fault share a line, and so do all links to one worker.
+Problems are grouped by cause: workers with the same fault share one entry, as do all failed links to one worker.
 """
 
 from collections import Counter, defaultdict
@@ -16,7 +16,7 @@ from jobrunner.storage.urls import is_local, shown_url
 
 SKEW_MS_MAX = 2_000
 _GIB = 1 << 30
-_NAMES_MAX = 5  # In a message. The fields of a problem list all.
+_NAMES_MAX = 5  # Per message. A Problem's fields list all nodes.
 
 CheckName = Literal["masters", "workers", "network", "storage", "versions", "clock", "disk"]
 Key = TypeVar("Key", bound=Hashable)
@@ -35,7 +35,7 @@ CLIENT = Node("client")
 
 
 class Problem(View, frozen=True):
-    """A problem and its fix. `workers` and `masters` have the numbers of those that need the fix."""
+    """A problem and its fix. `workers` and `masters` list the ids of the affected nodes."""
 
     check: CheckName
     message: str
@@ -51,7 +51,7 @@ def problem(check: CheckName, nodes: Iterable[Node], message: str, fix: str) -> 
 
 
 def names(nodes: Iterable[Node]) -> str:
-    """Return a text such as "worker 1 on b and worker 2 on c"."""
+    """Format nodes as a string such as "worker 1 on b and worker 2 on c"."""
     texts = ["this machine" if node == CLIENT else f"{node.role} {node.id} on {node.host}" for node in sorted(nodes)]
     if len(texts) > _NAMES_MAX:
         texts[_NAMES_MAX - 1 :] = [f"{len(texts) - _NAMES_MAX + 1} more"]
@@ -78,7 +78,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
                 f"start it and open its port; if its disk is lost, run `jobrunner masters add --replace {master.id}`",
             )
     present = [worker for worker in cluster.workers if worker.state != "lost"]
-    # A worker that came back with a new disk is listed twice.
+    # A worker that rejoined with a new disk is listed twice.
     replaced = {(worker.id, worker.host) for worker in present}
     lost = {(one.id, one.host): one for one in cluster.workers if (one.id, one.host) not in replaced}
     for worker in lost.values():
@@ -106,9 +106,9 @@ def silence_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
 
 
 def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], str]) -> Iterator[Problem]:
-    """Explain the errors of links, which are given by (source, target), with few problems.
+    """Summarize link errors, keyed by (source, target), in as few problems as possible.
 
-    Repeatedly blame the target or source that has most of the remaining errors (greedy set cover).
+    Repeatedly blame the source or target with the most remaining errors (greedy set cover).
     """
     left = dict(errors)
     if len(workers) > 1 and sum(target.role == "worker" for _, target in left) == len(workers) * (len(workers) - 1):
@@ -116,7 +116,7 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
         message = f"none of the {len(workers)} workers can reach another (for example {example})"
         yield problem("network", workers, message, _target_fix(workers))
         left = {link: error for link, error in left.items() if link[1].role != "worker"}
-    # The other ends of the failed links of each (is_source, node).
+    # Maps (is_source, node) to the peers of its failed links.
     ends: dict[tuple[bool, Node], set[Node]] = defaultdict(set)
     for source, target in sorted(left):
         ends[False, target].add(source)
@@ -149,9 +149,9 @@ def _target_fix(targets: Sequence[Node]) -> str:
 
 
 def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[str]) -> Iterator[Problem]:
-    """Compare each version with the most common one, or in a tie with the client's.
+    """Compare each version with the most common one, breaking ties in favor of the client's.
 
-    A missing `optional` package is no problem here: the URL that needs it has one.
+    Missing `optional` packages are ignored here and reported for the URL that needs them.
     """
     for name in dict.fromkeys(name for found in versions.values() for name in found):
         groups = _group({node: found.get(name, "") for node, found in versions.items()})
@@ -169,9 +169,9 @@ def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[s
 
 
 def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]:
-    """Compare each clock with the median one. `offsets`: the bounds, in ms, of each offset from a common clock.
+    """Compare each clock with the median. `offsets` bounds each node's offset from a common clock, in ms.
 
-    A slow answer only widens the bounds, so it never causes a problem.
+    A slow response only widens the bounds, so it cannot cause a false positive.
     """
     median_low, median_high = sorted(offsets.values(), key=sum)[len(offsets) // 2]
     for node, (low, high) in sorted(offsets.items()):
@@ -183,7 +183,7 @@ def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]
 
 
 def disk_problems(facts: Mapping[Node, HostFacts]) -> Iterator[Problem]:
-    """A worker needs a tenth of its disk free: at least 1 GiB, and at most 10 GiB."""
+    """Report workers with less than 10% free disk space, with the threshold clamped to between 1 and 10 GiB."""
     for node, found in sorted(facts.items()):
         wanted = min(max(found.disk_total_bytes // 10, _GIB), 10 * _GIB)
         if node != CLIENT and found.disk_free_bytes < wanted:
@@ -218,7 +218,7 @@ def access_problem(nodes: Sequence[Node], url: str, failure: CheckFailed, verb: 
 def storage_problems(
     sample: UrlSample, later: UrlSample, outcomes: Mapping[Node, UrlComparison | CheckFailed], *, has_marker: bool
 ) -> Iterator[Problem]:
-    """Judge the workers' views of a URL. `later` is the client's second sample: files that changed prove nothing."""
+    """Compare the workers' views of a URL with the client's, ignoring files that differ in its `later` sample."""
     url = sample.url
     for failure, nodes in _group({node: one for node, one in outcomes.items() if isinstance(one, CheckFailed)}).items():
         yield access_problem(nodes, url, failure)
@@ -242,7 +242,7 @@ def storage_problems(
         message = f"{names(nodes)}: {shown_url(url)} is not the same storage as on this machine ({text})"
         yield problem("storage", nodes, message, fix)
     write_errors = {node: one.write_error for node, one in compared.items() if node not in evidence}
-    # Files that no worker may change are input. All else that some worker cannot write is a problem for an output.
+    # Files that are read-only for all workers are assumed to be input. Any other write error is a problem.
     if not sample.files or not all(write_errors.values()):
         for error, nodes in _group(write_errors).items():
             if error:

@@ -1,4 +1,4 @@
-"""Runs the checks of `jobrunner doctor` on this machine and, through the leader, on every worker."""
+"""The checks of `jobrunner doctor`, run locally and, relayed by the leader, on every worker."""
 
 import asyncio
 import posixpath
@@ -40,21 +40,21 @@ from jobrunner.storage.urls import is_text, plain_url, refuse_password, scheme_o
 from jobrunner.worker.doctor import START_S, Inspector
 from jobrunner.worker.inspection import CreateMarker, DeleteMarkers, SampleUrl
 
-# Code, plans and map output that one machine writes with these are read by another.
+# These packages serialize the code, plans and map output that machines exchange, so their versions must match.
 _PACKAGES = ("pyarrow", "numpy", "cloudpickle", "msgspec", "fsspec")
 _STORE_PACKAGES = {"s3": "s3fs", "gs": "gcsfs", "abfs": "adlfs", "sftp": "paramiko", "ssh": "paramiko"}
-_CHECKS_MAX = 32  # In flight.
+_CHECKS_MAX = 32  # Concurrent checks.
 _SAMPLE_MAX = 7
-_ANSWER_MS = 5_000  # For the answer to a check that has used all its time.
+_ANSWER_MS = 5_000  # Grace period for the response to a check that timed out.
 
 _Outcome = TypeVar("_Outcome", bound=msgspec.Struct)
 Access = Literal["read", "write", "read and write"]
 
 
 class CheckedUrl(View, frozen=True):
-    """A URL, and what all workers can do with it. `access` is null if it has a problem or no worker has answered.
+    """A URL and the access that all workers have to it. `access` is null if a check failed or no worker responded.
 
-    A URL that does not exist is checked as an output, with the access "write". `files` counts the compared files.
+    A nonexistent URL is checked as an output and gets the access "write". `files` is the number of files compared.
     """
 
     url: str
@@ -63,7 +63,7 @@ class CheckedUrl(View, frozen=True):
 
 
 class DoctorReport(View, frozen=True):
-    """The result of `jobrunner doctor`. `masters` and `workers` count those that have answered."""
+    """The result of `jobrunner doctor`. `masters` and `workers` count the nodes that responded."""
 
     ok: bool
     masters: int
@@ -73,7 +73,7 @@ class DoctorReport(View, frozen=True):
 
 
 def check_arguments(urls: Sequence[str], timeout_s: float) -> list[str]:
-    """Return the URLs without repetitions. Raises SpecError."""
+    """Validate the arguments and return the deduplicated URLs. Raises SpecError."""
     if not 0.1 <= timeout_s <= TIMEOUT_MS_MAX / 1000:
         raise SpecError(f"--timeout: found {timeout_s:g}, allowed: seconds from 0.1 to {TIMEOUT_MS_MAX // 1000}")
     for url in urls:
@@ -84,17 +84,17 @@ def check_arguments(urls: Sequence[str], timeout_s: float) -> list[str]:
 
 
 class Doctor:
-    """One run of all checks. Runs in the connection's event loop."""
+    """A single run of all checks, in the connection's event loop."""
 
     def __init__(self, connection: ClusterConnection, settings: Settings, timeout_s: float) -> None:
         self._connection, self._settings = connection, settings
         self._timeout_ms = round(timeout_s * 1000)
         self._in_flight = asyncio.Semaphore(_CHECKS_MAX)
-        self._identities: dict[Node, str] = {}  # Of the workers that have answered.
-        self._silent: dict[Node, str] = {}  # With the reason. They get no further check, and no further blame.
+        self._identities: dict[Node, str] = {}  # Workers that have responded.
+        self._silent: dict[Node, str] = {}  # Unresponsive workers and why. They are excluded from later checks.
 
     async def run(self, urls: Sequence[str]) -> DoctorReport:
-        """Raises SpecError for a URL that this machine cannot open, and Unavailable if no master leads."""
+        """Run all checks. Raises SpecError if a URL is invalid here, and Unavailable if there is no leader."""
         cluster = await self._connection.ask(GetCluster(), ClusterInfo)
         masters = {
             Node("master", one.id, split_address(one.address)[0], one.address): one.member
@@ -115,7 +115,7 @@ class Doctor:
         return DoctorReport(not problems, len(masters), len(self._workers), checked, problems)
 
     async def is_shared(self, url: str) -> bool:
-        """Return whether this machine sees the same storage at `url` as most of a sample of hosts with a worker."""
+        """Return whether most sampled worker hosts see the same storage at `url` as this machine."""
         cluster = await self._connection.ask(GetCluster(), ClusterInfo)
         hosts = {
             one.host: Node("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
@@ -141,7 +141,7 @@ class Doctor:
     async def _inspect_workers(
         self, check: Callable[[Node], Check], kind: type[_Outcome]
     ) -> dict[Node, _Outcome | CheckFailed]:
-        """Return the outcomes of the workers that answer."""
+        """Run a check on all workers and return the outcomes of those that respond."""
 
         async def ask(worker: Node) -> object:
             async with self._in_flight:
@@ -152,7 +152,7 @@ class Doctor:
         return {node: one for node, one in outcomes if node not in self._silent and isinstance(one, kind | CheckFailed)}
 
     async def _check_clocks(self, workers: Sequence[Node], leader: Node | None) -> list[Problem]:
-        """Measure offsets from the leader's clock. Each reading lies between two readings of another clock.
+        """Measure offsets from the leader's clock, bracketing each reading between two readings of another clock.
 
         Source: Cristian, Probabilistic clock synchronization, Distributed Computing 3, 1989.
         """
@@ -191,7 +191,7 @@ class Doctor:
         errors: dict[tuple[Node, Node], str] = {}
 
         async def dial_from(position: int, source: Node) -> None:
-            # Each worker begins with its successor, so that they do not all connect to the same one at once.
+            # Each worker starts with its successor, so that they do not all dial the same peer at once.
             targets = [*workers[position + 1 :], *workers[:position], *masters]
             async with self._in_flight:
                 while targets and source not in self._silent:
@@ -240,7 +240,7 @@ class Doctor:
             if writes and all(outcome == UrlComparison() for outcome in outcomes.values()):
                 access = "write" if sample.kind == "missing" else "read and write"
         if has_marker:
-            # A worker that failed may have left its file.
+            # A failed worker may have left its marker file behind.
             others = [file for worker, file in files.items() if file and outcomes.get(worker) != UrlComparison()]
             deleted = await inspector.ask(DeleteMarkers(marker, others, self._timeout_ms))
             if isinstance(deleted, CheckFailed):

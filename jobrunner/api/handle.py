@@ -1,4 +1,4 @@
-"""JobHandle and JobResult: follow a job of a running cluster, read its output, or learn why it failed."""
+"""JobHandle and JobResult: monitor a submitted job, read its output, or inspect its failure."""
 
 import logging
 import time
@@ -33,21 +33,21 @@ from jobrunner.storage.urls import compression_of
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
-_NO_VERSION = (1 << 63) - 1  # Above any version: the masters answer such a WaitJob only when the job has ended.
-_WAIT_MS = 10_000  # The masters hold one WaitJob back for so long. A longer wait sends several.
-_LOOK_S = 0.2  # Between two statuses that `watch` yields.
-_RECORD_BYTES = 200  # A longer record is cut off in a message.
+_NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
+_WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
+_LOOK_S = 0.2  # Polling interval of `watch`.
+_RECORD_BYTES = 200  # Longer records are truncated in error messages.
 
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """A committed job, as `job.run` and `handle.wait` return it.
+    """The result of a committed job, returned by `Job.run` and `JobHandle.wait`.
 
         result = job.run(input="books/", output="counts")
         for line in result.results():
             print(line)
 
-    `jobrunner.open_output(result.output)` reads the output as pairs or as an Arrow table.
+    Use `jobrunner.open_output(result.output)` to read the output as pairs or as an Arrow table.
     """
 
     status: JobStatus
@@ -56,7 +56,7 @@ class JobResult:
         return f"JobResult({self.id}, {self.status.state.value}, output={self.output!r})"
 
     def _repr_html_(self) -> str | None:
-        """Return the first rows of the output, for a notebook."""
+        """Render the first output rows as HTML for a notebook."""
         from jobrunner.api.notebook import output_html
 
         return output_html(self.status)
@@ -72,24 +72,24 @@ class JobResult:
 
     @property
     def counters(self) -> dict[str, int]:
-        """Values of the job's counters, by name."""
+        """The job's final counter values, by name."""
         return without_phases(self.status.counters)
 
     def results(self) -> Iterator[str]:
-        """Yield the lines of the output without their line ends, part by part.
+        """Yield the output lines in part order, without line terminators.
 
-        Raises CorruptData if parts are missing, or if another job has replaced the output.
+        Raises CorruptData if parts are missing or another job has replaced the output.
         """
         return output_lines(self.status)
 
 
 class JobHandle:
-    """A job of a running cluster.
+    """A handle to a job on a running cluster.
 
         handle = client.submit(job, input="books/", output="counts")
         result = handle.wait()
 
-    `client.job(ID)` returns the handle of a job that was submitted before.
+    Use `client.job(ID)` to get a handle for a previously submitted job.
     """
 
     def __init__(self, connection: ClusterConnection, job: JobId) -> None:
@@ -100,21 +100,22 @@ class JobHandle:
         return f"JobHandle({self.id})"
 
     def status(self, *, stale: bool = False) -> JobStatus:
-        """Return the job's state, stages, counters and error as they are now. Raises UnknownJob.
+        """Return the job's current state, stages, counters and error.
 
-        `stale`: let any master answer. The answer may be old, but also comes while no master leads.
+        With `stale`, any master may respond: the response may be out of date, but does not require a leader.
+        Raises UnknownJob if the cluster has no record of the job.
         """
         status = self._connection.call(GetJob(self.id, stale), JobStatus)
         delete_unseen_sentinel(status)
         return status
 
     def wait(self, timeout: float | None = None) -> JobResult:
-        """Wait until the job has ended, and return its result. `timeout` is in seconds.
+        """Wait for the job to finish and return its result.
 
-        Raises TaskError if the job failed, JobKilled if it was killed, and TimeoutError if it still runs. The job goes
-        on after a TimeoutError.
+        Raises TaskError if the job failed, JobKilled if it was killed, and TimeoutError if it has not finished after
+        `timeout` seconds. A timeout does not stop the job.
         """
-        from jobrunner.api.notebook import notebook_progress  # The command line needs none of this module.
+        from jobrunner.api.notebook import notebook_progress  # Imported lazily: the CLI does not need it.
 
         show = notebook_progress()
         if show is None:
@@ -125,10 +126,10 @@ class JobHandle:
         return result_for_python(status, self._connection.options)
 
     def ended(self, timeout: float | None = None, *, tidy: bool = False) -> JobStatus:
-        """Wait until the job has ended, and return its last status, whether it committed, failed or was killed.
+        """Wait for the job to finish and return its final status, whether it committed, failed or was killed.
 
-        `tidy`: also wait until its temporary files beside the output are deleted. Raises TimeoutError after `timeout`
-        seconds.
+        With `tidy`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
+        `timeout` seconds.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
@@ -143,7 +144,7 @@ class JobHandle:
                 raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
 
     def watch(self, timeout: float | None = None) -> Iterator[JobStatus]:
-        """Yield a status at each change, at most every 0.2 s. The last one says how the job ended.
+        """Yield the job's status whenever it changes, polling every 0.2 s. The last item is the final status.
 
         Raises TimeoutError after `timeout` seconds.
         """
@@ -173,10 +174,11 @@ class JobHandle:
             end.cancel()
 
     def kill(self, reason: str = "killed by its owner") -> JobStatus:
-        """Kill the job and return its status. Raises UnknownJob.
+        """Kill the job and return its status.
 
-        A job that has ended, or whose output is already being published, stays as it is. That is no error.
-        A publication that waits for its guard's lock is given up: the job ends as killed, unless it was published.
+        Has no effect if the job has finished or is already publishing its output. If publication is still waiting for
+        an external lock, it is aborted, and the job is killed unless its output was already published.
+        Raises UnknownJob if the cluster has no record of the job.
         """
         try:
             return self._connection.call(KillJob(self.id, reason), JobStatus)
@@ -184,34 +186,42 @@ class JobHandle:
             return self.status()
 
     def prioritize(self, priority: str) -> JobStatus:
-        """Change the priority of a job that waits or runs, and return its status. Raises SpecError, UnknownJob.
+        """Change the priority of a queued or running job, and return its status. Has no effect on a finished job.
 
-        `priority`: "very-high", "high", "normal", "low" or "very-low". A job that has ended stays as it is.
+        `priority` is "very-high", "high", "normal", "low" or "very-low"; any other value raises SpecError.
+        Raises UnknownJob if the cluster has no record of the job.
         """
         return self._connection.call(PrioritizeJob(self.id, parse_priority(priority)), JobStatus)
 
     def counters(self) -> dict[str, int]:
-        """Return the values of the job's counters so far, by name. Attempts that failed or were lost do not count."""
+        """Return the job's current counter values by name, excluding failed and lost attempts."""
         return without_phases(self.status().counters)
 
     def results(self) -> Iterator[str]:
-        """Yield the lines of the output without their line ends. Raises SpecError if the job has not committed."""
+        """Yield the output lines in part order, without line terminators.
+
+        Raises SpecError if the job has not committed, and CorruptData if parts are missing or another job has replaced
+        the output.
+        """
         return output_lines(self.status())
 
     def attempts(self, task: TaskId | None = None, *, failed_only: bool = False) -> list[AttemptInfo]:
-        """Return the attempts that run, that did not end well, and those whose output counts. `task`: only its own.
+        """Return the job's running, unsuccessful and accepted attempts, in start order.
 
-        They are in the order of their start.
+        `task` restricts the list to one task, and `failed_only` to failed attempts.
         """
         page = self._connection.call(GetAttempts(self.id, task, failed_only), AttemptList)
-        attempts = {info.attempt: info for info in page.attempts}  # One that runs may end before the next page.
+        attempts = {info.attempt: info for info in page.attempts}  # An attempt may appear on two pages.
         while page.next:
             page = self._connection.call(GetAttempts(self.id, task, failed_only, page.next), AttemptList)
             attempts |= {info.attempt: info for info in page.attempts}
         return sorted(attempts.values(), key=lambda info: info.token)
 
     def story(self, task: TaskId | None = None) -> JobHistory:
-        """Return what happened to the job, or to one of its tasks, with times and reasons. Raises UnknownJob."""
+        """Return the event history of the job, or of one `task`, with timestamps and reasons.
+
+        Raises UnknownJob if the cluster has no record of the job.
+        """
         page = self._connection.call(GetHistory(self.id, task), JobHistory)
         events = [*page.events]
         while page.more:
@@ -221,7 +231,7 @@ class JobHandle:
 
 
 def result_of(status: JobStatus) -> JobResult:
-    """Return the result of an ended job. Raises TaskError if the job failed, JobKilled if it was killed."""
+    """Return the result of a finished job. Raises TaskError if it failed and JobKilled if it was killed."""
     if status.state is JobState.COMMITTED:
         return JobResult(status)
     error = status.error
@@ -241,9 +251,9 @@ def result_of(status: JobStatus) -> JobResult:
 
 
 def result_for_python(status: JobStatus, cluster: str) -> JobResult:
-    """Do the same as `result_of`, but log warnings and add notes to the error. The command line prints its own.
+    """Return `result_of(status)`, logging warnings and annotating errors. The CLI does its own reporting.
 
-    `cluster`: how the command line finds the cluster, such as "--dir .jobrunner".
+    `cluster` holds the CLI options that select the cluster, such as "--dir .jobrunner".
     """
     try:
         result = result_of(status)
@@ -256,14 +266,14 @@ def result_for_python(status: JobStatus, cluster: str) -> JobResult:
 
 
 class WorkerTraceback(Exception):
-    """The traceback of the user's code on the worker. As the cause of an error, Python prints it above that error."""
+    """A traceback of user code on a worker. It is set as an error's `__cause__`, so Python prints it first."""
 
     def __str__(self) -> str:
         return f"\n{self.args[0]}"
 
 
 def _explain(error: TaskError, status: JobStatus, cluster: str) -> None:
-    """Add to `error` the record that failed, the command that runs the attempt again, and the user's traceback."""
+    """Annotate `error` with the failing record, the replay command and the remote traceback."""
     reason = status.error
     if reason is None:
         return
@@ -273,18 +283,18 @@ def _explain(error: TaskError, status: JobStatus, cluster: str) -> None:
         error.add_note(f"to run it again here: jobrunner replay {reason.attempt} {cluster}")
     if reason.traceback:
         error.__cause__ = WorkerTraceback(reason.traceback)
-        # IPython calls this instead of printing a traceback through jobrunner's own code.
+        # IPython calls this hook instead of printing jobrunner's internal frames.
         lines = [reason.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *error.__notes__]
         error.__dict__["_render_traceback_"] = partial(list, lines)
 
 
 def ran_user_code(status: JobStatus, attempt: str) -> bool:
-    """Return True for an attempt of a map or reduce task, False for one that only prepared or published the output."""
+    """Return True for a map or reduce attempt, and False for one that only set up or published the output."""
     return any(f"/{stage.name}/" in attempt for stage in status.stages)
 
 
 def _record_at(position: RecordPosition) -> str:
-    """Return the record at `position` for a message, as in "'a,b' of ", or "" if it is no readable text."""
+    """Format the record at `position` for an error message, as "'a,b' of ". Return "" unless it is printable text."""
     if compression_of(position.url):
         return ""
     try:
@@ -298,9 +308,9 @@ def _record_at(position: RecordPosition) -> str:
 
 
 def output_lines(status: JobStatus) -> Iterator[str]:
-    """Yield the lines of a job's output, part by part.
+    """Yield a job's output lines in part order.
 
-    Raises SpecError if the job has not committed, and CorruptData if parts are missing or of another job.
+    Raises SpecError if the job has not committed, and CorruptData if parts are missing or belong to another job.
     """
     if status.state is not JobState.COMMITTED:
         raise SpecError(f"job {status.id} is {status.state}, it has no output")

@@ -1,7 +1,8 @@
-"""Checks the first bytes of input files before a job starts.
+"""Validation of input files and directories before a job starts.
 
-Files that are no text are refused by name. Files that can only be read from their start, such as compressed ones, are
-not split. All files that would be split are checked, and a sample of the others. Tasks check the rest in the same way.
+Files are checked by their first bytes. Non-text files are rejected by name, and files that must be read sequentially,
+such as compressed ones, are marked unsplittable. Every file large enough to be split is checked, plus a sample of the
+others; tasks apply the same checks to the rest. Directories are checked for being a complete data set.
 """
 
 import fnmatch
@@ -33,18 +34,18 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_SAMPLE_MAX = 500  # Files that are checked of those that are not split.
-_HEADER_BYTES = 4_096  # Enough for a SequenceFile's header, with the names of its classes.
+_SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to check.
+_HEADER_BYTES = 4_096  # Enough for a SequenceFile header, including its class names.
 _THREADS = 16
 _SHOWN = 5
 _ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
-_LARGE = 4  # Warn of a file that cannot be split and is larger than this number of splits.
+_LARGE = 4  # Warn about unsplittable files larger than this many splits.
 
 
 def check_text_files(files: "Sequence[InputFile]", *, split_bytes: int, encoding: str) -> frozenset[int]:
-    """Check files of lines. Return the numbers of those that cannot be split.
+    """Check line-oriented files and return the indices of the unsplittable ones.
 
-    Raises SpecError with the names of files that are no text.
+    Raises SpecError naming any non-text files.
     """
     refused = [f"{shown_url(file.url)} is an archive: unpack it" for file in files if _is_archive(file.url)]
     whole = set()
@@ -62,7 +63,7 @@ def check_text_files(files: "Sequence[InputFile]", *, split_bytes: int, encoding
 
 
 def check_binary_files(files: "Sequence[InputFile]") -> None:
-    """Refuse compressed files of a binary format, such as Parquet. Raises SpecError."""
+    """Raise SpecError if files of a binary format, such as Parquet, are compressed or of unknown size."""
     packed = [file for file in files if compression_of(file.url) or _is_archive(file.url)]
     refused = [f"{shown_url(file.url)} is compressed: unpack it" for file in packed]
     refused += [f"{shown_url(file.url)} does not say its size: copy it" for file in files if file.bytes == UNSIZED]
@@ -70,7 +71,7 @@ def check_binary_files(files: "Sequence[InputFile]") -> None:
 
 
 def check_sequence_files(files: "Sequence[InputFile]") -> None:
-    """Refuse SequenceFiles with classes or codecs that jobrunner cannot read. Raises SpecError."""
+    """Raise SpecError if SequenceFiles use unsupported classes or codecs."""
     from jobrunner.formats.sequence import refusal
 
     check_binary_files(files)
@@ -79,7 +80,7 @@ def check_sequence_files(files: "Sequence[InputFile]") -> None:
 
 
 def check_csv_types(files: "Sequence[InputFile]", shape: "Csv", *, encoding: str, line_bytes_max: int) -> None:
-    """Refuse types of columns that no file has. Usually this reads one header. Raises SpecError."""
+    """Raise SpecError if types are declared for columns that no file has. Usually reads only one header."""
     from jobrunner.formats.csv import read_column_names
     from jobrunner.storage.partition_columns import file_columns
 
@@ -103,7 +104,7 @@ def check_csv_types(files: "Sequence[InputFile]", shape: "Csv", *, encoding: str
 
 
 def without_ranges(files: "Sequence[InputFile]", *, split_bytes: int) -> set[int]:
-    """Return the numbers of large files that their server only sends whole. Each split would download all of one."""
+    """Return the indices of large files whose server lacks range requests. Each split would download the whole file."""
     return {number for number, file in enumerate(files) if file.bytes > split_bytes and not has_ranges(file.url)}
 
 
@@ -112,7 +113,7 @@ def _sample(files: "Sequence[Any]") -> "Sequence[Any]":
 
 
 def _contents(files: "Sequence[InputFile]", split_bytes: int, encoding: str) -> list[tuple[int, Content]]:
-    """Return the number and the content of each file that is checked."""
+    """Return the index and detected content type of each checked file."""
     sizes = [file.bytes for file in files]
     small = [number for number, size in enumerate(sizes) if 0 < size <= split_bytes or size == UNSIZED]
     sample = set(_sample(small))
@@ -122,7 +123,7 @@ def _contents(files: "Sequence[InputFile]", split_bytes: int, encoding: str) -> 
         url = files[number].url
         try:
             return recognise(read_head(url, HEAD_BYTES), url, encoding=encoding)
-        except OSError:  # Workers may have rights that this client lacks. They check the file again.
+        except OSError:  # Workers may have permissions that this client lacks, and they check the file again.
             return Content(compression_of(url))
 
     if all(is_local(files[number].url) or is_file_server(files[number].url) for number in wanted):
@@ -142,22 +143,22 @@ def _refuse(problems: list[str], allowed: str) -> None:
 
 
 # --- input directories -----------------------------------------------------------------------------------------------
-# Checks that the files in the directories of an input are a complete data set, before a job starts.
+# The files in an input directory must form a complete data set:
 #
-#     a table with a log      also holds deleted, replaced and uncommitted rows
-#     an unfinished output    holds only some of its files
-#     an output of jobrunner  must agree with its manifest
+#     a table with a transaction log    also contains deleted, replaced and uncommitted rows
+#     an unfinished output              lacks some of its files
+#     a jobrunner output                must match its manifest
 #
-# The names in a directory tell which kind it is. The listing has them for the directories that it walked, so ordinary
-# input costs few further requests. A partition is also judged by the directories above it, up to its table.
+# Marker entries identify the kind of directory. The listing already has the entries of the directories it walked, so
+# ordinary input needs few extra requests. For a partition, the parent directories up to the table root are checked too.
 
 
-_REQUESTS_MAX = 16  # At once.
+_REQUESTS_MAX = 16  # Concurrent requests.
 _WARNINGS_MAX = 5
-_CHECKSUM_BYTES_MAX = 64 << 20  # Of one output. `jobrunner verify` reads all of it.
+_CHECKSUM_BYTES_MAX = 64 << 20  # Per output. `jobrunner verify` has no limit.
 _OVERRIDE = "to read the files as they are, use --set input.directory_checks=warn"
 
-# Each group is a kind of directory, and matches a name that such a directory contains.
+# Each named group matches the marker entry of one kind of directory.
 _MARKER = re.compile(
     r"(?P<delta>_delta_log)|(?P<hudi>\.hoodie(_partition_metadata.*)?)|(?P<stream>_spark_metadata)"
     r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
@@ -172,7 +173,7 @@ _TABLES = {
     "acid": "a transactional Hive table",
     "stream": "the output of a Spark stream",
 }
-# These markers are common names, so the files in them decide.
+# These markers are common directory names, so their contents must match too.
 _LOG_FILES = {
     "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
     "paimon": re.compile(r"snapshot-\d+"),
@@ -183,14 +184,15 @@ _OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
 
 class _Finding(msgspec.Struct, frozen=True):
     text: str
-    is_certain: bool = True  # False if the input may well be right, so that a warning is enough.
+    is_certain: bool = True  # False if the input may be valid, in which case only a warning is logged.
 
 
 def check_directories(listing: Listing, *, refuses: bool) -> Listing:
-    """Return the listing with the parts that only a manifest names. Raises SpecError, or only warns if not `refuses`.
+    """Check the input directories and return the listing, extended by parts that only a manifest lists.
 
-    Files that were named one by one get a warning. But if they are all the files in their directories, a shell has
-    probably expanded a glob, and they count as one.
+    Problems raise SpecError if `refuses` is true and are logged otherwise. Individually named files only cause
+    warnings, unless they cover their whole directories: a shell then probably expanded a glob, so they are treated as
+    one.
     """
     checker = _Checker(listing)
     directories = _with_tables(checker.expanded(listing.directories))
@@ -214,7 +216,7 @@ def check_directories(listing: Listing, *, refuses: bool) -> Listing:
 
 
 def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
-    """Add the directories above partitions."""
+    """Add the parent directories of partitions."""
     result = list(directories)
     seen = {(one.url, bool(one.named)) for one in directories if one.has_input}
     for directory in result:  # Also visits what this loop appends.
@@ -227,7 +229,7 @@ def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
 
 
 class _Checker:
-    """Checks the directories of one listing. Threads may share it."""
+    """Checker for the directories of one listing. Thread-safe."""
 
     def __init__(self, listing: Listing) -> None:
         known = {one.url: one.names for one in listing.directories if one.names is not None}
@@ -235,7 +237,7 @@ class _Checker:
         self._files = cache(lambda: {file.url: file for file in listing.files})
 
     def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
-        """Treat files that were named one by one as their directories, if they are several and leave none out."""
+        """Treat individually named files as a glob if there are several and they cover their directories."""
         named = [one for one in directories if one.named]
         if sum(len(one.named) for one in named) < 2 or any(map(self._leaves_files_out, named)):
             return list(directories)
@@ -247,7 +249,7 @@ class _Checker:
         return any(os.path.splitext(name)[1] in suffixes for name in others)
 
     def check(self, directory: InputDirectory) -> tuple[list[_Finding], list[InputFile]]:
-        """Return what is wrong with a directory, and the parts that only its manifest names."""
+        """Return a directory's problems, and the parts that only its manifest lists."""
         kept: list[InputFile] = []
         try:
             names = self._names(directory.url)
@@ -273,7 +275,7 @@ class _Checker:
                 )
 
     def _output(self, directory: InputDirectory, names: Sequence[str], kept: list[InputFile]) -> Iterator[_Finding]:
-        """Compare an output with its manifest, if jobrunner wrote it. Adds the parts in hidden paths to `kept`."""
+        """Compare a jobrunner output with its manifest, and append parts stored under hidden paths to `kept`."""
         url, shown = directory.url, shown_url(directory.url)
         with open_input(f"{url}/{SUCCESS}") as file:
             data = file.read()
@@ -299,12 +301,12 @@ class _Checker:
             )
 
     def _is_read(self, url: str) -> bool:
-        """Return True if the input has this file, or files below this directory."""
+        """Return True if the input includes this file, or any file under this directory."""
         url = os.path.realpath(url) if is_local(url) else url
         return url in self._files() or any(other.startswith(f"{url}/") for other in self._files())
 
     def _part_files(self, url: str, parts: Sequence[Part]) -> dict[str, InputFile]:
-        """Return the files of the parts that exist, by the name of the part."""
+        """Return the existing part files, keyed by part name."""
         urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
         files = {name: self._files().get(path) for name, path in urls.items()}
         if unlisted := [name for name, file in files.items() if file is None]:  # Hidden, missing, or links.
@@ -322,7 +324,7 @@ def _stat_if_present(url: str) -> InputFile | None:
 
 
 def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[str, str]) -> Iterator[_Finding]:
-    """Yield the signs that a writer is at work in a directory, or has died there."""
+    """Yield evidence that a writer is still active in a directory, or crashed there."""
 
     def finding(sign: str, *, is_certain: bool, fix: str = "run it again") -> _Finding:
         is_certain = is_certain and directory.has_input
@@ -330,12 +332,12 @@ def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[s
         text = f"{shown_url(directory.url)} {state} (it has {sign}): wait for the job that writes it, or {fix}"
         return _Finding(text, is_certain)
 
-    if name := markers.get("temporary"):  # Beside _SUCCESS, this is an append, or the leftover of a slow task.
+    if name := markers.get("temporary"):  # Next to _SUCCESS, this indicates an append or a straggler's leftovers.
         is_done = "success" in markers
         yield finding(name if is_done else f"{name} and no {SUCCESS}", is_certain=not is_done)
-    if name := markers.get("staging"):  # These are often left behind, and the files beside them are complete.
+    if name := markers.get("staging"):  # Often left behind next to complete files.
         yield finding(name, is_certain=False)
-    if "started" in markers:  # The commit protocol of Databricks.
+    if "started" in markers:  # The Databricks commit protocol.
         ended = {name.replace("_committed_", "_started_") for name in names if name.startswith("_committed_")}
         if started := [name for name in names if name.startswith("_started_") and name not in ended]:
             yield finding(f"{min(started)} and no _committed file for it", is_certain=True)
@@ -346,7 +348,7 @@ def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[s
 
 
 def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile]) -> Iterator[str]:
-    """Yield the differences between parts and their files. Reads only files that are newer than the manifest."""
+    """Yield mismatches between parts and their files. Only files newer than the manifest are checksummed."""
     committed_ns, budget = stat_input(f"{url}/{SUCCESS}").mtime_ns, _CHECKSUM_BYTES_MAX
     for part in parts:
         file = files.get(part.name)

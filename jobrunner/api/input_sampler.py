@@ -1,7 +1,7 @@
-"""Finds the cut points of TotalOrder(): the keys at which the partitions begin.
+"""Input sampling to choose the cut points (partition boundaries) for TotalOrder().
 
-Before the job runs, some records from evenly spread positions of the input go through the job's own map function. The
-positions are not random, so a job that is submitted again under its id has the same cut points. The plan keeps them.
+Before the job runs, its map function is applied to records from evenly spaced input positions. The positions are
+deterministic, so resubmitting a job yields the same cut points. They are stored in the plan.
 """
 
 import tempfile
@@ -30,7 +30,7 @@ from jobrunner.storage.listing import Listing
 
 SAMPLES = 128
 SAMPLE_BYTES = 16_384
-SAMPLE_ROWS_MAX = 2_000  # Records of one sample. In a Parquet file, a sample is a row group.
+SAMPLE_ROWS_MAX = 2_000  # Records per sample. For Parquet, a sample is a row group.
 _KEYS_MAX = 200_000
 
 
@@ -44,10 +44,10 @@ def sample_cuts(
     params: dict[str, str],
     whole_files: bool,
 ) -> list[bytes]:
-    """Return the encoded keys at which the second, third ... reducer begins. Runs the map function in this process.
+    """Return the encoded first key of each partition but the first. Runs the map function in this process.
 
-    `whole_files`: some files can only be read from their start.
-    Raises SpecError if the map function raises, or if the input cannot be read.
+    `whole_files` means that some files are unsplittable.
+    Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or isinstance(plan.format, Parquet)
     pieces = plan_samples([file.bytes for file in listing.files], whole_files=whole_files)
@@ -82,7 +82,7 @@ def cuts_of_sample(
 
 
 def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[Piece]:
-    """Return the pieces to read of files of these sizes: whole files if they are small, else evenly spread pieces."""
+    """Return the byte ranges to sample: whole files if they are small or unsplittable, else evenly spaced ranges."""
     total = sum(sizes)
     if whole_files or total <= SAMPLES * SAMPLE_BYTES:
         files = [Piece(number, 0, size) for number, size in enumerate(sizes) if size]
@@ -99,13 +99,13 @@ def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[Piece]:
 
 
 class _SampledInput:
-    """The first records of each piece, as the input of a map attempt."""
+    """The first records of each sampled range, as the input of a map attempt."""
 
     bytes = 0
 
     def __init__(self, plan: InputPlan, listing: Listing, pieces: list[Piece], task: Task, bad: BadRecords) -> None:
         self._plan, self._listing, self._pieces, self._task, self.bad = plan, listing, pieces, task, bad
-        if pieces:  # For setup() and close(). The name of another file can only make the partitions less even.
+        if pieces:  # For setup() and close(). A wrong file name can only skew the partition sizes.
             task.split = split_info(listing.files, pieces[0])
 
     def records(self) -> Iterator[RecordSource]:
@@ -152,9 +152,9 @@ def _first(parts: Iterable[Any]) -> Iterator[Any]:
 
 
 def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
-    """Yield the encoded keys of all pairs that a map function gives.
+    """Yield the encoded key of each pair that a map function emits.
 
-    Raises UnsupportedKey, BadPair, and the function's own errors.
+    Raises UnsupportedKey, BadPair, or any error from the function.
     """
     with source.locate_errors():
         if source.function.batch:

@@ -1,4 +1,4 @@
-"""Job, Step and Input: plain values that describe a job. Making one starts nothing and opens no file."""
+"""Job, Step and Input: immutable job definitions. Constructing them starts nothing and performs no I/O."""
 
 import re
 import sys
@@ -20,8 +20,7 @@ if TYPE_CHECKING:
     from jobrunner.api.handle import JobResult
     from jobrunner.spec.settings import Settings
 
-# --- task needs ------------------------------------------------------------------------------------------------------
-# Reads what the tasks of a job need: processors, memory and GPUs.
+# --- per-task resource requests: CPUs, memory and GPUs ---------------------------------------------------------------
 
 CPUS_MAX, GPUS_MAX, MEMORY_MAX = 10_000, 1_000, 1 << 50
 _SIZE = re.compile(r"\s*(?P<number>\d+(\.\d+)?)\s*(?P<unit>[a-z]*)\s*", re.IGNORECASE)
@@ -35,7 +34,7 @@ _UNITS = {"": 1, "b": 1} | {
 def read_resource_request(
     cpus: float | None = None, memory: int | str | None = None, gpus: int | None = None
 ) -> ResourceRequest:
-    """Check what a task needs. None: no more than a slot has. Raises SpecError."""
+    """Validate and return a task's resource request. None means one slot's share. Raises SpecError."""
     return ResourceRequest(
         _milli_cpus(cpus) if cpus is not None else 0, _bytes(memory) if memory is not None else 0, _gpus(gpus)
     )
@@ -56,7 +55,7 @@ def _gpus(gpus: object) -> int:
 
 
 def _bytes(memory: object) -> int:
-    """Return a size in bytes. `memory` is a number of bytes, or a text such as "4 GiB"."""
+    """Convert `memory`, a byte count or a string such as "4 GiB", to bytes."""
     match = _SIZE.fullmatch(str(memory)) if isinstance(memory, int | str) and not isinstance(memory, bool) else None
     unit = _UNITS.get(match["unit"].lower()) if match else None
     try:
@@ -68,25 +67,27 @@ def _bytes(memory: object) -> int:
     return size
 
 
-# --- job -------------------------------------------------------------------------------------------------------------
+# --- job definitions -------------------------------------------------------------------------------------------------
 
 Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One map and one reduce, or only a map if `reduce` is None. `Job(steps=[Step(...), Step(...)])` chains steps.
+    """A map followed by an optional reduce. Chain steps with `Job(steps=[Step(...), Step(...)])`.
 
-    map:         `map(record)` yields (key, value) pairs, or returns a list of them or None.
-    reduce:      `reduce(key, values)` yields output pairs. `values` is an iterator and can be read once. Or a built-in
+    map:         `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
+    reduce:      `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
                  reducer: Sum(), Count(), Min(), Max(), Mean(), Distinct(), TopK(n), First(), Collect(), Each().
-    combine:     Like `reduce`, for the pairs of one map task before they are sent. It may run 0, 1 or many times.
-    partition:   `partition(key, reducers)` returns the number of the reducer that gets the key, from 0. Or
-                 TotalOrder(): then the output is in order over all parts.
-    sort_values: Give `reduce` the values of a key in order. They must be of types that keys may have.
+    combine:     Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
+    partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
+                 sort the output across all parts.
+    sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
 
-    A function may also be an object with `__call__`, or a class with setup(), `__call__` and close(). All three may
-    yield pairs.
+    Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
+    which may yield pairs.
+
+    Raises SpecError if an argument is invalid or the arguments are incompatible.
     """
 
     map: Callable[..., Any]
@@ -122,7 +123,7 @@ class Step:
                 raise SpecError("sort_values: found True without reduce, allowed: only together with a reduce function")
 
     def _check_builtin_reducers(self) -> None:
-        """Refuse combinations in which one function would get the partial results of another reducer as values."""
+        """Reject combinations that would pass one reducer's partial results to a different function as values."""
         if self.sort_values and isinstance(self.reduce, BuiltinReducer):
             reason = "allowed: only with a reduce function, or Collect()"
             raise SpecError(f"sort_values: found True with {self.reduce}, whose values have no order; {reason}")
@@ -139,9 +140,11 @@ InputFormatName = Literal["text", "csv", "jsonl", "parquet", "sequence"]
 
 @dataclass(frozen=True, slots=True)
 class Input:
-    """Files that a job always reads, with their own format and map function: `Input("users.csv", Csv(), map=users)`.
+    """A fixed job input with its own format and map function, such as `Input("users.csv", Csv(), map=users)`.
 
-    `urls` are as for `Job.run`. `map` None: the job's map function.
+    urls:   Files, globs, directories or URLs, as for the `input` of `Job.run`.
+    format: Input format, as for the `input_format` of Job.
+    map:    Map function for these files. Defaults to the job's.
     """
 
     urls: Urls
@@ -150,7 +153,7 @@ class Input:
 
 
 def _calling_module() -> str:
-    """Return the name of the module that is making a Job, or "" for code that `exec` runs."""
+    """Return the name of the module that is constructing a Job, or "" for code run by `exec`."""
     frame = sys._getframe(1)
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
         frame = frame.f_back
@@ -160,7 +163,7 @@ def _calling_module() -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """Describes a job: a map and a reduce function, or several steps. Making a Job starts nothing.
+    """A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
 
         def words(line: str):
             for word in line.split():
@@ -169,27 +172,27 @@ class Job:
         job = Job(map=words, reduce=Sum())
         job.run(input="books/", output="counts")
 
-    map, reduce, combine, partition, sort_values: as for Step.
-    name:          Shown by `jobrunner jobs`. By default the name of the file or of the map function.
-    input_format:  "text" gives `map` each line as a str. "csv", "jsonl" and "parquet" give a dict. See also Text, Csv,
-                   JsonLines, Parquet, SequenceFile.
-    output_format: "text" writes key, tab, value. Or "lines", "csv", "jsonl", "parquet", "arrow".
-    steps:         [Step(...), Step(...)] instead of the functions. `map` of a later step gets the (key, value) pairs of
-                   the step before. Each task gets one part of them, in key order.
-    inputs:        [Input(...), ...]: files that the job always reads, each with its own format or map function.
-    files:         Files that the functions need. `open("stop.txt")` finds "data/stop.txt"; "PATH#NAME" renames it.
-                   Relative paths begin in the current directory or beside the job file.
-    archives:      The same, unpacked into a directory with the archive's name.
-    requirements:  A requirements.txt, or its lines. Each worker installs these packages once.
-    cpus, memory:  What each map and reduce task needs, as 4 and "8GiB". By default the share of one slot. A task that
-                   needs more takes several slots.
-    gpus:          GPUs of each of these tasks. It sees only its own (CUDA_VISIBLE_DEVICES).
-    on_error:      If `map` raises for a record: "fail" fails the job, "skip" counts the record and goes on, "keep" also
-                   writes it to `_bad_records/` in the output. At most `input.bad_records_max` records may be bad.
-    reuse_processes: Let a process run several tasks of this job even if the functions may leave state in it, such as a
-                   model in a `functools.cache`. The output must not depend on which tasks ran there before.
+    map, reduce, combine, partition, sort_values: See Step.
+    name:          Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
+    input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl" or "parquet", each record as a
+                   dict. See also Text, Csv, JsonLines, Parquet and SequenceFile.
+    output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet" or "arrow".
+    steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
+                   previous one; each of its tasks reads one part, in key order.
+    inputs:        A list of Input: fixed inputs, each with its own format or map function.
+    files:         Files to ship with the job. Tasks open "data/stop.txt" as "stop.txt"; "PATH#NAME" sets another name.
+                   Relative paths are resolved against the current directory or the job file's directory.
+    archives:      Like `files`, but each is extracted into a directory named after the archive.
+    requirements:  Path of a requirements.txt, or a list of its lines. Each worker installs the packages once.
+    cpus, memory:  Resource request of each map and reduce task, such as 4 and "8GiB" (or a byte count). Defaults to one
+                   slot's share; a task that requests more occupies several slots.
+    gpus:          Number of GPUs per task. CUDA_VISIBLE_DEVICES restricts each task to its own.
+    on_error:      Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
+                   "keep" also writes it to `_bad_records/` in the output. `input.bad_records_max` limits their number.
+    reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
+                   model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
 
-    Raises SpecError for values that cannot work together.
+    Raises SpecError if an argument is invalid or the arguments are incompatible.
     """
 
     map: Callable[..., Any] | None = None
@@ -228,7 +231,7 @@ class Job:
         if not all(isinstance(step, Step) for step in self.steps):
             raise _wrong("steps", self.steps, "a list of Step(...)")
         for source in self.sources:
-            replace(self.first, map=cast(Any, source.map))  # Checks this map with the step's other functions.
+            replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
             if takes_blocks(source.map) and not isinstance(source.format, Text):
                 name = type(source.map).__name__
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
@@ -251,7 +254,7 @@ class Job:
 
     @property
     def sources(self) -> tuple[Input, ...]:
-        """`inputs`, each with its format and map function. Without `inputs`, one Input that names no files."""
+        """The `inputs` with formats and map functions resolved, or a single Input without URLs if there are none."""
         if not self.inputs:
             return (Input((), input_format(self.input_format), self.first.map),)
         return tuple(Input(one.urls, input_format(one.format), one.map or self.first.map) for one in self.inputs)
@@ -264,7 +267,7 @@ class Job:
 
     @property
     def chain(self) -> tuple[Step, ...]:
-        """The job's steps, in order. There is at least one."""
+        """The job's steps in order; never empty."""
         if self.steps:
             return tuple(self.steps)
         function = self.map or next((source.map for source in self.inputs if source.map is not None), None)
@@ -297,29 +300,29 @@ class Job:
         slots_max: int | None = None,
         settings: "Settings | Mapping[str, object] | None" = None,
     ) -> "JobResult":
-        """Run the job to its end and return its result.
+        """Run the job to completion and return its result.
 
-            job.run(input="books/", output="counts")                          on this machine, nothing to set up
-            job.run(input="books/", output="counts", cluster=".jobrunner")    on a running cluster
+            job.run(input="books/", output="counts")                          # locally, with no setup
+            job.run(input="books/", output="counts", cluster=".jobrunner")    # on a running cluster
 
-        input:     Files, globs, directories or URLs; one or a list. Leave it out if the job has `inputs`.
-        output:    Directory to make. It is complete when it has the file _SUCCESS.
-        reducers:  Number of output parts. None: one for each slot.
-        params:    {"name": value}, which the functions read with `param("name")`.
-        if_exists: "replace" replaces the output of an earlier job. "error" refuses.
-        job_id:    Run again with the same id after Unknown: it is the same job.
-        cluster:   Directory of a running cluster. None: start masters and workers on this machine for this job.
-        masters, workers, slots: Size of the cluster that is started. Each worker runs `slots` tasks at once. None:
-                   the processors of this machine, divided by `workers`.
-        queue:     One of the running cluster's queues, whose share of the slots the job gets.
-        priority:  "very-high", "high", "normal", "low" or "very-low": among your own jobs.
-        slots_max: Slots that the job may have at once. None: any number.
+        input:     A file, glob, directory or URL, or a list of them. Omit it if the job has `inputs`.
+        output:    Output directory to create. It is complete once it contains _SUCCESS.
+        reducers:  Number of output parts. Defaults to one per slot.
+        params:    {"name": value}. Functions read the values, as strings, with `param("name")`.
+        if_exists: "error" rejects an existing output; "replace" replaces the output of an earlier job.
+        job_id:    Idempotency key. After Unknown, rerun with the same id to avoid a duplicate job.
+        cluster:   Directory of a running cluster. By default, a temporary local cluster is started for this job.
+        masters, workers, slots: Size of the temporary cluster. Each worker runs `slots` tasks concurrently; the default
+                   is the number of CPUs divided by `workers`.
+        queue:     Queue of the running cluster whose share of the slots the job uses.
+        priority:  "very-high", "high", "normal", "low" or "very-low", relative to your other jobs.
+        slots_max: Maximum number of slots the job may use at once. Unlimited by default.
         settings:  {"section.key": value}; conf/local.toml lists all keys.
 
-        Raises SpecError before anything starts, TaskError if the job failed, JobKilled if it was killed, and
-        Unavailable or Unknown if no master answered in time.
+        Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
+        Unavailable or Unknown if no master responded in time.
         """
-        # The only import from here back up to `run` and `client`, which import this module.
+        # Imported here because `run` and `client` import this module.
         from jobrunner.api.run import RunOptions, run_job
 
         options = RunOptions(

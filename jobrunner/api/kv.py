@@ -1,6 +1,6 @@
-"""Kv and AsyncKv: the cluster's key-value store, as `client.kv`.
+"""Kv and AsyncKv: the cluster's key-value store, available as `client.kv`.
 
-The masters keep all keys in memory. The store is for values on which programs agree, such as settings, not for data.
+The masters keep all keys in memory, so the store suits configuration and coordination, not bulk data.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -28,7 +28,7 @@ _POLL_MS = 5_000
 
 
 class _KvRequests:
-    """The requests of Kv and AsyncKv, as coroutines for the connection's loop."""
+    """The requests shared by Kv and AsyncKv, as coroutines that run in the connection's loop."""
 
     def __init__(self, sessions: Sessions, ttl_ms: int) -> None:
         self.connection = sessions.connection
@@ -75,14 +75,14 @@ class _KvRequests:
 
 
 class Kv:
-    """The cluster's key-value store. Keys are text, values are bytes.
+    """The cluster's key-value store. Keys are strings and values are bytes.
 
         rate = client.kv.get("config/rate")                                  # None if there is no such key
         client.kv.put("config/rate", "5", if_modified=rate.modified if rate else 0)
 
-    Each write gets a new revision of the store, which is the `modified` of the KeyValue. `if_modified` writes only if
-    nobody else has written since; 0 means that there must be no such key. The masters carry out a write once, whatever
-    is lost on the way. A read sees every write that was confirmed before it.
+    Each write increments the store's revision and records it in `KeyValue.modified`. Passing `if_modified` makes a
+    write a compare-and-swap on that revision; 0 requires that the key does not exist. Writes are never applied twice,
+    even if messages are lost. Reads are linearizable: they see every previously acknowledged write.
     """
 
     def __init__(self, sessions: Sessions, ttl_ms: int) -> None:
@@ -90,39 +90,41 @@ class Kv:
         self._run = sessions.connection.run
 
     def get(self, key: str) -> KeyValue | None:
-        """Return the key with its value, or None."""
+        """Return the entry for `key`, or None if it does not exist."""
         return self._run(self._requests.get(key))
 
     def list(self, prefix: str = "") -> "list[KeyValue]":
-        """Return all keys that begin with `prefix`, sorted. Writes may come in between the parts of a long list."""
+        """Return the entries whose keys start with `prefix`, sorted by key. Long listings are paginated, not atomic."""
         return self._run(self._requests.list(prefix))
 
     def put(
         self, key: str, value: bytes | str, *, ephemeral: bool = False, if_modified: int | None = None
     ) -> KeyValue | None:
-        """Write a value. Return None if `if_modified` is given and is not the key's revision.
+        """Write a value and return the new entry, or None if `if_modified` does not match the key's revision.
 
-        An ephemeral key is deleted when this client is closed, or when the masters have not heard of it for its TTL.
+        A str value is encoded as UTF-8. An `ephemeral` key is deleted when this client closes or its session expires
+        (`locks.ttl_ms`). See `transact` for errors.
         """
         return self._run(self._requests.put(key, value, ephemeral=ephemeral, if_modified=if_modified))
 
     def delete(self, key: str, *, if_modified: int | None = None) -> bool:
-        """Delete a key. Return False if there was no such key, or if it was not of revision `if_modified`."""
+        """Delete a key. Return False if it did not exist or `if_modified` did not match its revision."""
         return self._run(self._requests.delete(key, if_modified=if_modified))
 
     def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
     ) -> Transacted:
-        """Do all steps of `then` if every comparison holds, else all steps of `otherwise`. Nobody sees a part of them.
+        """Atomically apply `then` if all `compares` hold, and `otherwise` if not. Each step is a Get, Put or Delete.
 
-        Raises Refused. After LockLost or Unknown, the transaction may have been carried out.
+        The result's `succeeded` field is True if the comparisons held. Raises Refused if the masters reject the
+        transaction. After LockLost or Unknown, it may or may not have been applied.
         """
         return self._run(self._requests.transact(compares, then, otherwise))
 
     def watch(self, prefix: str = "", *, revision: int | None = None) -> Iterator[KeyChange]:
-        """Yield every change, in order, without end. `revision`: begin there. None: begin now.
+        """Yield each change to keys under `prefix`, in order and indefinitely, starting at `revision` (default: now).
 
-        Raises Compacted if the masters have deleted changes this old. Then list all keys again.
+        Raises Compacted if that revision is no longer retained; recover by listing the keys again.
         """
         if revision is None:
             revision = self._run(self._requests.next_revision(prefix))
@@ -136,7 +138,7 @@ class Kv:
 
 
 class AsyncKv:
-    """The methods of Kv for asyncio. The masters may still carry out a call that was cancelled."""
+    """The asyncio counterpart of Kv, with the same methods. A cancelled call may still be applied."""
 
     def __init__(self, sessions: Sessions, ttl_ms: int) -> None:
         self._requests = _KvRequests(sessions, ttl_ms)
@@ -162,7 +164,7 @@ class AsyncKv:
         return await self._awaited(self._requests.transact(compares, then, otherwise))
 
     async def watch(self, prefix: str = "", *, revision: int | None = None) -> AsyncIterator[KeyChange]:
-        """Do the same as Kv.watch. Without `revision`, it begins with the first `anext`."""
+        """Yield changes as `Kv.watch` does. Without `revision`, the watch starts at the first `anext`."""
         if revision is None:
             revision = await self._awaited(self._requests.next_revision(prefix))
         while True:

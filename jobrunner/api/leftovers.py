@@ -1,4 +1,4 @@
-"""Before a run, deletes what killed runs have staged for its output, and names what may still be needed."""
+"""Pre-run cleanup: delete the staged files of killed runs, and warn about leftovers that may still be needed."""
 
 import logging
 import shlex
@@ -21,9 +21,9 @@ _NAMED_MAX = 5
 def clean_up_leftovers(
     url: str, job: JobId, settings: Settings, running: Callable[[], Container[str]] = frozenset
 ) -> None:
-    """Prepare an output for `job`. `running` returns the jobs that are known to clean up after themselves.
+    """Clean up an output location for `job`. `running` returns the active jobs, which clean up after themselves.
 
-    Leftovers never keep a job from running, so errors are left to the checks of the output.
+    Leftovers never block a job, so errors are ignored here and reported by output validation.
     """
     try:
         use_config_dir(settings.storage.config_dir)
@@ -37,7 +37,7 @@ def clean_up_leftovers(
     if not leftovers:
         return
     known, shown = running(), shown_url(output)
-    if any(one.job in known for one in leftovers):  # Unfinished uploads name no job, and may be that one's.
+    if any(one.job in known for one in leftovers):  # Unfinished uploads carry no job id and may be that job's.
         leftovers = [one for one in leftovers if one.job and one.job not in known]
     for one in leftovers[:_NAMED_MAX]:
         logger.warning("output %s: %s", shown, _describe(one, shlex.quote(shown)))
@@ -47,7 +47,7 @@ def clean_up_leftovers(
 
 def _discard_killed(location: OutputLocation, output: str, job: JobId) -> None:
     for path, killed in killed_runs_of(output):
-        # An id that the user chose may be in use again elsewhere, unless it is this run that takes it over.
+        # A user-chosen id may have been reused elsewhere, unless this run is the one reusing it.
         if killed.is_unique or killed.job == job:
             location.discard(killed.job)
         forget_job(path)

@@ -3,11 +3,11 @@
     acquire ──Granted──► held under a session's lease ──release──► released
        └─Queued─► in the wait queue until granted, timed out or cancelled
 
-A lock keeps others out only as long as the masters hear its holder. If a program is paused and wakes up later, nothing
-stops it from writing. So call `lock.check()` before each important step, and give `lock.token` to the system that
-stores the result: that system can refuse a token that is lower than one it has seen.
+A lock provides mutual exclusion only while its holder's lease is valid: nothing stops a paused process from writing
+after it resumes. Call `lock.check()` before each critical step, and pass `lock.token` to the storage system so that it
+can reject tokens lower than the highest it has seen.
 
-Both classes share a LockHandle. Its coroutines run in the event loop of the ClusterConnection.
+Both classes wrap a LockHandle, whose coroutines run in the ClusterConnection's event loop.
 """
 
 import asyncio
@@ -32,16 +32,16 @@ OnDoubt = Callable[["Lock"], None]
 
 _POLL_MS = 5_000
 _LOOK_S = 0.02
-_LEAVE_S = 2.0  # Then leaving the wait queue goes on in the background.
+_LEAVE_S = 2.0  # After this timeout, leaving the wait queue continues in the background.
 
 
 class LockHandle:
-    """One request for a lock and, once it is granted, the lock."""
+    """A lock request and, once granted, the held lock."""
 
     def __init__(
         self, sessions: Sessions, name: str, *, ttl_ms: int, shared: bool, wait_s: float | None, delay_ms: int
     ) -> None:
-        """`wait_s`: the longest time in the wait queue. None: no limit. 0: do not wait."""
+        """Create a request that waits up to `wait_s` seconds. None waits indefinitely; 0 does not wait."""
         self.name = name
         self.shared = shared
         self._sessions = sessions
@@ -49,10 +49,10 @@ class LockHandle:
         self._wait_s = wait_s
         self._delay_ms = delay_ms
         self._session: LockSession | None = None
-        self._ticket = 0  # Number of the request that acquired the lock.
+        self._ticket = 0  # Sequence number of the request that acquired the lock.
         self._token: Token | None = None
 
-    # --- for any thread ----------------------------------------------------------------------------------------------
+    # --- thread-safe methods -----------------------------------------------------------------------------------------
 
     @property
     def token(self) -> Token:
@@ -69,7 +69,7 @@ class LockHandle:
         return session.state
 
     def check(self) -> None:
-        """Raise LockInDoubt or LockLost unless the lock is held now."""
+        """Raise LockInDoubt or LockLost unless the lock is currently held."""
         state = self.state
         if state is LeaseState.IN_DOUBT:
             raise LockInDoubt(f"lock {self.name} is in doubt: no master confirmed it in time", name=self.name)
@@ -79,12 +79,13 @@ class LockHandle:
     def lost_in_use(self) -> LockLost:
         return LockLost(f"lock {self.name} was lost while it was used", name=self.name)
 
-    # --- for the connection's loop -----------------------------------------------------------------------------------
+    # --- methods that run in the connection's loop -------------------------------------------------------------------
 
     async def acquire(self, on_change: Callable[[], None]) -> None:
-        """Acquire the lock. `on_change` is called in this loop when the lock's state may have changed.
+        """Acquire the lock. `on_change` is called in this loop whenever the lock's state may have changed.
 
-        Raises LockBusy, LockLost, Refused, Unavailable or Unknown. After an error, nothing is held or waited for.
+        Raises LockBusy, LockLost, Refused, Unavailable or Unknown. After an error, the request is neither held nor
+        queued.
         """
         if self._session is not None:
             raise Refused(f"this Lock of {self.name} is in use: make another one for another holder")
@@ -100,7 +101,7 @@ class LockHandle:
             if not isinstance(outcome, Granted):
                 raise self._not_granted(outcome)
         except BaseException:
-            if not isinstance(outcome, Busy):  # After Busy there is no place in the queue to give up.
+            if not isinstance(outcome, Busy):  # A Busy request was never queued.
                 await self._give_up(session, ticket)
             raise
         self._session, self._ticket, self._token = session, ticket, outcome.token
@@ -123,7 +124,7 @@ class LockHandle:
         return LockBusy(text, name=self.name, owner=owner)
 
     async def _give_up(self, session: LockSession, ticket: int) -> None:
-        """Leave the wait queue, or release the lock if it was granted meanwhile."""
+        """Leave the wait queue, or release the lock if it has been granted in the meantime."""
         if session.state is LeaseState.LOST:
             return
         release = Release(self.name, ticket)
@@ -138,7 +139,7 @@ class LockHandle:
             raise
 
     async def _wait_until_confirmed(self) -> None:
-        """Wait while the session is in doubt: a grant counts only under a confirmed lease."""
+        """Wait while the session is in doubt, since a grant is valid only under a confirmed lease."""
         while self.state is LeaseState.IN_DOUBT:
             await asyncio.sleep(_LOOK_S)
         if self.state is LeaseState.LOST:
@@ -146,9 +147,9 @@ class LockHandle:
             raise LockLost(f"lock {self.name} was lost before it was used", name=self.name)
 
     async def release(self) -> bool:
-        """Release the lock. Return True if it was held without a break until now. Safe to repeat.
+        """Release the lock and return True if it was held continuously until now. Idempotent.
 
-        If the caller is cancelled, the release goes on in the background.
+        If the caller is cancelled, the release continues in the background.
         """
         session, token = self._session, self._token
         if session is None or token is None:
@@ -172,8 +173,8 @@ class LockHandle:
             except LockLost:
                 break
             except Unavailable:
-                session.abandon()  # Whether the masters released the lock is unknown. At the end of the lease, they do.
-            except Refused:  # Too many requests of this session wait for an answer. Try again.
+                session.abandon()  # The outcome is unknown, so let the lease expire instead.
+            except Refused:  # The session has too many requests in flight. Retry.
                 await asyncio.sleep(_LOOK_S)
         return False
 
@@ -182,7 +183,7 @@ def make_lock_handle(
     sessions: Sessions, section: LocksSection, name: str, *, ttl: float | None, wait: float | None, shared: bool,
     delay: float | None,
 ) -> LockHandle:  # fmt: skip
-    """Check the arguments of Client.lock, with times in seconds, and make a LockHandle. Raises SpecError."""
+    """Validate the arguments of `Client.lock` (times in seconds) and create a LockHandle. Raises SpecError."""
     ttl_ms = section.ttl_ms if ttl is None else round(ttl * 1000)
     delay_ms = section.delay_ms if delay is None else round(delay * 1000)
     if not section.ttl_ms_min <= ttl_ms <= section.ttl_ms_max:
@@ -196,7 +197,7 @@ def make_lock_handle(
 
 
 class _NamedLock:
-    """The part that Lock and AsyncLock share."""
+    """Common base class of Lock and AsyncLock."""
 
     def __init__(self, connection: ClusterConnection, handle: LockHandle) -> None:
         self._connection = connection
@@ -206,26 +207,26 @@ class _NamedLock:
 
     @property
     def token(self) -> Token:
-        """The fencing token: a number above that of every earlier holder. Raises LockLost before the first grant."""
+        """The fencing token, greater than that of any earlier holder. Raises LockLost before the first grant."""
         return self._handle.token
 
     @property
     def state(self) -> LeaseState:
-        """HELD, IN_DOUBT (the masters are silent, and the lock may come back) or LOST (it will not)."""
+        """HELD, IN_DOUBT (the lease is unconfirmed but may recover) or LOST (permanently)."""
         return self._handle.state
 
     def check(self) -> None:
-        """Raise LockInDoubt or LockLost unless the lock is held now."""
+        """Raise LockInDoubt or LockLost unless the lock is currently held."""
         self._handle.check()
 
 
 class Lock(_NamedLock):
-    """A named lock. `Client.lock` makes it, and a `with` statement acquires and releases it.
+    """A named lock, created by `Client.lock`. Use it as a context manager.
 
         with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
             load_orders(token=lock.token)
 
-    One Lock has one holder. Threads that exclude each other need a Lock each.
+    A Lock object represents one holder, so competing threads must each create their own.
     """
 
     def __init__(
@@ -236,20 +237,21 @@ class Lock(_NamedLock):
         self._interrupter = _Interrupter(handle) if interrupt else None
 
     def acquire(self) -> None:
-        """Acquire the lock, or wait for it as long as `wait` allows.
+        """Acquire the lock, blocking for up to `wait` seconds.
 
-        Raises LockBusy, LockLost, Refused, Unavailable or Unknown.
+        Raises LockBusy if the wait times out, LockLost if the session expires, Refused if the request is rejected, and
+        Unavailable or Unknown if no master responds.
         """
         try:
             self._connection.run(self._handle.acquire(self._on_change))
         except Exception:
             raise
-        except BaseException:  # Ctrl-C, which may come at the moment of the grant.
+        except BaseException:  # Ctrl-C may race with the grant.
             self._connection.spawn(self._handle.release())
             raise
 
     def release(self) -> bool:
-        """Release the lock. Return True if it was held without a break until now. Safe to repeat."""
+        """Release the lock and return True if it was held continuously until now. Idempotent."""
         return self._connection.run(self._handle.release())
 
     def _on_change(self) -> None:
@@ -270,7 +272,7 @@ class Lock(_NamedLock):
         if self._interrupter is not None:
             try:
                 self._interrupter.begin()
-            except BaseException:  # In doubt since the grant. Python does not call __exit__, so release the lock here.
+            except BaseException:  # Already in doubt. __exit__ will not be called, so release the lock here.
                 self._interrupter.end()
                 self._connection.spawn(self._handle.release())
                 raise
@@ -279,7 +281,7 @@ class Lock(_NamedLock):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Release the lock. Raises LockLost if it was lost while the body ran, unless the body raised an error."""
+        """Release the lock. Raises LockLost if it was lost during the body, unless the body itself raised."""
         if self._interrupter is not None:
             self._interrupter.end()
         if not self.release() and kind is None:
@@ -287,12 +289,12 @@ class Lock(_NamedLock):
 
 
 class _Interrupter:
-    """Raises LockInDoubt or LockLost in the body of a `with` in the main thread, by sending a signal.
+    """Signal-based delivery of LockInDoubt or LockLost to a `with` body in the main thread.
 
-    The signal wakes system calls that wait, such as sleep and read. Like Ctrl-C, it cannot stop C code that runs.
+    The signal interrupts blocking system calls such as sleep and read. Like Ctrl-C, it cannot interrupt running C code.
     """
 
-    _SIGNAL = signal.SIGURG  # By default this signal is ignored, so one that arrives late does no harm.
+    _SIGNAL = signal.SIGURG  # Ignored by default, so a late signal is harmless.
 
     def __init__(self, handle: LockHandle) -> None:
         self._handle = handle
@@ -300,7 +302,7 @@ class _Interrupter:
         self._handler_before: Any = None
 
     def check_thread(self) -> None:
-        """Raise SpecError outside the main thread, where Python handles no signals."""
+        """Raise SpecError outside the main thread, since Python runs signal handlers only there."""
         if threading.current_thread() is not threading.main_thread():
             raise SpecError("interrupt: found True in a thread; allowed: only in the main thread")
 
@@ -311,7 +313,7 @@ class _Interrupter:
             self.interrupt()
 
     def interrupt(self) -> None:
-        """Called in the connection's thread."""
+        """Signal the main thread. Called from the connection's thread."""
         if self._may_interrupt:
             signal.pthread_kill(threading.main_thread().ident or 0, self._SIGNAL)
 
@@ -328,13 +330,14 @@ class _Interrupter:
 
 
 class AsyncLock(_NamedLock):
-    """A named lock for asyncio. `AsyncClient.lock` makes it, and an `async with` statement acquires and releases it.
+    """A named lock for asyncio, created by `AsyncClient.lock`. Use it as an async context manager.
 
         async with client.lock("warehouse/orders", ttl=10) as lock:
             await load_orders(token=lock.token)
 
-    If the lock is in doubt or lost, the task that runs the body is cancelled. The `async with` then raises LockInDoubt
-    or LockLost instead of CancelledError. Another thread keeps the lock alive, so a busy event loop does not lose it.
+    If the lock is in doubt or lost, the task running the body is cancelled, and `async with` raises LockInDoubt or
+    LockLost instead of CancelledError. Keepalives run in another thread, so a blocked event loop does not lose the
+    lock.
     """
 
     def __init__(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
@@ -343,19 +346,19 @@ class AsyncLock(_NamedLock):
         self._body: asyncio.Task[Any] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cancelled_before = 0
-        self._doubt: LockLost | None = None  # Why the body was cancelled.
+        self._doubt: LockLost | None = None  # The reason for cancelling the body.
 
     async def acquire(self) -> None:
-        """Do the same as Lock.acquire. A caller that is cancelled leaves the wait queue."""
+        """Acquire the lock as `Lock.acquire` does. Cancellation removes the request from the wait queue."""
         self._loop = asyncio.get_running_loop()
         try:
             await self._connection.awaited(self._handle.acquire(self._on_change))
         except asyncio.CancelledError:
-            self._connection.spawn(self._handle.release())  # The lock may have been granted at this moment.
+            self._connection.spawn(self._handle.release())  # The grant may race with the cancellation.
             raise
 
     async def release(self) -> bool:
-        """Do the same as Lock.release. If the caller is cancelled, the release goes on."""
+        """Release the lock as `Lock.release` does. The release is shielded from cancellation."""
         return await asyncio.shield(self._connection.awaited(self._handle.release()))
 
     def _on_change(self) -> None:
@@ -363,7 +366,7 @@ class AsyncLock(_NamedLock):
         try:
             self._loop.call_soon_threadsafe(self._cancel_body)
         except RuntimeError:
-            pass  # The loop is closed, so the body does not run.
+            pass  # The loop is closed, so the body is not running.
 
     def _cancel_body(self) -> None:
         if self._body is None or self._doubt is not None:
@@ -385,9 +388,9 @@ class AsyncLock(_NamedLock):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Release the lock. Raises LockInDoubt or LockLost if the body lost it, unless the body raised an error.
+        """Release the lock. Raises LockInDoubt or LockLost if it was lost during the body, unless the body raised.
 
-        If somebody else cancelled the task too, the CancelledError stays.
+        If the task was also cancelled externally, the CancelledError propagates.
         """
         body, self._body = self._body, None
         doubt, self._doubt = self._doubt, None
@@ -398,6 +401,6 @@ class AsyncLock(_NamedLock):
             if not await self.release() and kind is None:
                 raise self._handle.lost_in_use()
             return
-        self._connection.spawn(self._handle.release())  # Not awaited: the masters do not answer now.
+        self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
         if not cancelled_by_others and (kind is None or issubclass(kind, asyncio.CancelledError)):
             raise doubt from error

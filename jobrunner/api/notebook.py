@@ -1,4 +1,4 @@
-"""Shows a job in a notebook: its progress while it runs, and the first rows of its output."""
+"""Notebook display of a job's progress and of the first rows of its output."""
 
 import sys
 from collections.abc import Callable
@@ -10,11 +10,11 @@ from jobrunner.errors import JobrunnerError
 from jobrunner.protocol.client import JobStatus
 
 _ROWS = 20
-_CHARS_MAX = 200  # A longer value is cut off.
+_CHARS_MAX = 200  # Longer values are truncated.
 
 
 def notebook_progress() -> Callable[[JobStatus], None] | None:
-    """Return a function that shows a status in the running cell, in place of the status before. None: no notebook."""
+    """Return a callback that updates a progress display in the current cell, or None outside a notebook."""
     ipython: Any = sys.modules.get("IPython")
     shell = ipython.get_ipython() if ipython is not None else None
     if shell is None or not hasattr(shell, "kernel"):  # A terminal has no kernel.

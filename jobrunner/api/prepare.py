@@ -1,9 +1,9 @@
-"""Checks a job and makes its plan, before anything is submitted or started.
+"""Validation and planning of a job before it is submitted.
 
-    Job + JobRequest ──► prepare() ──► BuiltJob: plan, code and the message SubmitJob
+    Job + JobRequest ──► prepare() ──► BuiltJob: plan, code and SubmitJob message
 
-Most imports are inside functions: a command that submits no job needs none of them, and for `jobrunner run` the masters
-start meanwhile.
+Most imports are lazy: commands that submit no job do not need them, and in `jobrunner run` they overlap with master
+startup.
 """
 
 import getpass
@@ -48,30 +48,30 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-HASH_VERSION = 1  # As in shuffle.partition, which would import numpy here. A test compares the two.
+HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
 _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
-_SPLITS_PER_SLOT = 4  # At least: then the last split, while other slots are idle, is a small part of the job.
-_PLAN_BYTES_PER_FILE = 48  # An estimate: the plan is made after the code is packed.
-_NAME_MAX = 200  # Characters of a user or a queue.
-_IN_MEMORY_FACTOR = 4  # If the memory is this multiple of the input, map output stays in the page cache.
+_SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
+_PLAN_BYTES_PER_FILE = 48  # An estimate, because the plan is built after the code bundle.
+_NAME_MAX = 200  # Maximum length of a user or queue name.
+_IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 
 
 class JobRequest(msgspec.Struct, frozen=True):
-    """The arguments of one run of a job, checked and as plain values."""
+    """The validated and normalized arguments of one job run."""
 
     input: tuple[tuple[str, ...], ...]  # URLs for each of the job's sources.
     output: str
-    reducers: int | None  # None: one for each slot of the cluster.
+    reducers: int | None  # None: one per cluster slot.
     params: dict[str, str]
     if_exists: str
     job_id: JobId
     name: str
-    is_repeatable: bool  # The caller chose the job id: the cluster may already have this job.
-    command: str  # As `status` shows it.
+    is_repeatable: bool  # The caller chose the job id, so the cluster may already have this job.
+    command: str  # Displayed by `status`.
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
-    slots_max: int = 0  # 0: any number.
-    user: str = ""  # "": the user of this process.
+    slots_max: int = 0  # 0: unlimited.
+    user: str = ""  # Empty: the current user.
 
 
 def make_request(
@@ -90,9 +90,9 @@ def make_request(
     slots_max: int | None = None,
     user: str = "",
 ) -> JobRequest:
-    """Check the arguments of a run, and make a job id if none is given. Raises SpecError.
+    """Validate the arguments of a run, generating a job id if none is given. Raises SpecError.
 
-    `command`: what `status` shows as the command that started the job. None: this program, without its arguments.
+    `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
     refuse_during_import()
     if not isinstance(job, Job):
@@ -126,9 +126,9 @@ def make_request(
 
 
 def check(job: Job, request: JobRequest, settings: Settings) -> "JobSpec":
-    """Return the checked JobSpec without opening a file. Raises SpecError.
+    """Return the validated JobSpec, without any I/O. Raises SpecError.
 
-    If the number of reducers follows the slots, it is still 1.
+    If the number of reducers depends on the slot count, it is 1 at this point.
     """
     from jobrunner.spec.job import InputSpec, StepSpec, job_spec
 
@@ -157,12 +157,12 @@ def check(job: Job, request: JobRequest, settings: Settings) -> "JobSpec":
 def prepare(
     job: Job, request: JobRequest, settings: Settings, *, slots: Callable[[], int], one_host: bool = False
 ) -> "BuiltJob":
-    """Check the output, list the input, pickle the functions, and make the plan.
+    """Validate the output, list the input, pickle the functions and build the plan.
 
-    `slots` returns the cluster's number of slots. It is called only if the plan depends on it. `one_host`: all workers
-    are on this machine.
-    Raises SpecError, for example for missing input (all of it at once), an existing output, or a function that cannot
-    be pickled.
+    `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
+    workers run on this machine.
+
+    Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
     from jobrunner.api.input_check import check_directories
     from jobrunner.planner.build import build_job
@@ -170,7 +170,7 @@ def prepare(
     from jobrunner.storage.listing import list_sources
     from jobrunner.storage.urls import shown_url
 
-    slots = cache(slots)  # Ask a running cluster only once.
+    slots = cache(slots)  # Query the cluster at most once.
     settings, needs = _with_memory(job, settings)
     use_config_dir(settings.storage.config_dir)
     spec = check(job, request, settings)
@@ -189,7 +189,7 @@ def prepare(
     if spec.has_reduce and request.reducers is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = isinstance(job.first.reduce, BuiltinReducer)
-    has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # Then no partition is split.
+    has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # No partition gets split.
     built = build_job(
         spec,
         listing,
@@ -218,7 +218,7 @@ def prepare(
 
 
 def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
-    """Return the job with the hosts on whose disks its splits lie."""
+    """Return the job annotated with the hosts that store its splits."""
     from jobrunner.planner.build import with_locations
     from jobrunner.storage.locations import locate_files
 
@@ -227,7 +227,7 @@ def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
 
 
 def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:
-    """Return the first inputs for `status`. Paths are absolute, because others look at them elsewhere."""
+    """Return the first input URLs for `status`. Paths are made absolute, since they are viewed from elsewhere."""
     from jobrunner.storage.urls import canonical_url, shown_url
 
     urls = chain.from_iterable(source.urls for source in spec.sources)
@@ -235,7 +235,7 @@ def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:
 
 
 def _with_sharing(built: "BuiltJob", request: JobRequest, needs: ResourceRequest) -> "BuiltJob":
-    """Return the job with what decides how many slots it gets."""
+    """Return the job with its scheduling parameters set."""
     submit = msgspec.structs.replace(
         built.submit, queue=request.queue, priority=request.priority, slots_max=request.slots_max, needs=needs
     )
@@ -243,7 +243,7 @@ def _with_sharing(built: "BuiltJob", request: JobRequest, needs: ResourceRequest
 
 
 def _with_memory(job: Job, settings: Settings) -> tuple[Settings, ResourceRequest]:
-    """Return what each task needs, and the settings with the memory that the job asks for as the limit of attempts."""
+    """Return the settings, with the requested memory as the attempt memory limit, and the per-task resource request."""
     needs = read_resource_request(job.cpus, job.memory, job.gpus)
     if needs.memory_bytes:
         attempt = msgspec.structs.replace(settings.attempt, memory_bytes=needs.memory_bytes)
@@ -254,7 +254,7 @@ def _with_memory(job: Job, settings: Settings) -> tuple[Settings, ResourceReques
 def _sample_cuts(
     job: Job, spec: "JobSpec", listing: "Listing", settings: Settings, code: bytes, *, has_whole_files: bool
 ) -> list[bytes] | None:
-    """Return the encoded keys at which reducers begin, or None if the output is not in total order."""
+    """Return the encoded partition boundaries, or None unless the job uses TotalOrder()."""
     if not isinstance(job.first.partition, TotalOrder):
         return None
     from jobrunner.api.input_sampler import sample_cuts
@@ -275,10 +275,10 @@ def _sample_cuts(
 
 
 def _with_split_bytes(job: Job, input_bytes: int, settings: Settings, slots: Callable[[], int]) -> Settings:
-    """Return settings with larger splits for batch functions with a built-in reducer, if each slot still gets several.
+    """Increase the split size for batch functions with a built-in reducer, as long as each slot gets several splits.
 
-    Such a job reads fast, and combines more rows in a larger split. So less is written and merged. Splits keep their
-    size if the user has set `input.split_bytes`.
+    Such jobs read quickly, and larger splits combine more rows, which reduces the data written and merged. An explicit
+    `input.split_bytes` is left unchanged.
     """
     size = settings.input.split_bytes
     batches = all(is_batch(source.map) for source in job.sources)
@@ -286,7 +286,7 @@ def _with_split_bytes(job: Job, input_bytes: int, settings: Settings, slots: Cal
         return settings
     size_max, slot_count = size * _SPLIT_FACTOR_MAX, 0
     while size < size_max and input_bytes > 2 * size * (_SPLITS_PER_SLOT - 1):
-        slot_count = slot_count or max(1, slots())  # Asked late: small input needs no call to the masters.
+        slot_count = slot_count or max(1, slots())  # Lazy: small inputs need no request to the masters.
         if -(-input_bytes // (2 * size)) < _SPLITS_PER_SLOT * slot_count:
             break
         size *= 2
@@ -319,7 +319,7 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
 
 
 def resolve_settings(settings: "Settings | Mapping[str, object] | None", file: "Path | None" = None) -> Settings:
-    """Return Settings. A dict {"section.key": value} overrides the environment, then `file`. Raises SpecError."""
+    """Resolve `settings`. A dict {"section.key": value} overrides the environment and `file`. Raises SpecError."""
     if isinstance(settings, Settings):
         return settings
     from jobrunner.spec.load import load_settings
@@ -328,7 +328,7 @@ def resolve_settings(settings: "Settings | Mapping[str, object] | None", file: "
 
 
 def _sources(job: Job, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
-    """Return the URLs for each of the job's sources: `urls`, or those in the job if `urls` is empty."""
+    """Return the URLs for each source: `urls` if given, otherwise those of `Job.inputs`."""
     if not urls:
         if not job.inputs:
             raise SpecError("input: found none, allowed: at least one file, glob, directory or URL")
@@ -357,9 +357,9 @@ def _url(key: str, value: object) -> str:
 
 
 def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settings) -> frozenset[int]:
-    """Refuse files that do not hold records of their format. Return the numbers of those that cannot be split.
+    """Reject files that do not match their format, and return the indices of unsplittable files.
 
-    Without this check, a word count of a ZIP archive would succeed, with nonsense as its output.
+    Without this check, a word count over a ZIP archive would succeed and produce garbage.
     """
     from jobrunner.api.input_check import (
         check_binary_files,
@@ -389,7 +389,7 @@ def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settin
 
 
 def _refuse_non_utf8(key: str, texts: Iterable[str]) -> None:
-    """Refuse text that no message can hold, such as a file name from a system with another encoding."""
+    """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
     bad = [text for text in texts if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
     if bad:
         more = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""

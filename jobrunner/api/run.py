@@ -1,7 +1,7 @@
-"""Runs a job to its end, on an embedded cluster or on a running one.
+"""Running a job to completion, on an embedded or an existing cluster.
 
-The processes of an embedded cluster are forked first, while this process has no event loop and no thread. They start
-while the job is checked and planned. Ctrl-C kills the job before the cluster stops, so that nothing of it is left.
+An embedded cluster's processes are forked first, before this process has an event loop or threads, and start up while
+the job is validated and planned. Ctrl-C kills the job before stopping the cluster, so that its files are cleaned up.
 """
 
 import contextlib
@@ -32,15 +32,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CLEAN_UP_S = 10.0  # The documentation promises that an ended job's temporary files are gone after this time.
+_CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
 
 _NOTIFICATIONS_S, _POLL_S = 10.0, 0.05
 
 
 class RunOptions(msgspec.Struct, frozen=True):
-    """The cluster for a job, and the job's place in it.
+    """Cluster and scheduling options for a run.
 
-    `cluster` is the directory of a running one. None: an embedded cluster of this size.
+    `cluster` is the directory of a running cluster, or None to start an embedded cluster of the given size.
     """
 
     masters: int = 3
@@ -54,7 +54,7 @@ class RunOptions(msgspec.Struct, frozen=True):
 
 
 class EmbeddedEnd(msgspec.Struct, frozen=True):
-    """The end of a job on its own cluster."""
+    """The outcome of a job on an embedded cluster."""
 
     status: JobStatus
     kept: Path | None  # The cluster's directory, which is kept if the job did not commit.
@@ -71,7 +71,7 @@ def run_job(
     if_exists: Literal["error", "replace"],
     job_id: str | None,
 ) -> JobResult:
-    """Do what Job.run promises."""
+    """Implement `Job.run`."""
     if options.cluster is not None:
         with Client.from_dir(options.cluster, settings=options.settings) as client:
             return client.submit(
@@ -101,7 +101,7 @@ def run_job(
 def prepare_embedded(
     cluster: "EmbeddedCluster", job: Job, request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
-    """Plan a job for an embedded cluster of this size, after deleting what killed runs left. Raises SpecError."""
+    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError."""
     from jobrunner.api.leftovers import clean_up_leftovers
 
     clean_up_leftovers(request.output, request.job_id, settings)
@@ -112,7 +112,7 @@ def prepare_embedded(
 
 
 def check_counts(settings: Settings, *, masters: int, workers: int, slots: int | None) -> int:
-    """Check the size of an embedded cluster, and return the slots of each worker. Raises SpecError."""
+    """Validate the size of an embedded cluster and return the slots per worker. Raises SpecError."""
     for key, count, most in (("masters", masters, 7), ("workers", workers, 64)):
         if not 1 <= count <= most:
             raise SpecError(f"{key}: found {count}, allowed: an integer from 1 to {most}")
@@ -122,7 +122,7 @@ def check_counts(settings: Settings, *, masters: int, workers: int, slots: int |
 
 
 def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
-    """Raise SpecError if each task needs more than any worker of an embedded cluster of this size has."""
+    """Raise SpecError if the per-task resource request fits no worker of the embedded cluster."""
     needs = built.submit.needs
     if needs == ResourceRequest():
         return
@@ -138,10 +138,10 @@ def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: in
 def run_embedded(
     cluster: "JobCluster", built: "BuiltJob", on_status: Callable[[JobStatus], None] | None = None
 ) -> EmbeddedEnd:
-    """Run the job to its end on its own cluster. Keep the cluster's directory if the job does not commit.
+    """Run the job to completion on a dedicated cluster, keeping the cluster directory unless the job commits.
 
-    A KeyboardInterrupt kills the job, waits for its clean-up and is raised again. Its message says so if the job had
-    already committed.
+    On KeyboardInterrupt, kill the job, wait for its cleanup and re-raise. If the job had already committed, the
+    exception's message reports that.
     """
     try:
         settings = cluster.settings
@@ -151,9 +151,9 @@ def run_embedded(
             def give_up(reason: str) -> None:
                 crash_loops.append(reason)
                 if cluster.is_deleted:
-                    client.close()  # Ends the wait for the job: no master will ever answer.
+                    client.close()  # Abort the wait for the job: no master will respond.
                     return
-                with contextlib.suppress(JobrunnerError, CancelledError):  # The wait for the job raises the same.
+                with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
                     handle.kill(reason)
 
             cluster.on_crash_loop(give_up)
@@ -178,7 +178,7 @@ def run_embedded(
 def _follow(
     handle: JobHandle, on_status: Callable[[JobStatus], None] | None, has_workers: Callable[[], bool]
 ) -> JobStatus:
-    """Wait until the job has ended and is cleaned up. `has_workers`: without a worker, nobody cleans up."""
+    """Wait for the job to finish, and for its cleanup if `has_workers()`, since cleanup runs on a worker."""
     try:
         for status in _statuses(handle, watched=on_status is not None):
             if on_status:
@@ -194,7 +194,7 @@ def _follow(
 
 
 def _wait_for_notifications(handle: JobHandle) -> None:
-    """Give the masters some time to tell other programs about the job, because they end with this run."""
+    """Wait briefly for the masters to deliver the job's notifications, since they exit with this run."""
     began, is_said = time.monotonic(), False
     while untold := handle.status().untold:
         waited_s, names = time.monotonic() - began, " and ".join(untold)
@@ -229,7 +229,7 @@ def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
 
 
 def _wait_for_release(handle: JobHandle) -> None:
-    """Give the masters some time to release the job's lock at its guard, because they end with this run."""
+    """Wait briefly for the masters to release the job's external lock, since they exit with this run."""
     began = time.monotonic()
     while (lock := handle.status().lock) is not None:
         if time.monotonic() - began > _CLEAN_UP_S:

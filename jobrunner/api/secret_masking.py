@@ -1,9 +1,9 @@
-"""Hides secrets in what `status` shows of a job: its parameters, and the command that it was started with.
+"""Redaction of secrets from the job parameters and command line that `status` displays.
 
-This happens before the job is submitted, so that the masters never store a secret in clear text there. The functions
-still get the real parameters: they are in the plan, which `status` does not show.
+Redaction happens before submission, so the masters never store secrets in these fields. Functions still receive the
+real parameters through the plan, which `status` does not display.
 
-A value is hidden if its name or its form says that it may be a secret. When in doubt it is hidden.
+A value is redacted if its name or format suggests a secret. The heuristics err on the side of redacting.
 """
 
 import re
@@ -25,7 +25,7 @@ _SECRET_WORDS = frozenset(
 _SECRET_PARTS = re.compile(
     r"secret|passw|passphrase|credential|token|(api|access|private|account|shared)[._-]?key", re.I
 )
-_HARMLESS_ENDS = frozenset({"file", "path", "dir"})  # `token_file` says where a secret is.
+_HARMLESS_ENDS = frozenset({"file", "path", "dir"})  # `token_file` is the location of a secret, not a secret.
 _SECRET_FORMS = re.compile(
     r"-----BEGIN |\beyJ[\w-]{8,}\.|\b(AKIA|ASIA)[A-Z0-9]{12,}|\b(gh[a-z]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|hf_|"
     r"npm_|pypi-|dop_v1_|sq0|rk_live_|pk_live_|sk_live_)\w{8,}|\b(bearer|basic)\s+\S{8,}",
@@ -33,30 +33,31 @@ _SECRET_FORMS = re.compile(
 )
 _RANDOM = re.compile(r"[A-Za-z0-9+/=_.~-]{20,}\Z")
 _HEXADECIMAL = re.compile(r"(?<![0-9a-f])[0-9a-f]{32,}(?![0-9a-f])", re.IGNORECASE)
-_NAME = re.compile(r"""(?P<name>[\w.-]+)["']?\s*[:=]\s*(?P<quote>["']?)""")  # In `"password": "..."`, `AccountKey=...`.
+# As in `"password": "..."`, `AccountKey=...`.
+_NAME = re.compile(r"""(?P<name>[\w.-]+)["']?\s*[:=]\s*(?P<quote>["']?)""")
 _VALUES = {"": re.compile(r"""[^\s"',;&}]*"""), '"': re.compile(r'[^"]*'), "'": re.compile(r"[^']*")}
 
 
 def mask_value(name: str, value: str) -> str:
-    """Return the value, shortened, or `***` if its name or its form says that it may be a secret."""
+    """Return the truncated value, or `***` if its name or format suggests a secret."""
     if _is_secret_name(name) or _looks_secret(value):
         return HIDDEN
     return _shorten(_mask_text(value), VALUE_CHARS_MAX)
 
 
 def mask_params(params: Mapping[str, str]) -> dict[str, str]:
-    """Return what may be shown of a job's parameters: the first ones, in the order of their names."""
+    """Return the first PARAMS_MAX parameters by name, redacted for display."""
     shown = {name: mask_value(name, params[name]) for name in sorted(params)[:PARAMS_MAX]}
     return shown if len(shown) == len(params) else {**shown, "...": f"{len(params) - len(shown)} more"}
 
 
 def mask_command(arguments: Sequence[str]) -> str:
-    """Return a `jobrunner` command as a line for a shell, without its secrets."""
+    """Return a `jobrunner` command as a shell-quoted string, with secrets redacted."""
     return _shorten(shlex.join(_mask_arguments(arguments)), COMMAND_CHARS_MAX)
 
 
 def program_command(arguments: Sequence[str]) -> str:
-    """Return the command of a program that uses jobrunner. Its arguments are left out: any of them may be a secret."""
+    """Return the command line of a program that uses jobrunner, omitting its arguments, which may contain secrets."""
     if not arguments or arguments[0] in ("", "-c"):
         return ""
     command = shlex.join(["python", shown_url(arguments[0])])
@@ -76,7 +77,7 @@ def _mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _mask_option(option: str, value: str) -> str:
-    """Mask the value of an option, or an argument without one."""
+    """Redact an option's value or a positional argument."""
     name, equals, rest = value.partition("=")
     if option in ("--param", "--set") and equals:
         return f"{name}={mask_value(name, rest)}"
@@ -93,7 +94,7 @@ def _is_secret_name(name: str) -> bool:
 
 
 def _looks_secret(value: str) -> bool:
-    """Return whether a value has the form of a known kind of secret, or looks random."""
+    """Return whether a value matches a known secret format or looks random."""
     if _SECRET_FORMS.search(value) or _HEXADECIMAL.search(value):
         return True
     kinds = (str.islower, str.isupper, str.isdigit)
@@ -102,13 +103,13 @@ def _looks_secret(value: str) -> bool:
 
 
 def _mask_text(text: str) -> str:
-    """Hide the secrets inside a text: in URLs, and after a name that says that a secret follows."""
+    """Redact secrets embedded in a string: in URLs, and in the values of secret-looking names."""
     text = shown_url(text)
-    parts, shown = [], 0  # `shown`: the end of what is in `parts`.
+    parts, shown = [], 0  # `shown` is the offset up to which `text` has been consumed.
     for match in _NAME.finditer(text):
         if match.start() >= shown and _is_secret_name(match["name"]):
             value = _VALUES[match["quote"]].match(text, match.end())
-            assert value is not None  # It may be empty.
+            assert value is not None  # The patterns also match the empty string.
             parts += [text[shown : match.end()], HIDDEN if value[0] else ""]
             shown = value.end()
     return "".join([*parts, text[shown:]])

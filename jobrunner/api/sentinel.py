@@ -1,7 +1,7 @@
-"""The client's part in proving access: it makes the sentinel of a job's output (see commit/directory/paths.py).
+"""The output sentinel, which the client writes so that workers can verify access (see commit/directory/paths.py).
 
-The job's clean-up deletes the sentinel. The client does so only if no worker will: the cluster has not accepted the
-job, or no worker sees the output.
+Job cleanup normally deletes the sentinel. The client deletes it only if no worker will: when the cluster rejects the
+job, or no worker can see the output.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from jobrunner.storage.urls import shown_url
 
 @contextlib.contextmanager
 def submitting(plan: CommitPlan) -> Iterator[None]:
-    """Make the sentinel, and delete it again if the context shows that the job was not accepted. Raises SpecError."""
+    """Write the sentinel, and delete it if the body raises a definite rejection. Raises SpecError if writing fails."""
     from jobrunner.commit.committer import committer_for
 
     committer = committer_for(plan)
@@ -34,7 +34,7 @@ def submitting(plan: CommitPlan) -> Iterator[None]:
 
 
 def delete_unseen_sentinel(status: JobStatus) -> None:
-    """Delete the sentinel of a job that has failed before set-up, because no worker can access its output."""
+    """Delete the sentinel of a job that failed before setup because no worker could access its output."""
     is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
     if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
         return

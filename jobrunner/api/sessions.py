@@ -1,10 +1,10 @@
-"""LockSession: a client's session with the masters, under which it holds locks and ephemeral keys.
+"""Client sessions, which own locks and ephemeral keys.
 
-    open ──► keepalives ──► each answer extends the lease
-      │                └──► no answer for the TTL: the locks are in doubt, then lost
-      └──► ask(operation): numbered, so that the masters carry it out once
+    open ──► keepalives ──► each response extends the lease
+      │                └──► no response within the TTL: the locks are in doubt, then lost
+      └──► execute(operation): carries a sequence number, so the masters apply it at most once
 
-A session lives in the thread of the ClusterConnection. So keepalives do not wait for the user's program.
+Sessions run in the ClusterConnection's thread, so user code cannot delay keepalives.
 """
 
 import asyncio
@@ -43,15 +43,15 @@ OnChange = Callable[[], None]
 
 
 def lease_now() -> float:
-    """Return seconds from a clock that also counts while this machine sleeps.
+    """Return the time in seconds on a clock that keeps running during system suspend.
 
-    The masters do not sleep with this machine, so a lease must end meanwhile.
+    The masters keep running while this machine is suspended, so leases must continue to expire.
     """
     return system.uptime()
 
 
 def owner_name() -> str:
-    """Return the name of this process that `jobrunner locks` shows."""
+    """Return the owner name that `jobrunner locks` displays for this process."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):
@@ -60,16 +60,16 @@ def owner_name() -> str:
 
 
 class LockSession:
-    """One session, made by `open`. Only `state` and `is_revoked` may be used outside the connection's loop."""
+    """A session, created by `open`. Only `state` and `is_revoked` may be used outside the connection's loop."""
 
     def __init__(self, connection: ClusterConnection, client: ClientId, *, ttl_ms: int, sent_at: float) -> None:
         self.client = client
         self._connection = connection
         self._sequence = 0
-        self._open_requests: set[int] = set()  # Numbers of requests whose callers wait for an answer.
-        self._unanswered: set[int] = set()  # The same, and requests that were given up: the masters may get them late.
+        self._open_requests: set[int] = set()  # Sequence numbers whose callers are still waiting.
+        self._unanswered: set[int] = set()  # Also includes abandoned requests, which may arrive late.
         self._locks: dict[Token, OnChange] = {}
-        self._revoked: set[Token] = set()  # Locks that an operator released.
+        self._revoked: set[Token] = set()  # Locks force-released by an operator.
         self._closed = False
         self._lease = Lease(ttl_ms / 1000, sent_at=sent_at, grace_s=ttl_ms / 1000)
         self._tasks = [asyncio.ensure_future(self._keep()), asyncio.ensure_future(self._watch())]
@@ -92,29 +92,29 @@ class LockSession:
         return self._lease.ttl_s
 
     def add_lock(self, token: Token, on_change: OnChange) -> None:
-        """Call `on_change` from now on when the state of this lock may have changed."""
+        """Register `on_change` to be called whenever the lock's state may have changed."""
         self._locks[token] = on_change
 
     def remove_lock(self, token: Token) -> None:
         self._locks.pop(token, None)
 
     def is_revoked(self, token: Token) -> bool:
-        """Return True if an operator has taken this lock away."""
+        """Return True if an operator has force-released this lock."""
         return token in self._revoked
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
     def next_number(self) -> int:
-        """Reserve and return the number of the next request."""
+        """Reserve and return the next sequence number."""
         self._sequence += 1
         self._open_requests.add(self._sequence)
         return self._sequence
 
     async def ask(self, operation: AnyOperation, *, sequence: int = 0, deadline_s: float | None = None) -> AnyOutcome:
-        """Let the masters carry out an operation once, and return its outcome.
+        """Apply an operation at most once and return its outcome.
 
-        Raises Refused, Unavailable, Unknown, or LockLost if the session is over. After Unknown and LockLost, the
-        operation may have been carried out. After Unknown, it may also still happen, but not after the next request.
+        Raises Refused, Unavailable, Unknown, or LockLost if the session has expired. After Unknown or LockLost, the
+        operation may have been applied. After Unknown it may also be applied later, but never after the next request.
         """
         sequence = sequence or self.next_number()
         self._unanswered.add(sequence)
@@ -134,10 +134,10 @@ class LockSession:
         return (await self._connection.ask(message, Answered, deadline_s=deadline_s)).outcome
 
     async def _cancel_given_up(self, deadline_s: float | None) -> None:
-        """Make sure that no request that was given up is carried out after the next request.
+        """Ensure that no abandoned request is applied after the next request.
 
-        Otherwise a late Acquire could take a lock for nobody, after its Release. The masters refuse numbers below the
-        lowest open one. A higher number is used up by an empty transaction.
+        Otherwise a delayed Acquire could follow its own Release and orphan the lock. The masters reject sequence
+        numbers below the lowest open one; higher ones are consumed with an empty transaction.
         """
         for earlier in sorted(self._unanswered - self._open_requests):
             if earlier > min(self._open_requests):
@@ -146,7 +146,7 @@ class LockSession:
             self._unanswered.discard(earlier)
 
     def ask_in_background(self, operation: AnyOperation) -> None:
-        """Repeat an operation until it is carried out, or the session ends."""
+        """Retry an operation in the background until it is applied or the session expires."""
         task = asyncio.ensure_future(self._repeat(operation))
         self._tasks.append(task)
         task.add_done_callback(self._tasks.remove)
@@ -160,7 +160,7 @@ class LockSession:
                 await asyncio.sleep(self._lease.beat_s)
 
     def abandon(self) -> None:
-        """Stop the keepalives, so that the masters release all locks of the session when its lease ends."""
+        """Stop sending keepalives, so that the masters release the session's locks when its lease expires."""
         was_lost = self.state is LeaseState.LOST
         self._stop()
         for on_change in () if was_lost else list(self._locks.values()):
@@ -173,7 +173,7 @@ class LockSession:
             task.cancel()
 
     async def close(self) -> None:
-        """End the session, and with it all its locks. If no master answers soon, they end with the lease."""
+        """Close the session and release its locks. If no master responds promptly, they expire with the lease."""
         if self._closed:
             return
         was_lost = self.state is LeaseState.LOST
@@ -184,10 +184,10 @@ class LockSession:
             except (Unavailable, Refused):
                 pass
 
-    # --- in the background -------------------------------------------------------------------------------------------
+    # --- background tasks --------------------------------------------------------------------------------------------
 
     async def _keep(self) -> None:
-        """Send keepalives until the session is over."""
+        """Send keepalives until the session is closed or lost."""
         await asyncio.sleep(self._lease.beat_s)
         while self.state is not LeaseState.LOST:
             sent_at = lease_now()
@@ -211,7 +211,7 @@ class LockSession:
                 on_change()
 
     async def _watch(self) -> None:
-        """Tell the locks when the state of the lease changes."""
+        """Notify the locks of lease state changes."""
         before = LeaseState.HELD
         while before is not LeaseState.LOST:
             await asyncio.sleep(_LOOK_S if before is LeaseState.IN_DOUBT else min(0.1, self._lease.ttl_s / 20))
@@ -223,11 +223,11 @@ class LockSession:
 
 
 class Sessions:
-    """The sessions of one client, one for each TTL. A session is opened when it is needed, and again if it is lost."""
+    """A client's sessions, one per TTL. Each is opened on demand and reopened if lost."""
 
     def __init__(self, connection: ClusterConnection) -> None:
         self.connection = connection
-        self._by_ttl: dict[int, LockSession] = {}  # In milliseconds.
+        self._by_ttl: dict[int, LockSession] = {}  # Keyed by TTL in milliseconds.
         self._opening = asyncio.Lock()
 
     def __bool__(self) -> bool:
@@ -237,7 +237,7 @@ class Sessions:
         """Return the session with this TTL. Raises Refused or Unavailable if it cannot be opened."""
         async with self._opening:
             session = self._by_ttl.get(ttl_ms)
-            for _ in range(_OPEN_TRIES):  # If the answer comes late, the new session's lease may already be over.
+            for _ in range(_OPEN_TRIES):  # After a slow response, the new lease may have expired already.
                 if session is not None and session.state is not LeaseState.LOST:
                     break
                 session = await LockSession.open(self.connection, ttl_ms=ttl_ms, owner=owner_name())
@@ -246,6 +246,6 @@ class Sessions:
             return session
 
     async def close(self) -> None:
-        """Close all sessions. Safe to repeat."""
+        """Close all sessions. Idempotent."""
         sessions, self._by_ttl = self._by_ttl, {}
         await asyncio.gather(*(session.close() for session in sessions.values()))

@@ -1,10 +1,10 @@
-"""Helps you to test your jobs.
+"""Utilities for testing jobs.
 
-`run_inline` runs a job in the test's own process, within milliseconds:
+`run_inline` runs a job in the test process, in milliseconds:
 
     assert run_inline(job, ["a b", "b"]) == [("a", 1), ("b", 2)]
 
-`LocalCluster` starts a real cluster on this machine, whose processes you can kill:
+`LocalCluster` starts a real cluster on this machine and supports fault injection:
 
     with LocalCluster(masters=3, workers=2) as cluster:
         handle = cluster.client.submit(job, input="books/", output=tmp_path / "counts")
@@ -22,7 +22,7 @@ __all__ = ["LocalCluster", "run_inline"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import at the first use: a test with `run_inline` needs no code for clusters."""
+    """Import lazily, so that tests using only `run_inline` do not load the cluster code."""
     if name == "LocalCluster":
         from jobrunner.testing.local import LocalCluster
 

@@ -1,8 +1,8 @@
-"""run_inline: runs a job in this process, for quick tests of its functions.
+"""In-process job execution, for fast unit tests of job functions.
 
-    Job ──► the client's checks and planner ──► JobPlan ──► the workers' map and reduce attempts, one after another
+    Job ──► client-side validation and planning ──► JobPlan ──► map and reduce attempts, run sequentially
 
-Only the two ends differ from a real run: splits are lists of records, and parts are kept as lists of pairs.
+Only the I/O differs from a real run: splits are lists of records, and output parts are lists of pairs.
 """
 
 import logging
@@ -67,21 +67,21 @@ def run_inline(
     reducers: int | None = None,
     counters: dict[str, int] | None = None,
 ) -> Pairs:
-    """Run `job` on `records` in this process, and return the output pairs.
+    """Run `job` on `records` in this process and return the output as a list of (key, value) pairs.
 
         assert run_inline(job, ["a b", "b"]) == [("a", 1), ("b", 2)]
 
-    records:  What the input format would give to `map`, such as lines. If `Job.inputs` have several map functions or
-              formats: one list for each input.
-    params:   {"name": value}, which the functions read with `param("name")`.
-    mappers:  Number of splits of each input. They are consecutive, and the first ones have len(records) / mappers
-              records, rounded up. The default finds functions that only work if one task sees everything.
-    reducers: Number of reduce tasks. The pairs come part by part, exactly as a real run with this number writes them.
-              None: two tasks, and the pairs of a last step with a reduce are sorted by key.
-    counters: A dict that gets the counters that the functions have counted.
+    records:  Records as the input format would pass them to `map`, such as lines. If `Job.inputs` use different map
+              functions or formats, pass one list per input.
+    params:   {"name": value}. Functions read the values, as strings, with `param("name")`.
+    mappers:  Number of splits per input, each with up to ceil(len(records) / mappers) consecutive records. The default
+              exposes functions that work only if a single task sees all records.
+    reducers: Number of reduce tasks. Pairs are returned in part order, exactly as a real run would write them. By
+              default, two tasks run, and the pairs are sorted by key if the last step has a reduce.
+    counters: A dict to which the job's user-defined counters are added.
 
-    Raises what the functions raise, and the errors with which a real run would refuse or fail the job.
-    Unlike in a cluster, all tasks share the globals of this process. Random generators keep their state.
+    Exceptions from the functions propagate, as do the errors that would reject or fail the job in a real run.
+    Unlike on a cluster, all tasks share this process's globals. The state of random generators is preserved.
     """
     splits = _cut_splits(job, records, max(1, mappers))
     packed = pack_job(job, bytes_max=_SETTINGS.limits.job_bytes_max, advances=False)
@@ -102,13 +102,13 @@ def run_inline(
         counters.update({name: counters.get(name, 0) + n for name, n in totals.items() if not is_built_in(name)})
     pairs = [pair for _, part in sorted(lists.parts.items()) for pair in part]
     if reducers is None and job.chain[-1].reduce is not None:
-        with suppress(UnsupportedKey):  # The keys of the output may have any type.
+        with suppress(UnsupportedKey):  # Output keys may have any type.
             return sorted(pairs, key=lambda pair: encode_key(pair[0]))
     return pairs
 
 
 def _cut_splits(job: Job, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
-    """Return the records of each split, with the index of its input. Raises SpecError."""
+    """Return (input index, records) for each split. Raises SpecError."""
     inputs = [list(records)] if job.reads_alike else [list(some) for some in records]
     if not job.reads_alike and len(inputs) != len(job.sources):
         raise SpecError(f"records: found {len(inputs)} lists, allowed: {len(job.sources)}, one for each of Job.inputs")
@@ -142,9 +142,9 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
 
 
 def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
-    """Run each task, stage by stage, and return the sums of all counters.
+    """Run all tasks stage by stage and return the counter totals.
 
-    As in a cluster, a table is written again if a later one has widened the schema (master/apply/transitions.py).
+    As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py).
     """
     totals: Counter[str] = Counter()
     schema, tables = "", {}
@@ -154,7 +154,7 @@ def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
             done = attempts.run(attempt, schema=schema)
             totals.update(done.counters)
             for file in done.files if isinstance(done, OutputDone) else ():
-                if file.schema:  # The writer has widened the schema that it was given, or has raised.
+                if file.schema:  # The writer either widens the given schema or raises.
                     schema = tables[attempt] = file.schema
     for attempt, written in tables.items():
         if written != schema:
@@ -164,7 +164,7 @@ def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
 
 @contextmanager
 def _random_state_kept() -> Iterator[None]:
-    """Restore the global generators, which each task seeds."""
+    """Save and restore the global random generators, which each task reseeds."""
     python_state, numpy_state = random.getstate(), numpy.random.get_state(legacy=False)
     try:
         yield
@@ -174,7 +174,7 @@ def _random_state_kept() -> Iterator[None]:
 
 
 class _Lists(TaskStorage):
-    """Reads splits from lists of records. Keeps the pairs of each part in `parts`, and drops its bytes."""
+    """In-memory task storage that reads splits from lists, collects output pairs in `parts` and discards the bytes."""
 
     def __init__(self, splits: list[list[Any]], job: Job) -> None:
         self.parts: dict[int, Pairs] = {}
@@ -186,7 +186,7 @@ class _Lists(TaskStorage):
         return _ListInput(self._splits[task.partition], task, bad, blocks=blocks)
 
     def open_sample(self, task: Task, bad: BadRecords) -> MapInput:
-        """Return what a client samples of small files: the first records of each."""
+        """Return the sample that a client would take of small files: the first records of each."""
         records = [record for split in self._splits for record in split[:SAMPLE_ROWS_MAX]]
         return _ListInput(records, task, bad, blocks=self._takes_blocks[0])
 
@@ -208,7 +208,7 @@ class _ListInput:
 
     def __init__(self, records: list[Any], task: Task, bad: BadRecords, *, blocks: bool) -> None:
         self.bad = bad
-        self._records = list(map(copy_if_mutable, records))  # A function may change them, and may get them twice.
+        self._records = list(map(copy_if_mutable, records))  # Functions may mutate records that are read twice.
         self._blocks = blocks
         task.split = SplitInfo(_URL, 0, 0)
 
@@ -227,7 +227,7 @@ class _ListInput:
 
 
 class _ListSource:
-    """Lists of records, or batches, that are in no file."""
+    """An in-memory source of record lists or batches."""
 
     url = ""
 
@@ -244,7 +244,7 @@ class _ListSource:
 
 
 class _KeepingWriter:
-    """Keeps a copy of each pair that passes to the writer of the job's format, which refuses what it cannot write."""
+    """A writer that records a copy of each pair and forwards it to the real format writer for validation."""
 
     def __init__(self, writer: Any) -> None:
         self.pairs: Pairs = []
@@ -257,7 +257,7 @@ class _KeepingWriter:
         self._writer.write_pairs(map(self._keep, pairs))
 
     def write_columns(self, keys: Any, values: Any) -> bool:
-        """Ask for pairs instead."""
+        """Decline columnar output, so that the caller falls back to pairs."""
         return False
 
     def _keep(self, pair: Any) -> Any:
@@ -267,7 +267,7 @@ class _KeepingWriter:
 
 
 class _DroppedFiles:
-    """The files of an attempt, described but not stored."""
+    """Attempt output files whose metadata is tracked but whose contents are discarded."""
 
     def __init__(self) -> None:
         self._writers: list[tuple[str, OutputWriter]] = []

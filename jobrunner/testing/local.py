@@ -1,4 +1,4 @@
-"""LocalCluster: a real cluster on this machine, for tests that kill its masters and workers."""
+"""A real cluster on this machine, for fault-injection tests."""
 
 import os
 import shutil
@@ -18,11 +18,11 @@ from jobrunner.protocol.client import ClusterInfo
 from jobrunner.spec.settings import Settings
 from jobrunner.system import descendants
 
-_LOGS_BYTES_MAX = 8_000  # For all daemons together, because many tools cut off the output of a failed test.
+_LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
 
 
 class LocalCluster:
-    """A cluster of real processes on this machine. The end of the `with` stops it and deletes its files.
+    """A cluster of real processes on this machine. Leaving the `with` block stops it and deletes its files.
 
         with LocalCluster(masters=3, workers=2) as cluster:
             handle = cluster.client.submit(job, input="books/", output=tmp_path / "counts")
@@ -30,7 +30,7 @@ class LocalCluster:
             cluster.kill_leader()
             handle.wait()
 
-    A killed process stays dead until `start_missing`. If a test fails, print `cluster.logs()`.
+    Killed processes are restarted only by `start_missing`. To debug a failing test, print `cluster.logs()`.
     """
 
     def __init__(
@@ -43,10 +43,13 @@ class LocalCluster:
         directory: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        """`slots`: tasks that each worker runs at once. `settings`: {"section.key": value}.
+        """Configure the cluster without starting it.
 
-        `directory`: cluster directory to use, which is then kept. `env`: more environment variables for the daemons,
-        such as JOBRUNNER_FAILPOINTS.
+        masters, workers: Number of master and worker processes.
+        slots:     Number of concurrent tasks per worker.
+        settings:  {"section.key": value}. Invalid settings raise SpecError.
+        directory: Cluster directory, which is kept after `close`. Defaults to a temporary directory.
+        env:       Extra environment variables for the daemons, such as JOBRUNNER_FAILPOINTS.
         """
         resolved = resolve_settings(settings)
         self._settings = _with_masters(resolved, masters)
@@ -64,12 +67,12 @@ class LocalCluster:
         self.close()
 
     def up(self) -> None:
-        """Start all masters and workers that do not run."""
+        """Start all masters and workers that are not running."""
         with _environment(self._env):
             cluster_up(self.directory, self._settings, workers=self._workers, slots=self._slots)
 
     def reopen(self) -> None:
-        """Do the same as `up` and connect again: after `masters recover` it is another cluster."""
+        """Call `up` and reconnect. Needed after `masters recover`, which changes the cluster's identity."""
         self._close_client()
         self.up()
 
@@ -89,7 +92,7 @@ class LocalCluster:
 
     @property
     def client(self) -> Client:
-        """A client of the cluster."""
+        """A client for the cluster, created on first use."""
         if self._client is None:
             self._client = Client.from_dir(self.directory, settings=self._settings)
         return self._client
@@ -101,7 +104,7 @@ class LocalCluster:
         return self.client.cluster()
 
     def leader(self) -> Daemon:
-        """Wait for a leading master and return it. Raises Unavailable."""
+        """Wait for a leader and return its daemon. Raises Unavailable if none is elected in time."""
         info = self.status()
         if info.leader is None:
             raise Unavailable("no master leads")
@@ -109,7 +112,7 @@ class LocalCluster:
 
     @property
     def cluster(self) -> ClusterDir:
-        """The content of the cluster directory."""
+        """The parsed cluster directory."""
         return ClusterDir.read(self.directory)
 
     @property
@@ -124,44 +127,45 @@ class LocalCluster:
         return [*self.masters, *self.workers]
 
     def logs(self) -> str:
-        """Return the last lines of all masters' and workers' logs."""
+        """Return the tail of each master and worker log."""
         return daemons_logs(self.directory, "*-*/*.log")
 
     # --- faults ------------------------------------------------------------------------------------------------------
 
     def kill_worker(self, number: int = 0) -> int:
-        """Kill a worker by SIGKILL, and with it all tasks that it runs. Return its pid."""
+        """Kill a worker and its running tasks with SIGKILL. Return its pid."""
         return self._send(self.workers[number], signal.SIGKILL)
 
     def kill_master(self, slot: int) -> int:
-        """Kill a master by SIGKILL. Return its pid."""
+        """Kill the master with id `slot` with SIGKILL. Return its pid."""
         return self._send(self.cluster.master(slot), signal.SIGKILL)
 
     def kill_leader(self) -> int:
-        """Kill the leading master by SIGKILL. Return its number."""
+        """Kill the leader with SIGKILL. Return its master id."""
         leader = self.leader()
         self._send(leader, signal.SIGKILL)
         return leader.id
 
     def pause(self, daemon: Daemon) -> list[int]:
-        """Stop a daemon and all its child processes by SIGSTOP. Return their pids for `resume`."""
+        """Suspend a daemon and its descendants with SIGSTOP. Return their pids, for `resume`."""
         pids = [daemon.pid, *descendants(daemon.pid)]
         for pid in pids:
             _kill(pid, signal.SIGSTOP)
         return pids
 
     def resume(self, pids: list[int]) -> None:
-        """Let processes go on that `pause` has stopped."""
+        """Resume processes suspended by `pause`."""
         for pid in pids:
             _kill(pid, signal.SIGCONT)
 
     def start_missing(
         self, *, wait: bool = True, workers: int | None = None, env: Mapping[str, str] | None = None
     ) -> None:
-        """Start all masters and workers that do not run, as `jobrunner cluster up` does.
+        """Start all masters and workers that are not running, as `jobrunner cluster up` does.
 
-        `wait`: return when the cluster accepts jobs. `workers`: add workers until there are so many. `env`: more
-        environment variables, also for daemons that are started later.
+        wait:    Block until the cluster accepts jobs.
+        workers: Grow the cluster to this many workers.
+        env:     Replaces the extra environment variables, including for daemons started later.
         """
         if env is not None:
             self._env = dict(env)
@@ -179,7 +183,7 @@ class LocalCluster:
     def _send(self, daemon: Daemon, number: signal.Signals) -> int:
         if daemon.alive:
             _kill(daemon.pid, number)
-        if number == signal.SIGKILL:  # Otherwise `start_missing` could take the process for alive.
+        if number == signal.SIGKILL:  # Otherwise `start_missing` could still see the process as alive.
             wait_until(lambda: not daemon.alive, what=f"the end of pid {daemon.pid}")
         return daemon.pid
 
@@ -195,7 +199,7 @@ def daemons_logs(root: Path, pattern: str) -> str:
 
 
 def wait_until(condition: Callable[[], object], *, timeout_s: float = 60.0, what: str = "it") -> None:
-    """Wait until a condition is true. `what` names it in the TimeoutError."""
+    """Poll until `condition()` is true. Raises TimeoutError, mentioning `what`, after `timeout_s` seconds."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
@@ -217,7 +221,7 @@ def _with_masters(settings: Settings, masters: int) -> Settings:
 
 
 class _environment:
-    """Sets environment variables in a `with`, for daemons that are started in it."""
+    """A context manager that sets environment variables for the daemons started inside it."""
 
     def __init__(self, more: Mapping[str, str]) -> None:
         self._more = more

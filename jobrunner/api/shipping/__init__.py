@@ -1,1 +1,7 @@
-"""Packs a job's functions, modules, values and side files into the code bundle. `runtime.loading` unpacks it."""
+"""Bundling of a job's code for the workers. `runtime.loading` unpacks the bundle.
+
+pickling.py         builds the bundle
+local_modules.py    finds the modules that ship as source
+snapshot.py         captures the values that the functions can reach
+side_files.py       reads files, archives and requirements
+"""

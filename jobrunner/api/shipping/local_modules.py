@@ -1,8 +1,8 @@
-"""Finds the modules that travel with a job: its functions need them, and workers have not installed them.
+"""Discovery of the local (not installed) modules that must ship with a job.
 
     functions ──► their modules and imports ──► local modules ──► their imports ──► ...
 
-Imports are read from compiled code, so that imports inside functions count too. No module is imported for this.
+Imports are found by scanning bytecode, which covers imports inside functions and does not import anything.
 """
 
 import contextlib
@@ -31,24 +31,24 @@ _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
 # Code that uses one of these names may import any module.
 _DYNAMIC = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
-# Code that uses one of these names may work without a module that it imports.
+# Code that uses one of these names may treat its imports as optional.
 _GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
 
 
-_job_files: set[str] = set()  # Paths.
+_job_files: set[str] = set()
 
 
 def add_job_file(path: str) -> None:
-    """Ship this file with its jobs, even if it lies among installed packages."""
+    """Ship this file with its jobs, even if it is located among installed packages."""
     _job_files.add(path)
 
 
 def find_modules(
     names: Iterable[str], codes: Iterable[CodeType], optional: Iterable[str]
 ) -> tuple[list[ModuleSource], list[str]]:
-    """Return the local modules that these modules and functions need, and the names of the installed ones.
+    """Return the local modules that these modules and functions depend on, and the names of installed dependencies.
 
-    Workers need not have the packages that only the `optional` modules import, such as a script that submits the job.
+    Packages imported only by the `optional` modules, such as the submitting script, are not required on workers.
     Raises SpecError if there are more than MODULES_MAX local modules.
     """
     search = _ModuleSearch()
@@ -67,13 +67,13 @@ def find_modules(
 
 
 def is_local_module(name: str) -> bool:
-    """Return True if this process has imported the module, and it is not installed."""
+    """Return True if the module is already imported and is not part of an installed package."""
     spec = _loaded_spec(name)
     return spec is not None and _is_local(spec)
 
 
 def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
-    """Yield the names of all modules that this code may import. Relative imports begin at `package`."""
+    """Yield the names of all modules that this code may import, resolving relative imports against `package`."""
     for code in codes:
         if not _DYNAMIC.isdisjoint(code.co_names):
             yield from _loaded()
@@ -83,7 +83,7 @@ def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
 
 
 def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
-    """Return all code of a local module that this process has not imported, and the package of its relative imports."""
+    """Return the code objects of a local module that has not been imported, and its package name."""
     with contextlib.suppress(OSError, SyntaxError, ValueError):
         spec = _ModuleSearch()._spec(name)
         if spec is not None and spec.has_location and spec.origin:
@@ -93,7 +93,7 @@ def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
 
 
 def is_installed(file: str) -> bool:
-    """Return True for a file of Python, of an installed package or of jobrunner."""
+    """Return True if the file belongs to the standard library, an installed package or jobrunner."""
     return file.startswith((_OURS, _STANDARD)) or any(part in file for part in _INSTALLED)
 
 
@@ -106,7 +106,7 @@ class _ModuleSearch:
         self.installed: set[str] = set()
 
     def need(self, name: str) -> None:
-        """Add the module `name`, and the packages around it, if they are local."""
+        """Add the module `name` and its parent packages, if they are local."""
         if name in self._found or self._spec(name) is None:
             return
         if "." in name:
@@ -134,7 +134,7 @@ class _ModuleSearch:
         self.scan(_compiled(source, file), package=main.__package__ or "")
 
     def scan(self, codes: Iterable[CodeType], *, package: str) -> None:
-        """Add the modules that `codes` import. Relative imports begin at `package`."""
+        """Add the modules that `codes` import, resolving relative imports against `package`."""
         for code in codes:
             if not self._dynamic and not _DYNAMIC.isdisjoint(code.co_names):
                 self._dynamic = True
@@ -149,7 +149,7 @@ class _ModuleSearch:
                     self.installed.add(name.partition(".")[0])
 
     def finish(self) -> list[ModuleSource]:
-        """Read the added modules and add their imports, until nothing new is found. Return all of them."""
+        """Read the added modules, follow their imports transitively, and return all modules found."""
         while self._unread:
             name = self._unread.pop()
             spec = self._spec(name)
@@ -160,7 +160,7 @@ class _ModuleSearch:
                 self._found[name] = ModuleSource(name, "", search=search)
                 continue
             assert spec.origin is not None, name
-            # The loader of pytest returns neither source nor code.
+            # The pytest loader provides neither source nor code.
             loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(name, spec.origin)
             source = loader.get_data(spec.origin)
             self._found[name] = ModuleSource(name, spec.origin, source, search, name in sys.modules)
@@ -175,7 +175,7 @@ class _ModuleSearch:
         return self._specs[name]
 
     def _find(self, name: str) -> ModuleSpec | None:
-        """Find a module as an import would, but without importing the packages around it."""
+        """Find a module's spec without importing its parent packages."""
         above = name.rpartition(".")[0]
         if not above:
             return None if name in sys.stdlib_module_names else importlib.util.find_spec(name)
@@ -185,7 +185,7 @@ class _ModuleSearch:
 
 
 def _is_here(name: str) -> bool:
-    """Return True if this process has the top-level module `name` installed, so that a worker must have it too."""
+    """Return True if `name` is a third-party top-level module installed here, and hence required on workers."""
     if name in sys.stdlib_module_names or name == jobrunner.__name__:
         return False
     return name in sys.modules or importlib.util.find_spec(name) is not None
@@ -198,9 +198,9 @@ def _loaded() -> list[str]:
 
 
 def _loaded_spec(name: str) -> ModuleSpec | None:
-    """Return the spec of the imported module `name`, or None for `__main__` and for a second name of a module."""
+    """Return the spec of the imported module `name`, or None for `__main__` and module aliases."""
     module = sys.modules.get(name)
-    # Not by getattr, which would import a lazy module.
+    # Avoid getattr, which would trigger the import of a lazy module.
     spec = module.__dict__.get("__spec__") if isinstance(module, ModuleType) else None
     return spec if isinstance(spec, ModuleSpec) and spec.name == name else None
 
@@ -234,13 +234,13 @@ def _has_packages(directory: str) -> bool:
         return False
 
 
-@lru_cache(maxsize=256)  # Code objects are compared by their content, so a changed file is read again.
+@lru_cache(maxsize=256)  # Code objects compare by value, so a modified file misses the cache.
 def _instructions(code: CodeType) -> list[tuple[int, Any]]:
     return [(one.opcode, one.argval) for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield the imports of one code object: the name of a module, and the names imported from it."""
+    """Yield (module name, imported names) for each import in a code object."""
     if _IMPORT not in code.co_code[::2]:
         return
     instructions = _instructions(code)
@@ -257,9 +257,9 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
 
 @lru_cache(maxsize=256)
 def _compiled(source: bytes, file: str) -> Iterable[CodeType]:
-    """Return the code objects of a module that import something."""
+    """Return the module's code objects that contain imports."""
     try:
         codes = nested_code(compile(source, file, "exec", dont_inherit=True))
-    except (SyntaxError, ValueError):  # If a function imports the module, the import raises the same error.
+    except (SyntaxError, ValueError):  # Importing the module in a task raises the same error.
         return []
     return [code for code in codes if _IMPORT in code.co_code[::2] or not _DYNAMIC.isdisjoint(code.co_names)]

@@ -1,8 +1,7 @@
-"""Pickles a job's functions, with all that they need and workers lack, into one code bundle.
+"""Serialization of a job's functions and their dependencies into a code bundle.
 
-Modules that are not installed ship as source text, and workers import them. So workers run what was submitted, even if
-the files change later. `snapshot.py` adds the values that the functions can reach. Workers import installed packages
-from their own Python.
+Local modules ship as source, so workers run the submitted code even if the files change later. `snapshot.py` adds the
+values that the functions can reach. Installed packages are imported from the worker's own environment.
 """
 
 import contextlib
@@ -34,14 +33,14 @@ from jobrunner.planner.code_bundle import (
 from jobrunner.runtime.random_numbers import advance_generators, generators_borrowed
 
 _KEYS = ("map", "reduce", "combine", "partition")
-_VALUES_BYTES_MIN = 1 << 16  # Values get this much in any case: if it is too much, the files are to blame.
+_VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
 def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advances: bool = True) -> bytes:
-    """Return the job's functions, and all that travels with them, as one blob. The plan shares `bytes_max` with it.
+    """Serialize the job's functions and everything they ship with. The blob and the plan share the `bytes_max` limit.
 
-    `advances`: draw from the job's global random generators afterwards, so that its next run gets other numbers.
-    Raises SpecError with the name of a function or global that cannot be pickled, or of files that are too large.
+    With `advances`, the job's global random generators are advanced afterwards, so that its next run gets different
+    numbers. Raises SpecError naming any unpicklable function or global, or oversized files.
     """
     snapshot = JobSnapshot(step_codes(job), job._module)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
@@ -54,13 +53,13 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advance
     sizes = {module.name: len(module.source) for module in modules}
     sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
     taken = sum(sizes.values()) + sum(map(len, texts.values()))
-    if taken > bytes_max // 16:  # Only then is the exact size worth a second compression.
+    if taken > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
         taken = len(pack_code(bundle))
     try:
         pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken - plan_bytes) * 63 // 64))
     except SpecError:
         raise
-    except Exception as error:  # Any: pickling runs __reduce__ and __getstate__ of the user's classes.
+    except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
         raise _unpicklable(job, error) from error
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
@@ -76,7 +75,7 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advance
 
 @contextlib.contextmanager
 def tasks_in_this_process(job: Job) -> Iterator[None]:
-    """Prepare this process for the job's tasks, as loading its bundle prepares that of a worker."""
+    """Set up this process to run the job's tasks, as loading the bundle does on a worker."""
     snapshot = JobSnapshot(step_codes(job), job._module)
     local_classes.register(snapshot.classes)
     with generators_borrowed(snapshot.generators.values()):
@@ -101,7 +100,7 @@ def _requirements(job: Job) -> Requirements | None:
 
 
 def _texts(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:
-    """Return the source of functions that are in no module of the job, such as a notebook's cells, for tracebacks."""
+    """Return the source of functions defined outside the job's modules, such as in notebook cells, for tracebacks."""
     known = {module.file for module in modules}
     files = {code.co_filename for code in codes}
     texts = {file: "".join(linecache.getlines(file)) for file in sorted(files - known) if not is_installed(file)}
@@ -123,13 +122,13 @@ def _code_of(step: Step) -> StepCode:
 
 
 def _functions(job: Job) -> Iterator[tuple[str, Any]]:
-    """Yield the user's functions, each with its key in Job or Step."""
+    """Yield (argument name, function) for each user function of the job."""
     yield from ((key, getattr(step, key)) for step in job.chain for key in _KEYS)
     yield from (("map", source.map) for source in job.sources if source.map is not job.first.map)
 
 
 def _sys_path(job: Job) -> list[str]:
-    """Return directories that workers put before their own sys.path: this program's, and those of the functions."""
+    """Return the directories that workers prepend to sys.path: the script's and the functions' import roots."""
     paths = [os.path.abspath(sys.path[0] or ".")] if sys.path else []
     for _, function in _functions(job):
         module = sys.modules.get(getattr(function, "__module__", None) or "")
@@ -145,7 +144,7 @@ def _sys_path(job: Job) -> list[str]:
 
 
 def _unpicklable(job: Job, error: Exception) -> SpecError:
-    """Return an error that names the function that cannot be pickled, and the variable in it that is the reason."""
+    """Return an error that names the unpicklable function and the variable responsible."""
     from jobrunner.functions.user_function import function_name
 
     for key, function in _functions(job):
@@ -169,7 +168,7 @@ def _pickling_error(value: Any) -> str | None:
 
 
 def _variables(function: Any) -> Iterator[tuple[str, Any]]:
-    """Yield names and values: the globals and closure variables of a function, or the attributes of an object."""
+    """Yield (name, value) for a function's globals and closure variables, or for an object's attributes."""
     with contextlib.suppress(TypeError, ValueError):
         variables = inspect.getclosurevars(function)
         yield from {**variables.globals, **variables.nonlocals}.items()

@@ -1,4 +1,4 @@
-"""Reads the files that travel with a job: `Job.files`, `Job.archives` and `Job.requirements`."""
+"""Loading of the files that ship with a job: `Job.files`, `Job.archives` and `Job.requirements`."""
 
 import inspect
 import os
@@ -13,14 +13,14 @@ from jobrunner.planner.code_bundle import Requirements, SideFile
 
 _ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
 _NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
-_LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A built package, perhaps with extras.
+_LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A built package with optional extras.
 _DEPTH_MAX = 20
 
 
 def read_side_files(job: Job, *, bytes_max: int) -> list[SideFile]:
-    """Read the files and archives of `job`. Each has the name by which the job's functions find it.
+    """Read the job's files and archives, each under the name that tasks use to open it.
 
-    `bytes_max`: the limit for all that travels with a job, compressed. Files that are far above it are not even read.
+    `bytes_max` limits the compressed size of the whole bundle; files far above it are rejected without being read.
     Raises SpecError.
     """
     home = _directory_of(job)
@@ -52,7 +52,7 @@ def _read(
 
 
 def too_large(bytes_max: int) -> str:
-    """Say what to do with a job that is too large for the masters."""
+    """Return the hint for a job that exceeds the size limit."""
     return (
         f"allowed: {bytes_max} bytes for all files that travel with a job, compressed (limits.job_bytes_max); put "
         "large files where every worker can read them, as on S3, and let your function open their URL (fsspec.open)"
@@ -60,7 +60,7 @@ def too_large(bytes_max: int) -> str:
 
 
 def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
-    """Return path and name of PATH or PATH#NAME."""
+    """Parse PATH or PATH#NAME into (path, name)."""
     path, _, name = given.rpartition("#") if "#" in given and not os.path.exists(given) else (given, "", "")
     if "://" in path:
         raise SpecError(f"{key}: found {path!r}, allowed: files of this machine; a function can open a URL by itself")
@@ -77,7 +77,7 @@ def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
 
 
 def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
-    """Yield the file, or all files below the directory, each with its name for the job's functions."""
+    """Yield (path, name in the task) for a file, or for each file under a directory."""
     if not os.path.isdir(path):
         yield path, name
         return
@@ -93,7 +93,7 @@ def _directory_of(job: Job) -> str | None:
         file = inspect.getfile(
             function if inspect.isroutine(function) or isinstance(function, type) else type(function)
         )
-    except (TypeError, OSError):  # The function is built in, or was typed into a shell.
+    except (TypeError, OSError):  # The function is a built-in or was defined interactively.
         return None
     return os.path.dirname(os.path.abspath(file)) if os.path.isfile(file) else None
 
@@ -102,10 +102,10 @@ def _directory_of(job: Job) -> str | None:
 
 
 def read_requirements(job: Job) -> Requirements:
-    """Read the lines of `Job.requirements`, and those of files that they name by `-r`.
+    """Read `Job.requirements`, following `-r` includes.
 
-    Packages that are files on this machine travel with the job. Raises SpecError for a missing file, and for a source
-    directory, which workers do not have.
+    Local package files ship with the job. Raises SpecError for a missing file, or for a source directory, which workers
+    cannot access.
     """
     packages: dict[str, SideFile] = {}
     if isinstance(job.requirements, str | os.PathLike):
@@ -126,7 +126,7 @@ def _lines_of(file: Path, packages: dict[str, SideFile], depth: int) -> Iterator
 
 
 def _resolved(lines: Sequence[str], home: Path, packages: dict[str, SideFile], depth: int) -> Iterator[str]:
-    """Yield the lines for the workers. Add the packages that are files to `packages`."""
+    """Yield the requirement lines for workers, and add local package files to `packages`."""
     for line in lines:
         line = re.sub(r"(^|\s+)#.*", "", line).strip()
         if nested := _NESTED.fullmatch(line):

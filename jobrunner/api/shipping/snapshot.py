@@ -1,10 +1,10 @@
-"""Records the values that a job's functions can reach in the submitter. `runtime/loading/restore.py` is the other side.
+"""Capture of the values that a job's functions can reach in the submitter. See also `runtime/loading/restore.py`.
 
-    steps ─► functions and classes of the job ─► the globals and attributes that they name ─► functions in those ─► ...
+    steps ─► the job's functions and classes ─► the globals and attributes they use ─► functions in those ─► ...
 
-Workers import the job's modules, but the submitter may have changed a global since the import, or computed it from a
-file that workers lack. So each value gets a fingerprint, and is pickled too, in case the worker's is different. A value
-that is too large, or cannot be pickled, has only the fingerprint.
+Workers import the job's modules, but the submitter may have modified a global after import, or computed it from a file
+that workers lack. Each value is therefore fingerprinted, and also pickled in case the worker's copy differs. Oversized
+and unpicklable values get only a fingerprint.
 """
 
 import ast
@@ -54,7 +54,7 @@ from jobrunner.runtime.random_numbers import global_generator, global_generator_
 
 _READS_ANY_ATTRIBUTE = frozenset({"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"})
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
-_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # As pandas and DuckDB do.
+_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # pandas and DuckDB resolve globals in query strings.
 _NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
 _METHODS = (FunctionType, staticmethod, classmethod, property)
 _FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__")
@@ -67,11 +67,11 @@ class _Value(msgspec.Struct, eq=False):
     value: Any
     places: list[Place] = msgspec.field(default_factory=list)
     fingerprint: bytes = b""
-    rank: tuple[bool, int] = (False, 0)  # Parts come before the whole, and methods before instances.
+    rank: tuple[bool, int] = (False, 0)  # Orders components before containers, and methods before instances.
     problem: str = ""
     is_too_large: bool = False
     handle: type | None = None
-    linked: "_Value | None" = None  # Leads to the value that stands for all that share an object with this one.
+    linked: "_Value | None" = None  # Union-find parent among values that share an object.
 
     @property
     def group(self) -> "_Value":
@@ -82,32 +82,32 @@ class _Value(msgspec.Struct, eq=False):
 
 
 class JobSnapshot(Fingerprinter):
-    """All that `steps` can reach now. `home` is the module that has made the job: workers import it first.
+    """Everything currently reachable from `steps`. `home` is the module that defined the job; workers import it first.
 
-    `modules` and `classes` are those of the job that were reached, and `codes` is the code of the job's functions.
+    `modules` and `classes` hold the job's reachable modules and classes, and `codes` the code objects of its functions.
     """
 
     def __init__(self, steps: Any, home: str) -> None:
         super().__init__()
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
-        self.used: set[str] = set()  # The modules that the steps have reached, which `home` may not be.
+        self.used: set[str] = set()  # Modules reachable from the steps, which may exclude `home`.
         self._steps, self._home = steps, home
         self._reading: _Value | None = None
-        self._holders: dict[int, tuple[Any, _Value]] = {}  # The first value with each instance, by the instance's id.
+        self._holders: dict[int, tuple[Any, _Value]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
-        self._annotations: list[Any] = []  # They are pickled with their functions, but not compared.
+        self._annotations: list[Any] = []  # Pickled with their functions, but not compared.
         self._own: dict[str | None, bool] = {}
-        self._globals: dict[int, list[Place]] = {}  # Of all `modules`, by the id of their values.
+        self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
         self._values: dict[int, _Value] = {}
         self._unread: list[_Value] = []
         self.classes: list[type] = []
         self._shapes: list[bytes] = []
         self._functions: dict[int, FunctionType] = {}
-        self._names: dict[str, None] = {}  # That any of the functions uses.
+        self._names: dict[str, None] = {}  # Names used by any of the functions.
         self._assigned: set[str] = set()
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
-        self._libraries: dict[str, None] = {}  # The same for installed modules.
+        self._libraries: dict[str, None] = {}  # Likewise, for installed modules.
         if self.is_own(home):
             self._add_module(home)
             self.used.clear()
@@ -119,7 +119,7 @@ class JobSnapshot(Fingerprinter):
             self._own[module] = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
         return self._own[module]
 
-    # --- what the steps can reach ------------------------------------------------------------------------------------
+    # --- reachability ------------------------------------------------------------------------------------------------
 
     def visit(self, value: Any) -> None:
         kind = type(value)
@@ -178,14 +178,14 @@ class JobSnapshot(Fingerprinter):
         for key in _public(module):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
-            if type(value) is Job:  # Job(map=Model()) has no other name.
+            if type(value) is Job:  # The object in Job(map=Model()) has no name of its own.
                 for part in ("map", "reduce", "combine", "partition"):
                     self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
 
     def _add_function(self, function: FunctionType) -> None:
         self._functions[id(function)] = function
         code, module = function.__code__, module_of_globals(function)
-        if module is not None and not self.is_own(module.__name__):  # The wrapper that a library's decorator has made.
+        if module is not None and not self.is_own(module.__name__):  # A wrapper from a library's decorator.
             return
         codes = nested_code(code)
         self.codes += codes
@@ -203,7 +203,7 @@ class JobSnapshot(Fingerprinter):
                 self._add_globals(module.__name__, _NAME_IN_TEXT.findall(texts))
 
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
-        """Add the job's modules that this code imports, also through modules that only tasks will import."""
+        """Add the job's modules that this code imports, including through modules that only tasks will import."""
         for name in imported_names(codes, package):
             if self.is_own(name):
                 self.visit(sys.modules[name])
@@ -232,9 +232,9 @@ class JobSnapshot(Fingerprinter):
             return
         if self.is_own(kind.__module__):
             self._add_module(kind.__module__)
-        elif kind.__module__ in sys.modules and kind.__module__ not in ("types", "abc"):  # As make_dataclass sets it.
+        elif kind.__module__ in sys.modules and kind.__module__ not in ("types", "abc"):  # Set by make_dataclass.
             return
-        for base in (*kind.__bases__, type(kind)):  # They get lower numbers, so that workers find them first.
+        for base in (*kind.__bases__, type(kind)):  # Bases get lower numbers, so that workers restore them first.
             self._add_class(base)
         number = self.class_numbers[id(kind)] = len(self.classes)
         self.classes.append(kind)
@@ -243,7 +243,7 @@ class JobSnapshot(Fingerprinter):
                 self._add_value(value, (number, name))
 
     def _internals(self, kind: type) -> dict[str, Any]:
-        """Return the attributes that only a class that is rebuilt needs."""
+        """Return the attributes that are needed only to rebuild the class."""
         state = _reduce_class(kind)[2][0]
         return {
             name: value
@@ -254,9 +254,9 @@ class JobSnapshot(Fingerprinter):
     # --- pickling ----------------------------------------------------------------------------------------------------
 
     def pickle(self, bytes_max: int) -> bytes:
-        """Return a pickle that restores the values and gives the steps. The values take `bytes_max`, compressed.
+        """Return a pickle that restores the values and loads as the steps. `bytes_max` limits the compressed values.
 
-        Raises SpecError for a value that cannot be shipped or imported, and what pickling the steps raises.
+        Raises SpecError for a value that can be neither shipped nor imported. Errors from pickling the steps propagate.
         """
         values = sorted(self._values.values(), key=lambda one: one.rank)
         try:
@@ -285,7 +285,7 @@ class JobSnapshot(Fingerprinter):
         return [one.value for one in self._values.values()]
 
     def _submodules(self) -> list[str]:
-        """Return the modules that functions may reach as attributes, as after `import xml.dom` in another cell."""
+        """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""
         found = list(self._libraries)
         for package in found:
             found += [f"{package}.{name}" for name in self._names if f"{package}.{name}" in sys.modules]
@@ -302,7 +302,7 @@ class JobSnapshot(Fingerprinter):
         return sink.getvalue()
 
     def _skip_record(self, values: list[_Value], bytes_max: int) -> None:
-        """Find the values that cannot be pickled, and the largest ones until the others fit."""
+        """Mark unpicklable values as skipped, then the largest ones until the rest fit."""
         earlier: dict[int, int] = {}
         sizes: dict[_Value, int] = {}
         too_large = f"it does not fit into limits.job_bytes_max, which leaves {bytes_max} bytes for it, compressed"
@@ -313,7 +313,7 @@ class JobSnapshot(Fingerprinter):
                 sizes[one] = len(zlib.compress(sink.getvalue(), 1))
             except _TooLarge:
                 one.problem = too_large
-            except Exception as error:  # Any: pickling runs __reduce__ and __getstate__ of the user's classes.
+            except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
                 one.problem = " ".join(f"{type(error).__name__}: {error}".split())
             earlier[id(one.value)] = number
         total = sum(sizes.values())
@@ -327,7 +327,7 @@ class JobSnapshot(Fingerprinter):
                     f"{self._describe(one)} cannot be sent to workers: {one.problem}; build it in setup(), or at the "
                     'top level of a file that starts the job only under `if __name__ == "__main__":`'
                 )
-            if one.problem:  # The order of a dict that is built from a set differs between processes.
+            if one.problem:  # A dict built from a set has a different order in each process.
                 one.fingerprint = self.fingerprint(one.value, is_ordered=False)
 
     def _may_be_imported(self, one: _Value) -> bool:
@@ -347,10 +347,10 @@ class JobSnapshot(Fingerprinter):
             return sink.getvalue()
 
         kind, skeleton, internals = self.classes[number], None, {}
-        with contextlib.suppress(Exception):  # Workers say so, if they need the pickles.
+        with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             make, arguments = _reduce_class(kind)[:2]
             internals = {name: pickled(value) for name, value in self._internals(kind).items()}
-            skeleton = pickled(_Call(make, (*arguments[:-2], None, None)))  # Without cloudpickle's random id.
+            skeleton = pickled(_Call(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
         name = f"{kind.__module__}.{kind.__qualname__}"
         return restore.SavedClass(name, self._class_place(number), self._shapes[number], skeleton, internals)
 
@@ -362,7 +362,7 @@ class JobSnapshot(Fingerprinter):
 
 
 class _Call:
-    """Is unpickled as the result of a call."""
+    """An object that unpickles as the result of a function call."""
 
     def __init__(self, function: Any, arguments: tuple[Any, ...]) -> None:
         self._call = function, arguments
@@ -372,7 +372,7 @@ class _Call:
 
 
 class _SnapshotPickler(CodePickler):
-    """Refers to the job's modules and classes, and to `earlier` values, which the worker has by then."""
+    """A pickler that stores the job's modules, classes and `earlier` values by reference."""
 
     def __init__(self, file: Any, snapshot: JobSnapshot, earlier: Mapping[int, int]) -> None:
         super().__init__(file)
@@ -398,7 +398,7 @@ class _SnapshotPickler(CodePickler):
             attributes["__annotations__"] = _annotations(value)
             arguments = value.__code__, module, value.__closure__
             return restore.make_function, arguments, attributes, None, None, restore.set_attributes
-        if kind is CellType:  # Filled after it is made, so that functions can share it and be in it.
+        if kind is CellType:  # Filled after creation, to support shared and recursive closures.
             with contextlib.suppress(ValueError):
                 return restore.make_cell, (), {"cell_contents": value.cell_contents}, None, None, restore.set_attributes
             return restore.make_cell, ()
@@ -414,7 +414,7 @@ class _TooLarge(Exception):
 
 
 class _LimitedBuffer(io.BytesIO):
-    """Raises _TooLarge once its content takes more than `bytes_max`, compressed."""
+    """A buffer that raises _TooLarge once its compressed size exceeds `bytes_max`."""
 
     def __init__(self, bytes_max: int) -> None:
         super().__init__()
@@ -443,7 +443,7 @@ def _reduce_class(kind: type) -> Any:
 def _annotations(function: FunctionType) -> dict[str, Any]:
     try:
         return function.__annotations__
-    except Exception:  # Since Python 3.14 they are evaluated now, and may name types that only a type checker knows.
+    except Exception:  # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
         return {}
 
 
@@ -456,7 +456,7 @@ def _public(module: ModuleType) -> list[str]:
 
 
 def _is_ordinary_attribute(kind: type, name: str, value: Any) -> bool:
-    """Return False for what Python or a metaclass keeps in a class for its own use."""
+    """Return False for class attributes that are internal to Python or to a metaclass."""
     if isinstance(value, _METHODS):
         return name not in ("__annotate__", "__annotate_func__", "__dict__", "_new_member_", "__new_member__")
     if _is_special(name) or name == "_abc_impl" or isinstance(value, MemberDescriptorType | GetSetDescriptorType):
@@ -468,7 +468,7 @@ def _is_ordinary_attribute(kind: type, name: str, value: Any) -> bool:
 
 
 def _is_importable(name: str) -> bool:
-    """Return whether a worker can import the module without getting to the line that submits this job."""
+    """Return whether a worker can import the module without executing the line that submits this job."""
     namespace = vars(sys.modules[name])
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True
