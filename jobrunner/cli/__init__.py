@@ -1,23 +1,23 @@
-"""The command line: `jobrunner COMMAND`.
+"""The command-line interface: `jobrunner COMMAND`.
 
-    app.py       all commands; turns errors into messages and exit statuses
+    app.py       command table; maps errors to messages and exit statuses
     run.py       run, submit, wait                  clusters.py  cluster, master, worker
-    jobs.py      jobs, status, kill, story          masters.py, workers.py, locks.py, kv.py
-    logs.py, replay.py                              outputs.py   verify, recover, gc
+    jobs.py      jobs, status, kill, priority, story
+    outputs.py   verify, recover, gc                web.py       ui, token
+    doctor.py, kv.py, locks.py, logs.py, masters.py, replay.py, report.py, workers.py: the commands of the same name
+    options.py   shared options                     connect.py   locates the cluster and its token
+    target.py    imports the user's Job             stdio.py     handles closed or unwritable standard streams
+    display.py   job progress and results           present.py   formats JSON objects and tables
 
-    options.py   options that several commands share
-    connect.py   finds the cluster and its token    target.py    imports the user's file and finds the Job in it
-    display.py   progress, result of a job          present*.py  JSON objects and tables
+Results (a job id, a JSON object, a table) go to stdout; everything else goes to stderr. Commands import large modules
+lazily to keep `jobrunner --help` fast.
 
-Results (a job id, a JSON object, a table) go to stdout, and all other text to stderr. Large modules are imported inside
-the commands, so that `jobrunner --help` is quick.
-
-This package must not know how a job is checked and planned, or how a cluster starts: see `api` and `cluster`.
+Job validation and planning belong in `api`, and cluster startup in `cluster`.
 """
 
 
 def main() -> None:
-    """Run the command line, and end the process. The script `jobrunner` calls this function."""
+    """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
     from jobrunner.cli.stdio import escape_unprintable, ignore_stderr_errors, open_closed
 
     open_closed()

@@ -1,4 +1,4 @@
-"""All commands, and the place where errors become messages on stderr and exit statuses."""
+"""The command table, and the mapping from errors to messages and exit statuses."""
 
 import gc
 import sys
@@ -8,28 +8,28 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from jobrunner.cli.stdio import to_nowhere
+from jobrunner.cli.stdio import redirect_to_devnull
 from jobrunner.errors import INTERRUPTED, JobrunnerError, SpecError
 from jobrunner.files import name_in_errors
 
 _HELP = (
-    "Run map/reduce jobs in Python. The output is complete and written once, even if machines die.\n\n"
+    "Run map/reduce jobs in Python. Output is complete and written exactly once, even if machines fail.\n\n"
     "\b\n"
     "Examples:\n"
-    "  jobrunner run wordcount.py books/ --output counts      on this machine, with nothing to set up\n"
-    "  jobrunner cluster up --workers 4                       start a cluster on this machine\n"
-    "  jobrunner submit wordcount.py books/ --output counts   use the cluster; this prints the job's id\n"
-    "  jobrunner wait JOB                                     wait for the end of this job\n"
-    "  jobrunner logs JOB --failed                            why did it fail?\n"
-    "  jobrunner replay ATTEMPT --pdb                         debug the failed attempt here"
+    "  jobrunner run wordcount.py books/ --output counts      run locally, with no setup\n"
+    "  jobrunner cluster up --workers 4                       start a local cluster\n"
+    "  jobrunner submit wordcount.py books/ --output counts   submit a job and print its id\n"
+    "  jobrunner wait JOB                                     wait for the job to finish\n"
+    "  jobrunner logs JOB --failed                            show the logs of failed attempts\n"
+    "  jobrunner replay ATTEMPT --pdb                         debug a failed attempt locally"
 )
-_EPILOG = """Exit status: 0 done; 1 the job failed; 2 wrong arguments or job; 3 no answer from the cluster;
-4 the job was killed; 5 damaged data; 6 a master's disk failed or is full; 7 a newer version wrote the log;
+_EPILOG = """Exit status: 0 success; 1 job failed; 2 invalid arguments or job; 3 cluster unreachable or timed out;
+4 job killed; 5 corrupt data; 6 a master's disk failed or is full; 7 log written by a newer version;
 130 interrupted."""
 
 
 class ErrorReportingGroup(TyperGroup):
-    """Prints an error as one line, after the user's traceback if there is one, and never with our own traceback."""
+    """A command group that reports errors on one line, showing the user's traceback but never jobrunner's."""
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -40,10 +40,10 @@ class ErrorReportingGroup(TyperGroup):
         except JobrunnerError as error:
             report(error)
             raise typer.Exit(error.exit_status) from None
-        except BrokenPipeError:  # As with `| head`. Click ends the command without a message.
+        except BrokenPipeError:  # For example, `| head`. Click exits silently.
             raise
         except OSError as error:  # For example, stdout is a file on a full disk.
-            to_nowhere(sys.stdout)
+            redirect_to_devnull(sys.stdout)
             report(SpecError(str(error)))
             raise typer.Exit(SpecError.exit_status) from None
         except KeyboardInterrupt as interrupt:
@@ -62,16 +62,16 @@ def report(error: JobrunnerError) -> None:
         print(f"jobrunner: {note}", file=sys.stderr)
 
 
-def _version(asked: bool) -> None:
-    if asked:
+def _version(requested: bool) -> None:
+    if requested:
         import jobrunner
 
         print(f"jobrunner {jobrunner.__version__}")
         raise typer.Exit
 
 
-def _failpoints(asked: bool) -> None:
-    if asked:
+def _failpoints(requested: bool) -> None:
+    if requested:
         from jobrunner.failpoints import NAMES
 
         for name, description in NAMES.items():
@@ -89,15 +89,15 @@ def _options(
             "--failpoints",
             callback=_failpoints,
             is_eager=True,
-            help="List places where JOBRUNNER_FAILPOINTS=NAME=kill|pause|error stops a process, for tests.",
+            help="List the failpoints for JOBRUNNER_FAILPOINTS=NAME=kill|pause|error (for testing).",
         ),
     ] = False,
 ) -> None:
-    # No docstring: it would replace the help text that `make_app` gives to Typer.
+    # A docstring here would override the help text that `make_app` passes to Typer.
     pass
 
 
-# Module and function of each command, in the order of --help.
+# Each command's module and function, in --help order.
 _COMMANDS = {
     "run": "run.run",
     "submit": "run.submit",
@@ -128,7 +128,7 @@ _COMMANDS = {
 
 
 def make_app(only: str = "") -> typer.Typer:
-    """Make the app with all commands, or with only one, so that its start need not import the others."""
+    """Build the app with all commands, or with `only` one to avoid importing the others."""
     app = typer.Typer(
         name="jobrunner",
         cls=ErrorReportingGroup,
@@ -152,9 +152,9 @@ def make_app(only: str = "") -> typer.Typer:
 
 
 def run_app() -> None:
-    """Run the command in sys.argv, and end the process."""
-    asked = sys.argv[1] if len(sys.argv) > 1 else ""
+    """Run the command in sys.argv and exit."""
+    requested = sys.argv[1] if len(sys.argv) > 1 else ""
     try:
-        make_app(asked if asked in _COMMANDS else "")()
+        make_app(requested if requested in _COMMANDS else "")()
     finally:
-        gc.freeze()  # Without this, Python would search all imported modules for garbage before the process ends.
+        gc.freeze()  # Skip the garbage collection of all imported modules at exit.

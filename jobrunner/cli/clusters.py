@@ -1,4 +1,4 @@
-"""The commands `cluster up`, `status`, `down`, `init` and `certificates`, and the daemons `master` and `worker`."""
+"""The `cluster` subcommands, and the `master` and `worker` daemon commands."""
 
 import sys
 from pathlib import Path
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from jobrunner.spec.settings import Settings
 
 cluster = typer.Typer(
-    help="Start, show and stop a cluster.\n\n\b\nExample:\n  jobrunner cluster up;  jobrunner cluster status",
+    help="Start, inspect and stop a cluster.\n\n\b\nExample:\n  jobrunner cluster up;  jobrunner cluster status",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -25,31 +25,32 @@ cluster = typer.Typer(
 @cluster.command("up")
 def up(
     directory: DirOpt = None,
-    masters: Annotated[int | None, typer.Option("--masters", metavar="N", help="Masters.  [default: 3]")] = None,
-    workers: Annotated[int | None, typer.Option("--workers", metavar="N", help="Workers.  [default: 2]")] = None,
+    masters: Annotated[
+        int | None, typer.Option("--masters", metavar="N", help="Number of masters.  [default: 3]")
+    ] = None,
+    workers: Annotated[
+        int | None, typer.Option("--workers", metavar="N", help="Number of workers.  [default: 2]")
+    ] = None,
     slots: SlotsOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
-    ray: Annotated[
-        bool, typer.Option("--ray", help="Run masters and workers on a Ray cluster, which starts them again.")
-    ] = False,
+    ray: Annotated[bool, typer.Option("--ray", help="Run the daemons on Ray, which restarts them on failure.")] = False,
     ray_address: Annotated[
-        str | None, typer.Argument(metavar="[ADDRESS]", help="host:port of Ray, for --ray.  [default: on this machine]")
+        str | None, typer.Argument(metavar="[ADDRESS]", help="Ray address (host:port) for --ray.  [default: local]")
     ] = None,
 ) -> None:
-    """Start a cluster in the background of this machine.
+    """Start a local cluster in the background.
 
-    The command returns when the cluster accepts jobs. Masters and workers go on until `jobrunner cluster down`.
+    Returns once the cluster accepts jobs. Masters and workers keep running until `jobrunner cluster down`.
 
-    If some of them have died, run the same command again: it starts only what is missing. It can also add workers, but
-    all other settings of an existing cluster stay as they are. If a worker does not start, the others go on, and the
-    message names its log.
+    Run the command again to restart daemons that have died or to add workers. All other settings of an existing cluster
+    are unchanged. If a worker fails to start, the others keep running and the error points to its log.
 
     \b
     Examples:
       jobrunner cluster up                           3 masters and 2 workers, in ./.jobrunner
       jobrunner cluster up --dir /var/lib/jr --workers 4 --slots 2
-      jobrunner cluster up --ray                     on this machine's Ray, which is started if needed
+      jobrunner cluster up --ray                     on the local Ray, started if needed
       jobrunner cluster up --ray head:6379 --workers 8
     """
     if ray_address is not None and not ray:
@@ -70,7 +71,7 @@ def up(
         return
     started = cluster_up(home, settings, workers=settings.cluster.workers, slots=slots)
     for line in ignored_options(started, settings, workers=workers, slots=slots):
-        print(f"this cluster exists, and keeps its settings: {line}", file=sys.stderr)
+        print(f"the existing cluster keeps its settings: {line}", file=sys.stderr)
     print(f"cluster {started.cluster_id} accepts jobs; its directory is {home}", file=sys.stderr)
     print(",".join(started.addresses))
 
@@ -89,7 +90,7 @@ def _up_on_ray(home: Path, address: str, settings: "Settings", slots: int | None
 @cluster.command("status")
 @takes_cluster
 def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
-    """Show the masters, the workers and the number of jobs.
+    """Show masters, workers and job counts.
 
     \b
     Examples:
@@ -98,14 +99,14 @@ def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = Fa
     """
     from jobrunner.cli.present import cluster_object, cluster_text, to_json
 
-    ray = _ray_status(where)  # First, because this also finds masters that Ray has moved to other nodes.
+    ray = _ray_status(where)  # Do this first: it also discovers masters that Ray has moved to other nodes.
     with open_client(where) as client:
         info = client.cluster(stale=stale)
     print(to_json(cluster_object(info, ray)) if as_json else cluster_text(info, ray))
 
 
 def _ray_status(where: ClusterOptions) -> "RayStatus | None":
-    """Return the state of the cluster's actors on Ray, or None for a cluster without Ray or without a directory."""
+    """Return the status of the cluster's Ray actors, or None if it is not on Ray or has no directory."""
     from jobrunner.cluster.directory import ClusterDir
 
     try:
@@ -122,9 +123,9 @@ def _ray_status(where: ClusterOptions) -> "RayStatus | None":
 
 @cluster.command("down")
 def down(directory: DirOpt = None) -> None:
-    """Stop a cluster. `jobrunner cluster up` starts it again.
+    """Stop a cluster.
 
-    Jobs that run are not lost: they go on when the cluster starts again.
+    Running jobs are not lost: they resume when `jobrunner cluster up` restarts the cluster.
 
     \b
     Example:
@@ -149,19 +150,19 @@ def down(directory: DirOpt = None) -> None:
 
 @cluster.command("init")
 def init(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Cluster directory to make.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Cluster directory to create.")],
     addresses: Annotated[
         list[str],
-        typer.Option("--address", metavar="HOST:PORT", help="Address of a master. Repeat it for each of 1, 3 or 5."),
+        typer.Option("--address", metavar="HOST:PORT", help="Master address. Repeat for each of 1, 3 or 5 masters."),
     ],
     slots: SlotsOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
 ) -> None:
-    """Make the files of a cluster on several machines.
+    """Create the files for a multi-machine cluster.
 
-    This starts nothing. Copy DIR to the same path on all machines, with the certificates that the settings name. Then
-    let systemd, or what you use for daemons, run `jobrunner master` and `jobrunner worker` there.
+    Nothing is started. Copy DIR, and the certificates named in the settings, to the same path on every machine. Then
+    run `jobrunner master` and `jobrunner worker` under systemd or another service manager.
 
     \b
     Example:
@@ -174,7 +175,7 @@ def init(
 
     parsed = parse_addresses(addresses)
     if len(set(parsed)) < len(parsed):
-        raise SpecError(f"--address: found {', '.join(addresses)}, allowed: another address for each master")
+        raise SpecError(f"--address: found {', '.join(addresses)}, allowed: a distinct address for each master")
     settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
     if slots is not None and slots < 1:
         raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
@@ -184,12 +185,12 @@ def init(
 
 @cluster.command("certificates")
 def certificates(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where to write ca.pem, ca.key, cert.pem, key.pem.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for ca.pem, ca.key, cert.pem, key.pem.")],
 ) -> None:
-    """Make TLS certificates for a cluster on several machines.
+    """Create TLS certificates for a multi-machine cluster.
 
-    This prints the lines for the cluster's settings file. All machines of the cluster and of its clients need ca.pem,
-    cert.pem and key.pem. Keep ca.key elsewhere: it signs further certificates.
+    Prints the lines to add to the cluster's settings file. Every cluster and client machine needs ca.pem, cert.pem and
+    key.pem. Store ca.key separately: it can sign new certificates.
 
     \b
     Example:
@@ -215,21 +216,22 @@ def master(
     config: Annotated[
         Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
     ],
-    slot: Annotated[int, typer.Option("--id", metavar="N", help="Number of the master: 0, 1, 2 ...")],
+    slot: Annotated[int, typer.Option("--id", metavar="N", help="Master id: 0, 1, 2 ...")],
     init: Annotated[
         bool,
-        typer.Option("--init", help="If the master has no log here, start a new group, or join the one that runs."),
+        typer.Option("--init", help="If there is no local log, bootstrap a new group or join the running one."),
     ] = False,
     join: Annotated[
         bool,
-        typer.Option("--join", help="If the master has no log here, join the group that runs."),
+        typer.Option("--join", help="If there is no local log, join the running group."),
     ] = False,
     bind: BindOpt = None,
 ) -> None:
-    """Run one master in the foreground, for systemd and the like.
+    """Run one master in the foreground.
 
-    Always use --init there. The first time, the masters wait until they have found each other. If a machine later loses
-    its disk, its master gets the log from the others and replaces the lost one, with nothing for you to do.
+    Intended for a service manager such as systemd, where you should always pass --init. On first start, the masters
+    wait for each other. If a machine later loses its disk, its master automatically replicates the log from the others
+    and replaces the lost member.
 
     \b
     Examples:
@@ -250,15 +252,14 @@ def worker(
     ],
     number: Annotated[
         int | None,
-        typer.Option("--id", metavar="N", help="Use DIR/worker-N.  [default: a directory that no worker uses]"),
+        typer.Option("--id", metavar="N", help="Use DIR/worker-N.  [default: an unused directory]"),
     ] = None,
     host: Annotated[
         str | None,
         typer.Option(
             "--host",
             metavar="HOST[:PORT]",
-            help="Advertised address, at which other machines reach this worker.  [default: this machine's address on "
-            "the route to the masters]",
+            help="Address advertised to other machines.  [default: this machine's address on the route to the masters]",
         ),
     ] = None,
     port: Annotated[
@@ -266,12 +267,13 @@ def worker(
     ] = None,
     bind: BindOpt = None,
     slots: Annotated[
-        int | None, typer.Option("--slots", metavar="N", help="Attempts at once.  [default: this machine's CPUs]")
+        int | None, typer.Option("--slots", metavar="N", help="Concurrent attempts.  [default: number of CPUs]")
     ] = None,
 ) -> None:
-    """Run one worker in the foreground, for systemd and the like.
+    """Run one worker in the foreground.
 
-    The options override the environment, such as JOBRUNNER_WORKER__PORT, which overrides [worker] in cluster.toml.
+    Intended for a service manager such as systemd. Options override environment variables such as
+    JOBRUNNER_WORKER__PORT, which override [worker] in cluster.toml.
 
     \b
     Examples:

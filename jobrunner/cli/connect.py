@@ -1,4 +1,4 @@
-"""Finds the cluster and its token: by --cluster, else --dir, else JOBRUNNER_CLUSTER, else ./.jobrunner."""
+"""Cluster and token discovery, in order of precedence: --cluster, --dir, JOBRUNNER_CLUSTER, ./.jobrunner."""
 
 import os
 import shlex
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class ClusterOptions(msgspec.Struct, frozen=True):
-    """The options that name a cluster."""
+    """The options that identify a cluster."""
 
     cluster: str | None = None
     directory: Path | None = None
@@ -28,23 +28,23 @@ class ClusterOptions(msgspec.Struct, frozen=True):
     reach_timeout_s: float | None = None
 
     def arguments(self) -> str:
-        """Return these options as text, for a command in a message."""
+        """Format these options for a suggested command in a message."""
         given = {"--cluster": self.cluster, "--dir": self.directory, "--token-file": self.token_file}
         return "".join(f" {name} {shlex.quote(str(value))}" for name, value in given.items() if value is not None)
 
 
 class ClusterAddress(msgspec.Struct, frozen=True):
-    """The addresses and the token of a cluster."""
+    """A cluster's addresses and credentials."""
 
     addresses: tuple[str, ...]
-    cluster_id: str  # "": unknown. The token alone is enough.
+    cluster_id: str  # Empty if unknown; the token is sufficient.
     token: str
-    directory: Path | None  # None: only the addresses are known.
+    directory: Path | None  # None if only the addresses are known.
     certificates: "Certificates | None" = None
 
 
 def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
-    """Find the cluster. Raises SpecError if there is none, or no token."""
+    """Locate the cluster. Raises SpecError if the cluster or its token is not found."""
     from jobrunner.api.client import parse_addresses
 
     environ = os.environ if environ is None else environ
@@ -56,11 +56,11 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
         directory = home
     if not addresses and directory is None:
         raise SpecError(
-            "no cluster: give --cluster host:port,... or --dir DIR, set JOBRUNNER_CLUSTER, "
+            "no cluster: pass --cluster host:port,... or --dir DIR, set JOBRUNNER_CLUSTER, "
             f"or start one here with `jobrunner cluster up` (there is no {home})"
         )
     if addresses and directory is None and token_file is None:
-        raise SpecError(f"no token: give --token-file FILE or --dir DIR, or set {TOKEN_FILE}")
+        raise SpecError(f"no token: pass --token-file FILE or --dir DIR, or set {TOKEN_FILE}")
     from_directory = _read_directory(directory) if directory else None
     if token_file is not None:
         token = read_token(token_file)
@@ -75,7 +75,7 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
 
 
 def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> "Client":
-    """Return a client of the cluster. Its settings are those of the cluster directory, unless `config` names a file."""
+    """Return a client for the cluster, with settings from `config` or else the cluster directory."""
     from jobrunner.api.client import Client
 
     located = locate(where)
@@ -87,9 +87,9 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
 
 
 def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:
-    """Find the job, task or attempt with this id, whose job id may be cut to what is unique.
+    """Resolve a job, task or attempt id, in which the job id may be a unique prefix.
 
-    Raises SpecError for any other text, and for a cut id that several jobs have. Raises UnknownJob.
+    Raises SpecError if the id is malformed or ambiguous, and UnknownJob if no job matches.
     """
     job, slash, rest = text.partition("/")
     try:
@@ -99,7 +99,7 @@ def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:
 
 
 def settings_of(where: ClusterOptions, *, config: Path | None, sets: Sequence[str]) -> Settings:
-    """Return the settings in `config`, changed by the environment and then by `sets`. Raises SpecError."""
+    """Load settings from `config`, overridden by the environment and then by `sets`. Raises SpecError."""
     from jobrunner.spec.load import load_settings
 
     settings = load_settings(config, sets)
@@ -119,21 +119,21 @@ def _read_directory(directory: Path) -> ClusterAddress:
 
 
 def _cluster_id_beside(token_file: Path) -> str:
-    """Return the id of the cluster if the token file is in a cluster directory, else ""."""
+    """Return the cluster id if the token file is in a cluster directory, or an empty string."""
     try:
         return _read_directory(token_file.absolute().parent).cluster_id
     except SpecError:
         return ""
 
 
-# --- what daemons serve ----------------------------------------------------------------------------------------------
+# --- HTTP requests to daemons ----------------------------------------------------------------------------------------
 
 
-_READ_S = 5.0  # For an answer of a worker.
+_READ_S = 5.0  # Response timeout.
 
 
 def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
-    """Return what the master or worker at this address serves at `path`. Raises OSError if it is gone."""
+    """Fetch `path` from the master or worker at `address`. Raises OSError if the request fails."""
     import urllib.request  # Slow to import, and most commands do not need it.
 
     if not address:
@@ -142,11 +142,11 @@ def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
     request = urllib.request.Request(
         f"{scheme}://{address}{path}", headers={"Authorization": f"Bearer {located.token}"}
     )
-    # No proxy, which would see the token.
+    # Bypass proxies, which would see the token.
     handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
     if located.certificates:
         handlers.append(urllib.request.HTTPSHandler(context=client_context(located.certificates)))
     opener = urllib.request.build_opener(*handlers)
-    with opener.open(request, timeout=_READ_S) as answer:
-        body: bytes = answer.read()
+    with opener.open(request, timeout=_READ_S) as response:
+        body: bytes = response.read()
     return body

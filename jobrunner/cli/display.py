@@ -1,6 +1,6 @@
-"""Shows a running job, and prints its result.
+"""Display of job progress and results.
 
-The result goes to stdout. Progress, and what the job's functions print, go to stderr.
+Results go to stdout. Progress and anything printed by the job's functions go to stderr.
 """
 
 import os
@@ -14,25 +14,25 @@ from typing import TYPE_CHECKING, Protocol, Self, TextIO
 import msgspec
 
 from jobrunner.cli.present import progress_line, stage_notes, waiting_text
-from jobrunner.cli.stdio import to_nowhere
+from jobrunner.cli.stdio import redirect_to_devnull
 from jobrunner.protocol.client import JobStatus
 from jobrunner.spec.formats import Arrow, Csv, JsonLines, OutputFormat, Parquet
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
-_LINE_S = 1.0  # Print at most one line a second if only counts have changed.
-_LOOK_S = 0.5  # How often to read the logs.
-_BYTES_MAX = 1 << 20  # More output of the job's functions is not shown.
+_LINE_S = 1.0  # Minimum interval between lines when only the counts change.
+_POLL_S = 0.5  # Log polling interval.
+_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
 _READ_BYTES = 1 << 16
 
 
 class Display(Protocol):
-    """Shows the statuses of a job. Use it in a `with`, which leaves the terminal as it was."""
+    """A job progress display. Use it as a context manager, which restores the terminal on exit."""
 
     def show(self, status: JobStatus) -> None: ...
-    def tell(self, text: str) -> None:
-        """Show text that the job's functions have printed."""
+    def write(self, text: str) -> None:
+        """Show text printed by the job's functions."""
         ...
 
     def __enter__(self) -> Self: ...
@@ -42,14 +42,14 @@ class Display(Protocol):
 
 
 def make_display(stream: TextIO | None = None) -> Display:
-    """Return a display for `stream`. None: stderr."""
+    """Return a display for `stream`, which defaults to stderr."""
     stream = stream or sys.stderr
     can_draw = stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
     return SafeDisplay(LiveDisplay() if can_draw else PlainDisplay(stream), stream)
 
 
 class SafeDisplay:
-    """Goes on without output if the terminal or pipe is closed, so that the job does not fail."""
+    """A wrapper that discards output once the terminal or pipe is closed, instead of failing the job."""
 
     def __init__(self, display: Display, stream: TextIO) -> None:
         self._display = display
@@ -59,13 +59,13 @@ class SafeDisplay:
         try:
             self._display.show(status)
         except OSError:
-            to_nowhere(self._stream)
+            redirect_to_devnull(self._stream)
 
-    def tell(self, text: str) -> None:
+    def write(self, text: str) -> None:
         try:
-            self._display.tell(text)
+            self._display.write(text)
         except OSError:
-            to_nowhere(self._stream)
+            redirect_to_devnull(self._stream)
 
     def __enter__(self) -> Self:
         self._display.__enter__()
@@ -77,11 +77,11 @@ class SafeDisplay:
         try:
             self._display.__exit__(kind, error, trace)
         except OSError:
-            to_nowhere(self._stream)
+            redirect_to_devnull(self._stream)
 
 
 class PlainDisplay:
-    """Prints a line when the job's state changes, a stage ends or an attempt fails, and regularly in between."""
+    """A display that prints a line periodically and on each state change, finished stage or failed attempt."""
 
     def __init__(self, stream: TextIO, now: Callable[[], float] = time.monotonic) -> None:
         self._stream = stream
@@ -91,7 +91,7 @@ class PlainDisplay:
         self._shown_at = 0.0
 
     def show(self, status: JobStatus) -> None:
-        # The slots of other jobs change all the time.
+        # Ignore other jobs' slot counts, which change constantly.
         line = progress_line(msgspec.structs.replace(status, waiting_behind=""))
         failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]
         waiting = status.waiting_for if waiting_text(status) else ""
@@ -105,7 +105,7 @@ class PlainDisplay:
         self._line, self._state, self._shown_at = line, state, now
         print(progress_line(status), file=self._stream, flush=True)
 
-    def tell(self, text: str) -> None:
+    def write(self, text: str) -> None:
         print(text, file=self._stream, flush=True)
 
     def __enter__(self) -> Self:
@@ -118,7 +118,7 @@ class PlainDisplay:
 
 
 class LiveDisplay:
-    """Draws a bar for each stage, with a note of what the job waits for."""
+    """A display with a progress bar per stage and the job's wait reason."""
 
     def __init__(self) -> None:
         from rich.console import Console
@@ -150,7 +150,7 @@ class LiveDisplay:
             if stage.done == stage.tasks and self._progress.tasks[bar].started:
                 self._progress.stop_task(bar)
 
-    def tell(self, text: str) -> None:
+    def write(self, text: str) -> None:
         self._progress.console.print(text, markup=False, highlight=False, soft_wrap=True)
 
     def __enter__(self) -> Self:
@@ -170,30 +170,30 @@ def _note(status: JobStatus, index: int) -> str:
     return ", ".join(notes)
 
 
-# --- what the job's functions print, and the result ------------------------------------------------------------------
+# --- user output and results -----------------------------------------------------------------------------------------
 
 
 class UserOutput:
-    """Shows stdout and stderr of the job's functions, from the logs of a cluster on this machine."""
+    """A reader that tails the stdout and stderr of the job's functions in a local cluster's logs."""
 
     def __init__(self, directory: Path, show: Callable[[str], None], now: Callable[[], float] = time.monotonic) -> None:
         self._jobs = directory / "jobs"
         self._show = show
         self._now = now
-        self._looked_at = 0.0
-        self._read: dict[str, int] = {}  # Bytes that were shown, by path of the log.
+        self._polled_at = 0.0
+        self._read: dict[str, int] = {}  # Bytes already shown, by log path.
         self._bytes_left = _BYTES_MAX
 
-    def look(self, *, last: bool = False) -> None:
-        """Show new lines. `last`: also show a last line that has no end."""
-        if self._bytes_left <= 0 or (not last and self._now() < self._looked_at + _LOOK_S):
+    def poll(self, *, last: bool = False) -> None:
+        """Show new lines. If `last` is true, include an unterminated final line."""
+        if self._bytes_left <= 0 or (not last and self._now() < self._polled_at + _POLL_S):
             return
-        self._looked_at = self._now()
+        self._polled_at = self._now()
         for top, _, names in sorted(os.walk(self._jobs)):
             for name in sorted({"stdout", "stderr"}.intersection(names)):
-                self._look_at(os.path.join(top, name), last=last)
+                self._poll_file(os.path.join(top, name), last=last)
 
-    def _look_at(self, path: str, *, last: bool) -> None:
+    def _poll_file(self, path: str, *, last: bool) -> None:
         with open(path, "rb") as file:
             file.seek(self._read.get(path, 0))
             while self._bytes_left > 0 and (data := file.read(_READ_BYTES)):
@@ -204,13 +204,13 @@ class UserOutput:
                 self._bytes_left -= len(whole)
                 self._show(whole.decode(errors="replace").removesuffix("\n"))
                 if self._bytes_left <= 0:
-                    self._show("jobrunner: it prints more than is shown; on a cluster, `jobrunner logs` has all of it")
+                    self._show("jobrunner: output truncated; on a cluster, `jobrunner logs` shows all of it")
                 if len(whole) < len(data):
                     return
 
 
 def print_result(url: str) -> None:
-    """Print an output to stdout, tables as text. Stop without an error if the reader does, as `head` does."""
+    """Print an output to stdout, rendering tables as text. Stop silently on a broken pipe."""
     from jobrunner.commit.reader import open_output
     from jobrunner.formats.pair_readers import is_table
     from jobrunner.formats.text import TextWriter
@@ -227,13 +227,13 @@ def print_result(url: str) -> None:
                         stdout.write(data)
         stdout.flush()
     except BrokenPipeError:
-        to_nowhere(sys.stdout)
+        redirect_to_devnull(sys.stdout)
 
 
-def reading_hint(status: JobStatus, shape: OutputFormat) -> str:
-    """Say how DuckDB and Polars read an output. They must not read _SUCCESS, which is in the same directory."""
+def reading_hint(status: JobStatus, file_format: OutputFormat) -> str:
+    """Return a hint for reading the output with DuckDB or Polars, using a glob that excludes _SUCCESS."""
     parts = f"{status.output}/part-*"
-    match shape:
+    match file_format:
         case Parquet():
             duckdb, polars = f"read_parquet('{parts}')", f"read_parquet('{parts}')"
         case Csv():

@@ -1,4 +1,4 @@
-"""The command `doctor`."""
+"""The `doctor` command."""
 
 import sys
 from typing import Annotated
@@ -20,21 +20,21 @@ def doctor(
     where: ClusterOptions,
     urls: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[URL]...", help="Inputs and outputs: paths, globs in quotes, or URLs."),
+        typer.Argument(metavar="[URL]...", help="Inputs and outputs to check: paths, quoted globs or URLs."),
     ] = None,
     timeout: Annotated[
-        float, typer.Option("--timeout", metavar="S", help="Seconds to wait for each connection, worker and URL.")
+        float, typer.Option("--timeout", metavar="S", help="Timeout in seconds per connection, worker and URL.")
     ] = 10.0,
     as_json: JsonOpt = False,
 ) -> None:
     """Check a cluster's network, storage, versions, clocks and disks.
 
-    Every worker connects to every other worker and to every master, and checks that it sees the same storage as this
-    machine at each URL. A URL that does not exist is checked as an output. Hidden temporary files are created at the
-    URLs, and deleted again. Run this on the machine that submits your jobs.
+    Every worker connects to all other workers and all masters, and checks that each URL refers to the same storage as
+    on this machine. A URL that does not exist is checked as an output. Hidden temporary files are created at the URLs
+    and then deleted. Run this on the machine that submits your jobs.
 
-    This prints one line for each problem, with the fix. The exit status is 0 if there is no problem, 1 if there is one,
-    2 for wrong arguments, and 3 if the cluster does not answer.
+    Prints one line per problem, with a suggested fix. Exit status: 0 if there are no problems, 1 if there are, 2 for
+    invalid arguments, 3 if the cluster is unreachable.
 
     \b
     Examples:

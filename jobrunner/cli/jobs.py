@@ -1,4 +1,4 @@
-"""The commands `jobs`, `status`, `kill` and `story`, which ask the masters about jobs."""
+"""The `jobs`, `status`, `kill`, `priority` and `story` commands."""
 
 import sys
 import time
@@ -20,19 +20,17 @@ if TYPE_CHECKING:
 @takes_cluster
 def jobs(
     where: ClusterOptions,
-    user: Annotated[
-        str, typer.Option("--user", metavar="NAME", help="Only jobs of this user.", show_default=False)
-    ] = "",
+    user: Annotated[str, typer.Option("--user", metavar="NAME", help="Filter by user.", show_default=False)] = "",
     name: Annotated[
-        str, typer.Option("--name", metavar="GLOB", help="Only jobs with such a name, as 'etl-*'.", show_default=False)
+        str, typer.Option("--name", metavar="GLOB", help="Filter by name, such as 'etl-*'.", show_default=False)
     ] = "",
     states: Annotated[
         list[str] | None,
-        typer.Option("--state", metavar="STATE", help="Only jobs in this state, as running or failed. Repeatable."),
+        typer.Option("--state", metavar="STATE", help="Filter by state, such as running or failed. Repeatable."),
     ] = None,
     since: Annotated[
         str | None,
-        typer.Option("--since", metavar="WHEN", help="Only jobs submitted since then: 2h, 3d or 2026-11-22T18:00."),
+        typer.Option("--since", metavar="WHEN", help="Only jobs submitted since WHEN: 2h, 3d or 2026-11-22T18:00."),
     ] = None,
     day: Annotated[
         str | None,
@@ -42,9 +40,9 @@ def jobs(
     stale: StaleOpt = False,
     as_json: JsonOpt = False,
 ) -> None:
-    """List the jobs of the cluster, newest first.
+    """List jobs, newest first.
 
-    Options that choose jobs can be combined. All times are in UTC.
+    Filters can be combined. All times are in UTC.
 
     \b
     Examples:
@@ -80,7 +78,7 @@ _UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
 def time_of(text: str, now: datetime | None = None) -> datetime:
-    """Read a time: how long ago it was, such as "2h", or a date, maybe with a time, in UTC. Raises SpecError."""
+    """Parse a relative time such as "2h", or an ISO date or datetime (UTC by default). Raises SpecError."""
     now = now or datetime.now(UTC)
     try:
         if text[:-1].isdecimal() and text[-1:] in _UNITS:
@@ -92,7 +90,7 @@ def time_of(text: str, now: datetime | None = None) -> datetime:
 
 
 def day_of(text: str, now: datetime | None = None) -> tuple[datetime, datetime]:
-    """Return the beginning and the end of a day in UTC. `text` is a date, "today" or "yesterday". Raises SpecError."""
+    """Return the start and end of a UTC day, given a date, "today" or "yesterday". Raises SpecError."""
     today = (now or datetime.now(UTC)).replace(hour=0, minute=0, second=0, microsecond=0)
     days = {"today": today, "yesterday": today - timedelta(days=1)}
     try:
@@ -104,9 +102,9 @@ def day_of(text: str, now: datetime | None = None) -> tuple[datetime, datetime]:
 
 @takes_cluster
 def status(where: ClusterOptions, job: JobArg, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
-    """Show the state of a job, and what it waits for.
+    """Show a job's state and what it is waiting for.
 
-    This also shows its tasks, its counters and, if it failed, the error.
+    The output includes task progress, counters and, for a failed job, the error.
 
     \b
     Examples:
@@ -123,9 +121,9 @@ def status(where: ClusterOptions, job: JobArg, stale: StaleOpt = False, as_json:
 
 @takes_cluster
 def kill(where: ClusterOptions, job: JobArg) -> None:
-    """Kill a job and delete what it has written.
+    """Kill a job and delete its partial output.
 
-    If the job has ended, or its output is being published, it is too late. That is no error.
+    A job that has finished or is publishing its output can no longer be killed. This is not an error.
 
     \b
     Example:
@@ -152,8 +150,8 @@ def priority(
 ) -> None:
     """Change the priority of a job.
 
-    It ranks the job among those of its user in its queue. A job gets about four times the slots of one with the next
-    lower priority. Tasks that run are not stopped.
+    Priority ranks a job among the same user's jobs in the same queue. Each level gets about four times as many slots as
+    the one below it. Running tasks are not preempted.
 
     \b
     Example:
@@ -179,24 +177,24 @@ def story(
         str,
         typer.Argument(
             metavar="JOB|TASK|ATTEMPT|lock:NAME|cluster",
-            help="j-06f0, j-06f0/map/17, j-06f0/map/17/2, lock:NAME or cluster",
+            help="For example j-06f0, j-06f0/map/17, j-06f0/map/17/2, lock:NAME or cluster.",
             show_default=False,
         ),
     ],
     as_json: JsonOpt = False,
 ) -> None:  # fmt: skip
-    """Show what happened to a job, a task or a lock, and why.
+    """Show the event history of a job, task, lock or cluster.
 
-    It also tells which workers and masters came and went.
+    The cluster's history lists workers and masters joining and leaving.
 
-    Of a large job, the masters keep only the first and the latest events, and also the first and the latest failures.
+    For a large job, the masters keep only the earliest and the most recent events and failures.
 
     \b
     Examples:
       jobrunner story j-06f0
       jobrunner story j-06f0/reduce/3
       jobrunner story lock:warehouse/orders
-      jobrunner story cluster                  which workers came and were lost, and who led
+      jobrunner story cluster                  worker and leadership changes
     """
     from jobrunner.cli.present import to_json
 

@@ -1,4 +1,4 @@
-"""The commands `kv get`, `put`, `delete`, `list` and `watch`, for the cluster's key-value store."""
+"""The `kv` subcommands for the key-value store: `get`, `put`, `delete`, `list` and `watch`."""
 
 import sys
 from typing import Annotated
@@ -11,18 +11,18 @@ from jobrunner.errors import Refused
 
 kv = typer.Typer(
     help="Read and write the cluster's key-value store.\n\n"
-    "The masters keep it in memory: it is for settings and the like, not for data.\n\n"
+    "The store is held in the masters' memory. Use it for configuration, not bulk data.\n\n"
     "\b\nExample:\n  jobrunner kv put config/rate 5;  jobrunner kv get config/rate",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 
-KeyArg = Annotated[str, typer.Argument(metavar="KEY", help="Any text, such as config/rate.", show_default=False)]
-PrefixArg = Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys that begin with it.  [default: all]")]
+KeyArg = Annotated[str, typer.Argument(metavar="KEY", help="Key, such as config/rate.", show_default=False)]
+PrefixArg = Annotated[str, typer.Argument(metavar="PREFIX", help="Key prefix to match.  [default: all]")]
 IfModifiedOpt = Annotated[
     int | None,
     typer.Option(
-        "--if-modified", metavar="N", help="Only if revision N wrote the key (0: there is no such key); else exit 2."
+        "--if-modified", metavar="N", help="Exit 2 unless the key was last modified at revision N (0: key is absent)."
     ),
 ]
 
@@ -32,7 +32,7 @@ IfModifiedOpt = Annotated[
 def get(where: ClusterOptions, key: KeyArg, as_json: JsonOpt = False) -> None:
     """Print the value of a key.
 
-    The value is printed as it is, without a new line. Exit status 2 if there is no such key.
+    The value is printed verbatim, with no trailing newline. Exits with status 2 if the key does not exist.
 
     \b
     Example:
@@ -56,28 +56,30 @@ def get(where: ClusterOptions, key: KeyArg, as_json: JsonOpt = False) -> None:
 def put(
     where: ClusterOptions,
     key: KeyArg,
-    value: Annotated[str, typer.Argument(metavar="VALUE", help="Text; `-` reads stdin.", show_default=False)],
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="Value, or `-` to read stdin.", show_default=False)],
     if_modified: IfModifiedOpt = None,
 ) -> None:
-    """Write a value, and print the new revision of the store.
+    """Set a key and print the store's new revision.
 
     \b
     Examples:
       jobrunner kv put config/rate 5
-      jobrunner kv put config/rate 6 --if-modified 17      only if nobody has written it since revision 17
+      jobrunner kv put config/rate 6 --if-modified 17      only if last modified at revision 17
     """
     data = sys.stdin.buffer.read() if value == "-" else value.encode()
     with open_client(where) as client:
         written = client.kv.put(key, data, if_modified=if_modified)
     if written is None:
-        raise Refused(f"key {key} is not of revision {if_modified}")
+        raise Refused(f"key {key} was not last modified at revision {if_modified}")
     print(written.modified)
 
 
 @kv.command("delete")
 @takes_cluster
 def delete(where: ClusterOptions, key: KeyArg, if_modified: IfModifiedOpt = None) -> None:
-    """Delete a key. Exit status 2 if there is no such key.
+    """Delete a key.
+
+    Exits with status 2 if the key does not exist.
 
     \b
     Example:
@@ -96,7 +98,7 @@ def list_keys(
     prefix: PrefixArg = "",
     as_json: JsonOpt = False,
 ) -> None:
-    """List the keys. With --json, show their values too.
+    """List keys. With --json, include their values.
 
     \b
     Example:
@@ -119,12 +121,12 @@ def watch(
     where: ClusterOptions,
     prefix: PrefixArg = "",
     revision: Annotated[
-        int | None, typer.Option("--revision", metavar="N", help="Begin with this revision.  [default: begin now]")
+        int | None, typer.Option("--revision", metavar="N", help="Revision to start from.  [default: now]")
     ] = None,
 ) -> None:
-    """Print every change as it happens, as one JSON object a line.
+    """Stream changes as JSON, one object per line.
 
-    Exit status 2 if the masters have already deleted the changes since --revision.
+    Exits with status 2 if the changes since --revision have already been compacted.
 
     \b
     Example:

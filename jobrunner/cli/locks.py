@@ -1,4 +1,4 @@
-"""The commands `lock` (runs a program while it holds a lock), `locks` and `locks release`."""
+"""The `lock`, `locks` and `locks release` commands."""
 
 import os
 import signal
@@ -20,10 +20,12 @@ if TYPE_CHECKING:
     from jobrunner.api.locks import Lock
 
 TOKEN_VARIABLE = "JOBRUNNER_LOCK_TOKEN"
-_LOOK_S = 0.02
+_POLL_S = 0.02
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
-NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Any text, such as warehouse/orders.", show_default=False)]
+NameArg = Annotated[
+    str, typer.Argument(metavar="NAME", help="Lock name, such as warehouse/orders.", show_default=False)
+]
 
 
 @takes_cluster
@@ -35,27 +37,29 @@ def lock(
     ],
     ttl: Annotated[
         float | None,
-        typer.Option("--ttl", metavar="S", help="Kill COMMAND after S seconds without the masters.  [default: 10]"),
+        typer.Option(
+            "--ttl", metavar="S", help="Kill COMMAND if the masters are unreachable for S seconds.  [default: 10]"
+        ),
     ] = None,
     wait: Annotated[
         float | None,
-        typer.Option("--wait", metavar="S", help="Wait for the lock for at most S seconds.  [default: no limit]"),
+        typer.Option("--wait", metavar="S", help="Wait at most S seconds for the lock.  [default: no limit]"),
     ] = None,
-    shared: Annotated[bool, typer.Option("--shared", help="Allow other holders that also use --shared.")] = False,
+    shared: Annotated[bool, typer.Option("--shared", help="Share the lock with other --shared holders.")] = False,
     delay: Annotated[
         float | None,
-        typer.Option("--delay", metavar="S", help="If this command dies, others wait S seconds more.  [default: 1]"),
+        typer.Option("--delay", metavar="S", help="Lock delay in seconds if this command dies.  [default: 1]"),
     ] = None,
 ) -> None:
     """Run a program while holding a lock.
 
-    No other holder of the lock runs at the same time, on any machine. If the masters can no longer confirm the lock,
-    COMMAND and all processes that it started are killed. What COMMAND leaves running is also killed at its end.
+    No other holder of the lock runs at the same time on any machine. If the masters can no longer confirm the lock,
+    COMMAND and its child processes are killed. Any processes left running when COMMAND exits are also killed.
 
-    COMMAND gets the lock's fencing token in JOBRUNNER_LOCK_TOKEN: a number above that of every earlier holder. Let the
-    system that stores the result refuse lower numbers.
+    JOBRUNNER_LOCK_TOKEN is set to the lock's fencing token, which is greater than that of any earlier holder. The
+    system that stores the result should reject lower tokens.
 
-    Exit status: that of COMMAND (128 + N if signal N killed it); 2 if the lock was not free in time; 3 if it was lost.
+    Exit status: that of COMMAND (128 + N if killed by signal N); 2 if the wait timed out; 3 if the lock was lost.
 
     \b
     Example:
@@ -70,13 +74,13 @@ def lock(
             kept = held.release()
         if status is None:
             raise LockLost(f"lock {name} was lost, and the command killed", name=name)
-        if not kept and status == 0:  # The command may have run without the lock at its end: that is no success.
+        if not kept and status == 0:  # The command may have finished without the lock, so do not report success.
             raise LockLost(f"lock {name} could not be confirmed up to the end of the command", name=name)
     raise typer.Exit(status)
 
 
 def run_under(held: "Lock", command: Sequence[str]) -> int | None:
-    """Run `command` and return its exit status. None: it was killed, because the lock was lost. Raises SpecError."""
+    """Run `command` and return its exit status, or None if it was killed on losing the lock. Raises SpecError."""
     from jobrunner.locks.lease import LeaseState
     from jobrunner.system import kill_group, parent_death_hook, reap_child
 
@@ -95,7 +99,7 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
                 if dead := reap_child(process.pid):
                     status = process.returncode = dead[1]
                     return status if status >= 0 else 128 - status
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
             return None
         finally:
             if process.returncode is None:
@@ -105,7 +109,7 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
 
 @contextmanager
 def _forwarding(group: int) -> Iterator[None]:
-    """Pass signals on to the command."""
+    """Forward signals to the command's process group."""
 
     def forward(number: int, frame: FrameType | None) -> None:
         try:
@@ -123,7 +127,7 @@ def _forwarding(group: int) -> Iterator[None]:
 
 @contextmanager
 def _in_foreground(group: int) -> Iterator[None]:
-    """On a terminal, let the command read input and get Ctrl-C."""
+    """Put the command in the terminal's foreground so that it receives input and Ctrl-C."""
     if not os.isatty(0):
         yield
         return
@@ -140,7 +144,7 @@ def _in_foreground(group: int) -> Iterator[None]:
 
 
 locks = typer.Typer(
-    help="Show who holds which lock. `locks release` takes one away.\n\n\b\nExample:\n  jobrunner locks",
+    help="List locks, or forcibly release one.\n\n\b\nExample:\n  jobrunner locks",
     rich_markup_mode=None,
 )
 
@@ -152,7 +156,7 @@ def show(
     ctx: typer.Context,
     as_json: JsonOpt = False,
 ) -> None:
-    """Show who holds which lock, since when, and how many wait for it."""
+    """List locks with their holders, ages and number of waiters."""
     if ctx.invoked_subcommand is not None:
         return
     from jobrunner.cli.present import locks_text, to_json
@@ -168,11 +172,12 @@ def show(
 def release(
     where: ClusterOptions,
     name: NameArg,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Why; shown by `jobrunner locks`.")],
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `jobrunner locks`.")],
 ) -> None:
-    """Take a lock away from its holder.
+    """Forcibly release a lock.
 
-    The holder may still run. It learns of this with its next keepalive, and others get the lock after its delay.
+    The holder may still be running; it finds out at its next keepalive. Others can acquire the lock once the lock delay
+    has passed.
 
     \b
     Example:

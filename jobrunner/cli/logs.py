@@ -1,7 +1,7 @@
-"""The command `logs`: prints stdout, stderr and tracebacks of the job's functions.
+"""The `logs` command, which prints the stdout, stderr and tracebacks of a job's functions.
 
-The masters say which attempts there are, and on which workers. The text comes from the worker or, if that is gone, from
-`worker.logs_url` or the cluster directory. If all lack it, the masters still have its last lines.
+The masters list the attempts and their workers. Logs are fetched from the worker, falling back to `worker.logs_url` and
+then the cluster directory. As a last resort, the masters keep the final lines.
 """
 
 import os
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 STREAMS = ("stdout", "stderr", "traceback")
 _FOLLOW_S = 0.5
-_OTHERS_MAX = 2  # Workers that are asked for the log of one that is gone.
-_NAMED_MAX = 10  # Attempts with one traceback that are named.
+_OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
+_NAMED_MAX = 10  # Maximum number of attempts listed per traceback.
 
 
 @takes_cluster
@@ -36,15 +36,17 @@ def logs(
     where: ClusterOptions,
     what: Annotated[
         str,
-        typer.Argument(metavar="JOB|TASK|ATTEMPT", help="j-06f0, j-06f0/map/17 or j-06f0/map/17/2", show_default=False),
+        typer.Argument(
+            metavar="JOB|TASK|ATTEMPT", help="For example j-06f0, j-06f0/map/17 or j-06f0/map/17/2.", show_default=False
+        ),
     ],
     failed: Annotated[bool, typer.Option("--failed", help="Show only attempts that failed.")] = False,
-    follow: Annotated[bool, typer.Option("--follow", help="Print new lines until the job has ended.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="Stream new lines until the job finishes.")] = False,
 ) -> None:
-    """Print what the functions of a job printed.
+    """Print a job's logs.
 
-    This includes the tracebacks of attempts that failed. A task is one piece of the job's work, such as map/17. An
-    attempt is one try to run it, such as map/17/2.
+    Shows the stdout and stderr of the job's functions, and the tracebacks of failed attempts. A task is a unit of the
+    job's work, such as map/17. An attempt is one execution of a task, such as map/17/2.
 
     \b
     Examples:
@@ -59,7 +61,7 @@ def logs(
         has_store = bool(client.settings.worker.logs_url)
         others = [one.address for one in client.cluster().workers if one.state != "lost"] if has_store else []
         while True:
-            ended = not follow or _job_ended(client, wanted)  # Before printing: then the last lines are printed too.
+            ended = not follow or _job_ended(client, wanted)  # Check first, so that no final lines are missed.
             _print_all(client, located, wanted, printer, failed=failed, others=others)
             if ended:
                 break
@@ -69,7 +71,7 @@ def logs(
 
 
 class Printer(msgspec.Struct):
-    """Prints the new part of each stream, with a heading when the stream changes."""
+    """A printer of new log data that adds a heading whenever the stream changes."""
 
     has_attempts: bool = False
     offsets: dict[tuple[AttemptId, str], int] = msgspec.field(default_factory=dict)
@@ -84,7 +86,7 @@ class Printer(msgspec.Struct):
         print(text, end="" if text.endswith("\n") else "\n", flush=True)
 
     def write_traceback(self, info: "AttemptInfo", alike: "Sequence[AttemptInfo]") -> None:
-        """Print a traceback once, and name all attempts that have it. `alike` are those that are known now."""
+        """Print a traceback once, listing `alike`, the attempts currently known to share it."""
         if (info.attempt, "traceback") in self.offsets:
             return
         first = self.tracebacks.setdefault(info.traceback, info.attempt)
@@ -155,9 +157,9 @@ def _job_ended(client: "Client", wanted: AttemptId | TaskId | str) -> bool:
 def _read(
     located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int, others: Sequence[str]
 ) -> Iterator[bytes]:
-    """Yield the stream from `offset` on, as the worker, the store of logs or the cluster directory has it.
+    """Yield the stream from `offset`, reading from the worker, the log store or the cluster directory.
 
-    `others` are workers that can read the store.
+    `others` are workers that can read the log store.
     """
     for worker in (info.worker, *others[:_OTHERS_MAX]):
         try:
@@ -172,7 +174,7 @@ def _read(
 
 
 def _from_worker(located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int) -> bytes:
-    """Return a piece of the stream, or b"" at its end. Raises OSError if the worker or its log is gone."""
+    """Return the next chunk, or b"" at the end. Raises OSError if the worker or its log is unavailable."""
     query = urllib.parse.urlencode({"stream": stream, "offset": offset})
     return from_daemon(located, info.worker, f"/logs/{info.attempt}?{query}")
 

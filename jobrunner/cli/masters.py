@@ -1,4 +1,4 @@
-"""The commands `masters list`, `transfer`, `backup`, `restore`, `recover`, `add` and `remove`."""
+"""The `masters` subcommands: `list`, `transfer`, `backup`, `restore`, `recover`, `add` and `remove`."""
 
 import os
 import sys
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 masters = typer.Typer(
     help="Show, back up, add, replace and remove masters.\n\n\b\n"
-    "Which command do I need?\n"
-    "  a master's process has died            jobrunner cluster up\n"
+    "Choosing a command:\n"
+    "  a master's process died                jobrunner cluster up\n"
     "  a master's disk is lost                jobrunner masters add --replace N\n"
-    "  most masters are lost for good         jobrunner masters recover\n"
-    "  all are lost, and there is a backup    jobrunner masters restore FILE --dir NEW",
+    "  a majority is permanently lost         jobrunner masters recover\n"
+    "  all are lost; you have a backup        jobrunner masters restore FILE --dir NEW",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -34,9 +34,9 @@ masters = typer.Typer(
 @masters.command("list")
 @takes_cluster
 def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
-    """Show the masters, and which one leads.
+    """List the masters and their roles.
 
-    COMMIT and APPLIED say how far a master's log is. A master that lags behind has lower numbers.
+    COMMIT and APPLIED are each master's commit index and applied index. They are lower on a lagging master.
 
     \b
     Example:
@@ -55,12 +55,12 @@ def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
 def transfer(
     where: ClusterOptions,
     to: Annotated[
-        int | None, typer.Argument(metavar="[ID]", help="Number of the master.  [default: the longest log]")
+        int | None, typer.Argument(metavar="[ID]", help="Id of the new leader.  [default: the longest log]")
     ] = None,
 ) -> None:
-    """Make another master lead, for example before a reboot.
+    """Transfer leadership, for example before a reboot.
 
-    Nothing is lost, and there is no election. Requests wait for a moment.
+    No data is lost, and the cluster does not wait for an election timeout. Requests are delayed briefly.
 
     \b
     Example:
@@ -73,7 +73,7 @@ def transfer(
 # --- backup, restore and recover -------------------------------------------------------------------------------------
 
 
-FileArg = Annotated[Path, typer.Argument(metavar="FILE", help="The file of the backup.", show_default=False)]
+FileArg = Annotated[Path, typer.Argument(metavar="FILE", help="Backup file.", show_default=False)]
 
 
 @takes_cluster
@@ -81,19 +81,19 @@ def backup(
     where: ClusterOptions,
     file: FileArg,
     offline: Annotated[
-        bool, typer.Option("--offline", help="Back up a stopped cluster, from the best log in --dir.")
+        bool, typer.Option("--offline", help="Back up a stopped cluster from the most recent log in --dir.")
     ] = False,
     as_json: JsonOpt = False,
 ) -> None:
-    """Write the state of the masters to a file.
+    """Back up the masters' state to a file.
 
-    The state is the jobs with their code and progress, the locks, and the key-value store. The data of jobs is not in
-    it. Jobs go on during the backup. Only you can read FILE, which has a checksum.
+    The backup contains jobs (code and progress, but not data), locks and the key-value store. Jobs keep running during
+    the backup. FILE is checksummed and readable only by its owner.
 
     \b
     Examples:
       jobrunner masters backup state.backup
-      jobrunner masters backup state.backup --offline --dir /var/lib/jr     the cluster is down
+      jobrunner masters backup state.backup --offline --dir /var/lib/jr     for a stopped cluster
     """
     from jobrunner.cli.present import to_json
     from jobrunner.cluster.directory import write_private
@@ -105,7 +105,7 @@ def backup(
         with open_client(where) as client:
             data = client.backup()
     made = decode_backup(data, "the backup")
-    state_of(made, "the backup")  # Raises an error if this backup could not be restored.
+    state_of(made, "the backup")  # Fail now if the backup cannot be restored.
     try:
         write_private(file, data)
     except OSError as error:
@@ -116,13 +116,13 @@ def backup(
 def restore(
     file: FileArg,
     directory: Annotated[
-        Path, typer.Option("--dir", metavar="DIR", help="Cluster directory to make. It must be empty or new.")
+        Path, typer.Option("--dir", metavar="DIR", help="Cluster directory to create. Must be empty if it exists.")
     ],
     masters: Annotated[
-        int | None, typer.Option("--masters", metavar="N", help="Number of masters.  [default: as before]")
+        int | None, typer.Option("--masters", metavar="N", help="Number of masters.  [default: unchanged]")
     ] = None,
     workers: Annotated[
-        int | None, typer.Option("--workers", metavar="N", help="Number of workers.  [default: as before]")
+        int | None, typer.Option("--workers", metavar="N", help="Number of workers.  [default: unchanged]")
     ] = None,
     addresses: Annotated[
         list[str] | None,
@@ -132,17 +132,16 @@ def restore(
     sets: SetOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Make a new cluster from a backup.
+    """Create a new cluster from a backup.
 
-    Stop the old cluster first, or both run the same jobs. The new one has a new id and a new token. This command only
-    makes its directory: `jobrunner cluster up` starts it.
+    Stop the old cluster first, or both will run the same jobs. The new cluster has a new id and token. This command
+    only creates the cluster directory; start the cluster with `jobrunner cluster up`.
 
-    Jobs that ran go on, and their map tasks run again. The command lists these jobs. Check those with `--if-exists
-    replace`: they also replace output that was written after the backup. Holders of locks have lost them, and ephemeral
-    keys are gone.
+    Unfinished jobs are listed. They resume and rerun their map tasks. Check any that use `--if-exists replace`: they
+    also replace output written after the backup. Lock holders lose their locks, and ephemeral keys are deleted.
 
-    With --address, the masters are on several machines. Copy DIR to each of them, in place of the old cluster's files,
-    and start the daemons there as always.
+    Use --address for masters on several machines. Copy DIR to each machine, replacing the old cluster's files, and
+    start the daemons as usual.
 
     \b
     Examples:
@@ -164,13 +163,15 @@ def restore(
     if count < 0:
         raise SpecError(f"--workers: found {count}, allowed: 0 and above")
     if parsed:
-        count = 0  # Workers on other machines are started there.
+        count = 0  # Remote workers are started on their own machines.
     cluster = restore_cluster(
         saved, str(file), directory.absolute(), settings, workers=count, now_ms=wall_ms(), addresses=parsed
     )
     for job in state_of(saved, str(file)).active.values():
         if not job.ended:
-            print(f"job {job.submit.job} ({job.submit.name}) goes on, and writes {job.submit.output}", file=sys.stderr)
+            print(
+                f"job {job.submit.job} ({job.submit.name}) will resume and write {job.submit.output}", file=sys.stderr
+            )
     start = f"copy {directory} to its machines, and start all its daemons there"
     if not parsed:
         start = f"start it: jobrunner cluster up --dir {directory}"
@@ -183,21 +184,20 @@ def restore(
 
 def recover(
     directory: DirOpt = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do it, and accept what may be lost.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Proceed, accepting possible data loss.")] = False,
     as_json: JsonOpt = False,
 ) -> None:
-    """Go on after most masters are lost for good.
+    """Recover from permanently losing most masters.
 
-    This makes new masters from the longest log that is left. Without --yes, it changes nothing and says what may be
-    lost.
+    Creates new masters from the longest surviving log. Without --yes, only reports what may be lost.
 
-    If the masters' disks are not lost, use `jobrunner cluster up` instead. If more than half of the masters run, use
-    `jobrunner masters add --replace N`: then nothing is lost.
+    If the masters' disks are intact, use `jobrunner cluster up` instead. If a majority is still running, use `jobrunner
+    masters add --replace N`, which loses nothing.
 
-    The old directories are kept as master-N.old-M. If an old master turns up later, the new ones refuse it.
+    The old directories are kept as master-N.old-M. The new masters reject any old master that comes back.
 
-    On several machines, run this without --yes on each, and with --yes on the machine with the longest log. Then copy
-    DIR to the other machines, in place of theirs, and start the daemons as always.
+    On several machines, run this without --yes on each one, then with --yes on the one with the longest log. Copy its
+    DIR to the other machines, replacing theirs, and start the daemons as usual.
 
     \b
     Example:
@@ -222,7 +222,7 @@ def recover(
     if as_json:
         print(to_json(_recovery_object(recovery, done=yes)))
     if not yes:
-        raise SpecError("nothing was changed; --yes makes the new masters")
+        raise SpecError("nothing was changed; pass --yes to create the new masters")
     start = f"start it: jobrunner cluster up --dir {home}"
     if is_by_hand:
         start = f"copy {home} to all its machines, in place of the directories there, and start the daemons there"
@@ -251,14 +251,14 @@ def _read(file: Path) -> bytes:
 def _restored_settings(
     backup: "Backup", *, masters: int | None, config: Path | None, sets: Sequence[str]
 ) -> "Settings":
-    """Return the settings in the backup, or those of `config`, changed by environment and flags."""
+    """Return the settings from `config` or else the backup, with environment and flag overrides applied."""
     from tempfile import NamedTemporaryFile
 
     count = backup.about.masters if masters is None else masters
     sets = [f"cluster.masters={count}", *sets]
     if config is not None:
         return settings_of(ClusterOptions(), config=config, sets=sets)
-    with NamedTemporaryFile("w", suffix=".toml") as file:  # `settings_of` reads only files.
+    with NamedTemporaryFile("w", suffix=".toml") as file:  # `settings_of` only reads files.
         file.write(backup.about.settings)
         file.flush()
         try:
@@ -295,7 +295,7 @@ def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]
 
 def _backup_text(file: Path, backup: "Backup", size: int) -> str:
     about = backup.about
-    doubt = "" if about.complete else " (without a quorum: what was agreed on later is not in it)"
+    doubt = "" if about.complete else " (no quorum: entries committed later are missing)"
     return f"{file}: {size} bytes, cluster {about.cluster_id} up to entry {about.index} of epoch {about.epoch}{doubt}"
 
 
@@ -303,13 +303,13 @@ def _master_line(master: "SurvivingMaster") -> str:
     log = "" if master.log is None else f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
     if master.problem or master.log is None:
         return f"master {master.slot}: cannot be used: {master.problem}" + (f" ({log})" if log else "")
-    return f"master {master.slot}: {log}, known to be agreed on up to {master.log.commit}"
+    return f"master {master.slot}: {log}, known to be committed up to {master.log.commit}"
 
 
 def _recovery_lines(recovery: "Recovery") -> list[str]:
     return [
         *map(_master_line, recovery.masters),
-        f"goes on from master {recovery.best.slot}, with {len(recovery.masters)} new masters and a new cluster id",
+        f"recovering from master {recovery.best.slot}, with {len(recovery.masters)} new masters and a new cluster id",
         recovery.losses(),
     ]
 
@@ -338,26 +338,24 @@ def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
 
 def add(
     slot: Annotated[
-        int | None, typer.Option("--slot", metavar="N", help="Number of the new master.  [default: the lowest free]")
+        int | None, typer.Option("--slot", metavar="N", help="Id of the new master.  [default: the lowest unused]")
     ] = None,
-    replace: Annotated[
-        int | None, typer.Option("--replace", metavar="N", help="Replace master N, which is lost.")
-    ] = None,
+    replace: Annotated[int | None, typer.Option("--replace", metavar="N", help="Replace the lost master N.")] = None,
     directory: DirOpt = None,
     reach_timeout: ReachOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Add a master, or replace a lost one, while jobs run.
+    """Add a master or replace a lost one, without downtime.
 
-    The new master starts on this machine and gets the log from the others. More than half of the masters must run. If
-    not, see `jobrunner masters recover`.
+    The new master starts on this machine and replicates the log from the others. A majority of the masters must be
+    running; otherwise see `jobrunner masters recover`.
 
-    If the command is interrupted, run it again. Use an odd number of masters: four survive the loss of one, as three
-    do. What is left of a replaced master is kept as master-N.old-M.
+    If the command is interrupted, run it again. Use an odd number of masters: four tolerate only one failure, the same
+    as three. A replaced master's directory is kept as master-N.old-M.
 
     \b
     Examples:
-      jobrunner masters add --replace 1       its disk died, or its directory is damaged
+      jobrunner masters add --replace 1       after a disk failure or corruption
       jobrunner masters add; jobrunner masters add           from 3 masters to 5
     """
     from jobrunner.cluster.members import add_master, replace_master
@@ -366,25 +364,27 @@ def add(
         raise SpecError("--slot and --replace: found both, allowed: one of them")
     home, reach_s = directory or HOME, _reach_s(directory, reach_timeout)
     if replace is not None:
-        replace_master(home, replace, reach_s=reach_s, say=_say)
+        replace_master(home, replace, reach_s=reach_s, say=_log)
     else:
-        add_master(home, slot, reach_s=reach_s, say=_say)
+        add_master(home, slot, reach_s=reach_s, say=_log)
     _show(directory, reach_timeout, as_json=as_json)
 
 
 def remove(
     which: Annotated[
         str,
-        typer.Argument(metavar="SLOT|MEMBER", help="Number or uuid, as `masters list` shows it.", show_default=False),
+        typer.Argument(
+            metavar="SLOT|MEMBER", help="Master id or member UUID, from `masters list`.", show_default=False
+        ),
     ],
     directory: DirOpt = None,
     reach_timeout: ReachOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Remove a master for good, and end its process.
+    """Permanently remove a master and stop its process.
 
-    More than half of the other masters must run. The directory is kept as master-N.old-M, but this master cannot come
-    back.
+    A majority of the remaining masters must be running. The directory is kept as master-N.old-M, but the master cannot
+    rejoin.
 
     \b
     Example:
@@ -392,16 +392,16 @@ def remove(
     """
     from jobrunner.cluster.members import remove_master
 
-    remove_master(directory or HOME, which, reach_s=_reach_s(directory, reach_timeout), say=_say)
+    remove_master(directory or HOME, which, reach_s=_reach_s(directory, reach_timeout), say=_log)
     _show(directory, reach_timeout, as_json=as_json)
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
     print(line, file=sys.stderr)
 
 
 def _reach_s(directory: DirOpt, reach_timeout: ReachOpt) -> float:
-    """Return how long to wait for the masters. Raises SpecError if there is no cluster directory."""
+    """Return the timeout for reaching the masters. Raises SpecError if there is no cluster directory."""
     home = directory or HOME
     if not (home / "cluster.json").is_file():
         raise SpecError(f"--dir: no cluster directory {str(home)!r}")

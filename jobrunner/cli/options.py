@@ -1,4 +1,4 @@
-"""Options and arguments that several commands share."""
+"""Options and arguments shared by several commands."""
 
 import inspect
 from collections.abc import Callable
@@ -15,88 +15,85 @@ TargetArg = Annotated[
     str,
     typer.Argument(
         metavar="TARGET",
-        help="The job: path/to/file.py, path/to/file.py:NAME or package.module:NAME. Without NAME, it is `job`.",
+        help="Job to run: path/to/file.py, path/to/file.py:NAME or package.module:NAME. NAME defaults to `job`.",
         show_default=False,
     ),
 ]
 InputsArg = Annotated[
     list[str] | None,
-    typer.Argument(metavar="INPUT", help="Files, directories, globs in quotes, or URLs.", show_default=False),
+    typer.Argument(metavar="INPUT", help="Input files, directories, quoted globs or URLs.", show_default=False),
 ]
 InputOpt = Annotated[
-    list[str] | None, typer.Option("--input", metavar="URL", help="One more input. Repeatable.", show_default=False)
+    list[str] | None, typer.Option("--input", metavar="URL", help="Additional input. Repeatable.", show_default=False)
 ]
-OutputOpt = Annotated[str, typer.Option("--output", metavar="URL", help="Directory to make for the output.")]
+OutputOpt = Annotated[str, typer.Option("--output", metavar="URL", help="Output directory to create.")]
 OutputOrNoneOpt = Annotated[
     str | None,
-    typer.Option("--output", metavar="URL", help="Directory to make for the output.  [default: print the result]"),
+    typer.Option("--output", metavar="URL", help="Output directory to create.  [default: print the result]"),
 ]
 ReducersOpt = Annotated[
-    int | None, typer.Option("--reducers", metavar="N", help="Number of output files.  [default: one for each slot]")
+    int | None, typer.Option("--reducers", metavar="N", help="Number of output files.  [default: one per slot]")
 ]
 ParamOpt = Annotated[
     list[str] | None,
-    typer.Option("--param", metavar="K=V", help="A value that the job's functions read by param(K). Repeatable."),
+    typer.Option("--param", metavar="K=V", help="Job parameter, read with param(K). Repeatable."),
 ]
 FileOpt = Annotated[
     list[str] | None,
     typer.Option(
-        "--file", metavar="PATH", help="A file that the job's functions open by name. PATH#NAME renames it. Repeatable."
+        "--file", metavar="PATH", help="File to ship with the job, opened by name. PATH#NAME renames it. Repeatable."
     ),
 ]
 ArchiveOpt = Annotated[
     list[str] | None,
-    typer.Option("--archive", metavar="PATH", help="The same, unpacked into a directory with the archive's name."),
+    typer.Option("--archive", metavar="PATH", help="Archive to ship and unpack into a directory of the same name."),
 ]
 RequirementsOpt = Annotated[
     str | None,
-    typer.Option("--requirements", metavar="FILE", help="A requirements.txt, whose packages the workers install."),
+    typer.Option("--requirements", metavar="FILE", help="Requirements file to install on the workers."),
 ]
 IfExistsOpt = Annotated[
-    str, typer.Option("--if-exists", metavar="error|replace", help="Refuse or replace an existing output.")
+    str, typer.Option("--if-exists", metavar="error|replace", help="Action to take if the output already exists.")
 ]
 JobIdOpt = Annotated[
     str | None,
-    typer.Option("--job-id", metavar="UUID", help="Your own id for the job. The same id again is the same job."),
+    typer.Option("--job-id", metavar="UUID", help="Job id to use. Resubmitting with the same id is idempotent."),
 ]
 SlotsOpt = Annotated[
     int | None,
-    typer.Option("--slots", metavar="N", help="Tasks that a worker runs at once.  [default: processors / workers]"),
+    typer.Option("--slots", metavar="N", help="Concurrent tasks per worker.  [default: CPUs / workers]"),
 ]
 ConfigOpt = Annotated[
     Path | None, typer.Option("--config", metavar="FILE", help="Settings file (TOML). See conf/local.toml.")
 ]
 SetOpt = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Change one setting. Repeatable."),
+    typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Override a setting. Repeatable."),
 ]
 JsonOpt = Annotated[bool, typer.Option("--json", help="Print one JSON object to stdout, and messages to stderr.")]
 StaleOpt = Annotated[
-    bool, typer.Option("--stale", help="Let any master answer: maybe an old answer, but also while no master leads.")
+    bool, typer.Option("--stale", help="Read from any master. Works without a leader, but may be stale.")
 ]
 ClusterOpt = Annotated[
-    str | None, typer.Option("--cluster", metavar="ADDR,ADDR", help="Addresses of the masters, each as host:port.")
+    str | None, typer.Option("--cluster", metavar="ADDR,ADDR", help="Comma-separated master addresses (host:port).")
 ]
 DirOpt = Annotated[Path | None, typer.Option("--dir", metavar="DIR", help="Cluster directory.  [default: .jobrunner]")]
 TokenFileOpt = Annotated[
-    Path | None, typer.Option("--token-file", metavar="FILE", help="The cluster's token, if you have no --dir.")
+    Path | None,
+    typer.Option("--token-file", metavar="FILE", help="File containing the cluster token, if not using --dir."),
 ]
 ReachOpt = Annotated[
     float | None,
-    typer.Option(
-        "--reach-timeout", metavar="S", help="Give up after S seconds without an answer (exit 3).  [default: 60]"
-    ),
+    typer.Option("--reach-timeout", metavar="S", help="Exit 3 after S seconds without a response.  [default: 60]"),
 ]
 JobArg = Annotated[
     str,
-    typer.Argument(
-        metavar="JOB", help="Job id, or its beginning if no other job has it, such as j-06f0.", show_default=False
-    ),
+    typer.Argument(metavar="JOB", help="Job id or a unique prefix, such as j-06f0.", show_default=False),
 ]
 
 
 class SharingOptions(msgspec.Struct, frozen=True):
-    """What decides how many slots a job gets."""
+    """Options that determine a job's share of the slots."""
 
     queue: str
     priority: str
@@ -105,7 +102,7 @@ class SharingOptions(msgspec.Struct, frozen=True):
 
 
 class ResourceOptions(msgspec.Struct, frozen=True):
-    """What each task of a job needs. None: what the job file says."""
+    """The per-task resource request. None keeps the value from the job file."""
 
     cpus: float | None
     memory: str | None
@@ -124,23 +121,21 @@ def _cluster_options(
 
 def _sharing_options(
     *,
-    queue: Annotated[
-        str, typer.Option("--queue", metavar="NAME", help="The cluster's queue whose share of the slots the job gets.")
-    ] = DEFAULT_QUEUE,
+    queue: Annotated[str, typer.Option("--queue", metavar="NAME", help="Queue to submit the job to.")] = DEFAULT_QUEUE,
     priority: Annotated[
         str,
         typer.Option(
             "--priority",
             metavar="LEVEL",
-            help="very-high, high, normal, low or very-low, among your jobs in the queue.",
+            help="Priority among your jobs in the queue: very-high, high, normal, low or very-low.",
         ),
     ] = Priority.NORMAL.value,
     slots_max: Annotated[
         int | None,
-        typer.Option("--slots-max", metavar="N", help="Slots that the job may have at once.  [default: any number]"),
+        typer.Option("--slots-max", metavar="N", help="Maximum slots used at once.  [default: no limit]"),
     ] = None,
     user: Annotated[
-        str, typer.Option("--user", metavar="NAME", help="Submit for somebody else, whose share the job gets.")
+        str, typer.Option("--user", metavar="NAME", help="Submit on behalf of another user, using their share.")
     ] = "",
 ) -> SharingOptions:
     return SharingOptions(queue, priority, slots_max, user)
@@ -150,34 +145,34 @@ def _resource_options(
     *,
     cpus: Annotated[
         float | None,
-        typer.Option("--cpus", metavar="N", help="Processors for each task.  [default: the share of a slot]"),
+        typer.Option("--cpus", metavar="N", help="CPUs per task.  [default: one slot's share]"),
     ] = None,
     memory: Annotated[
         str | None,
-        typer.Option("--memory", metavar="SIZE", help="Memory for each task, as 4GiB.  [default: the share of a slot]"),
+        typer.Option("--memory", metavar="SIZE", help="Memory per task, such as 4GiB.  [default: one slot's share]"),
     ] = None,
-    gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs for each task.  [default: 0]")] = None,
+    gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
 ) -> ResourceOptions:
     return ResourceOptions(cpus, memory, gpus)
 
 
 def takes_cluster(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the four options that name a cluster to a command, which gets them as the argument `where`."""
+    """Add the options that identify a cluster, passed to the command as `where`."""
     return _add_options(command, "where", _cluster_options)
 
 
 def takes_sharing(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that decide how many slots a job gets. The command gets them as the argument `sharing`."""
+    """Add the slot-sharing options, passed to the command as `sharing`."""
     return _add_options(command, "sharing", _sharing_options)
 
 
 def takes_resource_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that say what each task needs. The command gets them as the argument `needs`."""
-    return _add_options(command, "needs", _resource_options)
+    """Add the per-task resource options, passed to the command as `resources`."""
+    return _add_options(command, "resources", _resource_options)
 
 
 def _add_options(command: Callable[..., None], name: str, make: Callable[..., object]) -> Callable[..., None]:
-    """Add the options of `make` to a command, which gets what `make` returns as the argument `name`."""
+    """Add the parameters of `make` as options, and pass its result to the command as `name`."""
     added = _parameters(make)
 
     def with_options(**given: Any) -> None:

@@ -1,4 +1,4 @@
-"""The commands `verify`, `recover` and `gc`, which check and repair outputs without masters."""
+"""The `verify`, `recover` and `gc` commands, which check and repair outputs without a cluster."""
 
 import os
 import shlex
@@ -20,10 +20,12 @@ OutputArg = Annotated[str, typer.Argument(metavar="OUTPUT", help="Output directo
 
 
 def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_json: JsonOpt = False) -> None:
-    """Publish finished output after all masters are lost.
+    """Publish finished output after losing all masters.
 
-    If the masters were lost while they published an output, this command finishes their work. It is always safe to run.
-    Output of unfinished jobs stays hidden: `jobrunner gc` deletes it. Exit status 2 if an output cannot be published.
+    Completes a commit that was interrupted by the loss of the masters. It is always safe to run.
+
+    The output of unfinished jobs stays hidden; use `jobrunner gc` to delete it. Exits with status 2 if an output cannot
+    be published.
 
     \b
     Example:
@@ -57,17 +59,17 @@ def gc(
     output: Annotated[
         str | None, typer.Argument(metavar="[OUTPUT]", help="Output directory or URL.", show_default=False)
     ] = None,
-    delete: Annotated[bool, typer.Option("--delete", help="Delete the files, instead of only listing them.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask whether jobs of another cluster still run.")] = False,
+    delete: Annotated[bool, typer.Option("--delete", help="Delete the files instead of listing them.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation before deleting.")] = False,
     config: ConfigOpt = None,
     sets: SetOpt = None,
 ) -> None:
-    """List or delete temporary files of dead jobs.
+    """List or delete temporary files left by dead jobs.
 
-    Jobs delete these files themselves, unless all masters or workers were lost. The files of jobs that run on your
-    cluster are never deleted. If an output is ready to be published, use `jobrunner recover` instead.
+    Jobs clean up after themselves unless all masters or workers are lost. Files of jobs running on your cluster are
+    never deleted. If an output is ready to be published, use `jobrunner recover` instead.
 
-    Without OUTPUT, this command looks for directories that killed `jobrunner run` commands have left on this machine.
+    Without OUTPUT, searches this machine for directories left by killed `jobrunner run` commands.
 
     \b
     Examples:
@@ -85,16 +87,16 @@ def gc(
         leftovers = location.leftovers()
         running = _running(where) if leftovers else set()
         needed = {one.job for one in leftovers if one.is_decided or one.job in running}
-        # An unfinished upload does not name its job. So keep all uploads while any job here may need one.
+        # Unfinished uploads do not identify their job, so keep them all while any job might need one.
         unneeded = [one for one in leftovers if one.job not in needed and (one.job or not needed)]
         for one in leftovers:
             print(_line(one, running, output))
         if not leftovers:
-            print("nothing is left of dead jobs")
+            print("no leftovers from dead jobs")
         if not delete or not unneeded:
             return
         if not yes:
-            typer.confirm("Are you sure that none of these jobs runs on another cluster?", abort=True, err=True)
+            typer.confirm("Are you sure that none of these jobs is running on another cluster?", abort=True, err=True)
         for one in unneeded:
             location.delete(one)
             print(f"deleted: {one.job or 'unfinished uploads'}")
@@ -108,17 +110,17 @@ def _gc_runs(*, delete: bool) -> None:
     directories = killed_runs()
     for path in directories:
         if not delete:
-            print(f"{path}: of a run that was killed")
+            print(f"{path}: left by a killed run")
         elif delete_killed_run(path):
             print(f"deleted: {path}")
         else:
             print(f"{path}: cannot be deleted", file=sys.stderr)
     if not directories:
-        print("nothing is left of killed runs")
+        print("no leftovers from killed runs")
 
 
 def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:
-    """Use the object store's credentials and options from the setting `storage.config_dir`, as jobs do."""
+    """Load object store credentials and options from `storage.config_dir`, as jobs do."""
     from jobrunner.spec.load import load_settings
     from jobrunner.storage.filesystem import use_config_dir
     from jobrunner.storage.urls import is_local
@@ -128,7 +130,7 @@ def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:
 
 
 def _running(where: ClusterOptions) -> set[str]:
-    """Return the jobs of the cluster that have not ended or are not cleaned up. Empty if there is no cluster."""
+    """Return the ids of jobs that are not yet cleaned up, or an empty set if there is no cluster."""
     try:
         locate(where)
     except SpecError:
@@ -142,8 +144,10 @@ def _running(where: ClusterOptions) -> set[str]:
 def _line(one: "Leftover", running: set[str], output: str) -> str:
     what = f"job {one.job}: {one.files} files" if one.job else f"{len(one.uploads)} unfinished uploads"
     if one.job in running:
-        return f"{what}; it runs"
-    return what + (f"; it is decided: `jobrunner recover {shlex.quote(output)}` finishes it" if one.is_decided else "")
+        return f"{what}; still running"
+    return what + (
+        f"; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it" if one.is_decided else ""
+    )
 
 
 def unreadable(output: str, error: OSError) -> SpecError:
@@ -161,10 +165,10 @@ def verify(
     sets: SetOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Check that an output is complete and unchanged.
+    """Check that an output is complete and unmodified.
 
-    Each job writes a list of its files, with sizes and checksums, to _SUCCESS. This command compares the files with it.
-    It needs no cluster. Exit status 5 if something is missing or damaged.
+    Compares the files with the sizes and checksums in the _SUCCESS manifest. No cluster is required. Exits with status
+    5 if a file is missing or corrupt.
 
     \b
     Example:

@@ -1,4 +1,4 @@
-"""Turns statuses of jobs and clusters into JSON objects and into text for people. Pure functions, no I/O."""
+"""Pure functions that format jobs, clusters, locks, keys and event histories as JSON or human-readable text."""
 
 import base64
 import json
@@ -44,7 +44,7 @@ def ray_object(ray: "RayStatus") -> dict[str, object]:
 
 
 def _seconds(left_s: float) -> float | None:
-    """Return None if Ray did not say when."""
+    """Round the time left, or return None if Ray reported no deadline."""
     return None if math.isinf(left_s) else round(left_s, 1)
 
 
@@ -65,41 +65,41 @@ def _actor_object(actor: "Actor") -> dict[str, object]:
 
 
 def ray_lines(ray: "RayStatus") -> list[str]:
-    """Describe the cluster on Ray for people, with warnings."""
+    """Return human-readable lines about the cluster's Ray actors, including warnings."""
     if not ray.reachable:
-        return [f"Ray at {ray.address} does not answer: what runs goes on, what dies is not replaced until it is back"]
+        return [f"Ray at {ray.address} is unreachable: daemons keep running, but are not restarted until it is back"]
     lines = [f"Ray at {ray.address}, namespace {ray.namespace}"]
     waiting = [actor.name for actor in ray.actors if actor.status is None]
     if waiting:
-        lines.append(f"warning: without a place now: {', '.join(waiting)}")
+        lines.append(f"warning: not placed on a node: {', '.join(waiting)}")
     stopped = [a.name for a in ray.actors if a.status is not None and not a.status.pid]
     if stopped:
-        lines.append(f"warning: placed, and its daemon does not run: {', '.join(stopped)}")
+        lines.append(f"warning: placed, but its daemon is not running: {', '.join(stopped)}")
     for node, left_s in ray.draining.items():
         there = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
         when = "" if math.isinf(left_s) else f" in {left_s:.0f} s"
-        lines += [f"warning: Ray takes node {node} away{when}: {', '.join(there)}"] if there else []
+        lines += [f"warning: Ray is draining node {node}{when}: {', '.join(there)}"] if there else []
     if ray.quorum_survives_node_loss is False:
         lines.append(f"warning: {ONE_NODE}")
     return lines
 
 
-_SKEW_FACTOR = 3  # A partition of this many times the median is named.
+_SKEW_FACTOR = 3  # Report partitions of at least this multiple of the median size.
 
 
 def to_json(value: object) -> str:
-    """Return JSON in ASCII, which every encoding of stdout can print. Structs become objects."""
+    """Return ASCII-only JSON, which is printable in any stdout encoding. Structs become objects."""
     return json.dumps(msgspec.to_builtins(value), indent=2)
 
 
 def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
-    """Return the JSON object that `cluster status` prints. Only a cluster on Ray has the key "ray"."""
+    """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
     view = cluster_view(info)
     return view if ray is None else {**msgspec.structs.asdict(view), "ray": ray_object(ray)}
 
 
 _RECORD_CHARS_MAX = 100
-_STAGES_MAX = 4  # Of a job with more stages, the progress line names only those that run now.
+_STAGES_MAX = 4  # With more stages than this, the progress line shows only the active ones.
 
 
 def _stages_text(stages: Sequence[StageStatus]) -> str:
@@ -119,7 +119,7 @@ def progress_line(status: JobStatus) -> str:
 
 
 def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
-    """Return what a job waits for, or "" if the counts of its stages already say it. `now_ms`: also say how long."""
+    """Return the job's wait reason, or "" if the stage counts already show it. With `now_ms`, add the duration."""
     text = status.waiting_for or ""
     if any(text.startswith(f"{stage.name}:") for stage in status.stages):
         return ""
@@ -138,12 +138,12 @@ def _age(ms: int) -> str:
 
 
 def position_note(position: RecordPosition) -> str:
-    """Say where the record begins that made an attempt fail."""
+    """Describe the position of the record that caused a failure."""
     return f"it read {position.url} at byte {position.offset}"
 
 
 def end_line(status: JobStatus) -> str:
-    """Say on one line how a committed job ended."""
+    """Return a one-line summary of a committed job."""
     seconds = (
         "" if status.finished_ms is None else f" in {max(0, status.finished_ms - status.submitted_ms) / 1000:.1f} s"
     )
@@ -151,7 +151,7 @@ def end_line(status: JobStatus) -> str:
 
 
 def status_text(status: JobStatus, now_ms: int | None = None) -> str:
-    """Return the text of `jobrunner status JOB`. `now_ms`: the time by this machine's clock."""
+    """Return the text of `jobrunner status JOB`. `now_ms` is the local wall-clock time."""
     waiting = waiting_text(status, now_ms) or status.waiting_for
     lines = [
         f"job        {status.id} ({status.name})",
@@ -186,7 +186,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
 
 
 def _moved_lines(status: JobStatus) -> list[str]:
-    """Say what a job reads, what it has written, and how long it will probably run."""
+    """Describe a job's inputs, its output so far and the estimated time remaining."""
     lines = [f"reads      {', '.join(status.sources)}"] if status.sources else []
     written = status.written
     if written.files:
@@ -199,13 +199,13 @@ def _moved_lines(status: JobStatus) -> list[str]:
 
 
 def _origin_lines(status: JobStatus) -> list[str]:
-    """Say how a job was started."""
+    """Describe the command and parameters that started a job."""
     lines = [f"command    {status.command}"] if status.command else []
     return lines + [f"param      {name} = {value}" for name, value in status.params.items()]
 
 
 def _skew_lines(skew: JobSkew) -> list[str]:
-    """Name skewed partitions and the keys with the most rows."""
+    """Describe skewed partitions and heavy hitters."""
     median, lines = skew.usual_bytes, []
     for one in skew.partitions:
         if one.bytes >= _SKEW_FACTOR * max(1, median):
@@ -223,14 +223,14 @@ def error_line(error: JobError) -> str:
 
 
 def shown_record(record: str) -> str:
-    """Return the beginning of a record on one line, in quotes."""
+    """Return a record truncated and quoted on one line."""
     return repr(record[:_RECORD_CHARS_MAX] + ("..." if len(record) > _RECORD_CHARS_MAX else ""))
 
 
 def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | None = None) -> str:
-    """Return the table of `jobrunner jobs`, with what jobs wait for.
+    """Return the table of `jobrunner jobs`, including wait reasons.
 
-    `long`: also with the command and the parameters of each job. `now_ms`: the time by this machine's clock.
+    `long` adds each job's command and parameters. `now_ms` is the local wall-clock time.
     """
     rows = [("JOB", "STATE", "TASKS", "SUBMITTED", "USER", "NAME", "OUTPUT")]
     for job in jobs:
@@ -287,7 +287,7 @@ def masters_text(info: ClusterInfo) -> str:
 
 
 def table(rows: Iterable[Sequence[str]]) -> str:
-    """Return rows as lines, with columns as wide as their longest cell."""
+    """Format rows as aligned columns."""
     return "\n".join(_table_lines(rows))
 
 
@@ -298,7 +298,7 @@ def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 def stage_notes(stage: StageStatus) -> list[str]:
-    """Say how many attempts of a stage run, failed and were lost."""
+    """Return the counts of a stage's running, failed and lost attempts."""
     notes = [f"{stage.running} running"] if stage.running else []
     return notes + [f"{stage.attempts[end]} {end}" for end in ("failed", "lost") if stage.attempts.get(end)]
 
@@ -313,8 +313,7 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-# --- present locks ---------------------------------------------------------------------------------------------------
-# Turns locks and keys into JSON objects and into text for people. Pure functions, no I/O.
+# --- locks and keys --------------------------------------------------------------------------------------------------
 
 
 def locks_text(found: LockList) -> str:
@@ -359,19 +358,18 @@ def change_object(change: KeyChange) -> dict[str, object]:
 
 
 def _value_object(value: bytes) -> dict[str, object]:
-    """Return the value as text or, if it is no UTF-8, as `value_base64`."""
+    """Return the value as text, or as `value_base64` if it is not valid UTF-8."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:
         return {"value_base64": base64.b64encode(value).decode()}
 
 
-# --- present story ---------------------------------------------------------------------------------------------------
-# Turns the story of a job, a task or a lock into text for people. Pure functions, no I/O.
+# --- event histories -------------------------------------------------------------------------------------------------
 
 
 def of_attempt(story: JobHistory, attempt: AttemptId) -> JobHistory:
-    """Select the events of one attempt from the story of its task, with those that belong to no attempt."""
+    """Filter a task's history to the events of one attempt and those not tied to any attempt."""
     events = [event for event in story.events if event.attempt in (attempt.attempt, NO_TASK)]
     own = [event for event in events if event.stage and event.attempt == attempt.attempt]
     now = story.now
@@ -411,7 +409,7 @@ def _what(event: HistoryEvent) -> str:
 
 
 def _readable(what: str) -> str:
-    """Return the reason for an attempt's end with spaces instead of underscores."""
+    """Replace underscores with spaces if `what` is an `EndCause`."""
     return what.replace("_", " ") if what in {cause.value for cause in EndCause} else what
 
 
@@ -420,7 +418,7 @@ def _at(event: HistoryEvent) -> str:
 
 
 def cluster_history_text(found: ClusterEventLog) -> str:
-    """Return one line for each event of a worker or a master."""
+    """Return one line per worker or master event."""
     lines = [f"({found.dropped} earlier events are no longer kept)"] if found.dropped else []
     width = max((len(event.who) for event in found.events), default=0)
     for event in found.events:
@@ -434,7 +432,7 @@ def lock_history_object(name: str, found: LockList) -> dict[str, object]:
 
 
 def lock_history_text(name: str, found: LockList) -> str:
-    """Say who holds the lock, who waits, why it is closed, and from whom operators took it."""
+    """Describe a lock's holders, waiters, lock delays and forced releases."""
     own = _only(name, found)
     lines = [
         f"{rfc3339(forced.at_ms)}  an operator took it from {forced.owner} (token {forced.token}): {forced.reason}"
@@ -460,7 +458,7 @@ def _state_lines(info: LockInfo, now_ms: int) -> list[str]:
         lines.append(f"{rfc3339(holder.since_ms)}  held ({mode}, token {holder.token}) by {holder.owner}, "
                      f"for {age_s(holder, now_ms):.1f} s")  # fmt: skip
     for delay in info.delays:
-        lines.append(f"{rfc3339(delay.since_ms)}  closed for a while: its holder {delay.owner} failed")
+        lines.append(f"{rfc3339(delay.since_ms)}  in lock delay: its holder {delay.owner} failed")
     for place, waiter in enumerate(info.waiters, 1):
-        lines.append(f"{rfc3339(waiter.since_ms)}  {waiter.owner} is in line, place {place} of {info.waiting}")
+        lines.append(f"{rfc3339(waiter.since_ms)}  {waiter.owner} is waiting, position {place} of {info.waiting}")
     return lines

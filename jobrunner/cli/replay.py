@@ -1,4 +1,4 @@
-"""The command `replay`: runs one attempt of a failed job again in this process, to debug it."""
+"""The `replay` command, which reruns one attempt in this process for debugging."""
 
 import sys
 import tempfile
@@ -20,26 +20,28 @@ if TYPE_CHECKING:
 
 
 class FailedAgain(JobrunnerError):
-    """The attempt failed here too."""
+    """The replayed attempt also failed."""
 
 
 @takes_cluster
 def replay(
     where: ClusterOptions,
-    what: Annotated[str, typer.Argument(metavar="ATTEMPT", help="j-06f0/map/17/2", show_default=False)],
+    what: Annotated[
+        str, typer.Argument(metavar="ATTEMPT", help="Attempt id, such as j-06f0/map/17/2.", show_default=False)
+    ],
     output: Annotated[
         Path | None,
-        typer.Option("--output", metavar="DIR", help="Write the attempt's part of the output to this new directory."),
+        typer.Option("--output", metavar="DIR", help="Write the attempt's output to this new directory."),
     ] = None,
-    debug: Annotated[bool, typer.Option("--pdb", help="Start the Python debugger where it fails.")] = False,
+    debug: Annotated[bool, typer.Option("--pdb", help="Start the Python debugger on failure.")] = False,
 ) -> None:
-    """Run one attempt of a failed job again, here.
+    """Rerun one attempt of a failed job locally.
 
-    This runs the code that was submitted on the attempt's own input. You see at once what it prints, and breakpoint()
-    works. The job and its output do not change. `jobrunner logs JOB --failed` shows the attempts that failed.
+    Runs the submitted code on the attempt's original input. Printed output appears immediately, and breakpoint() works.
+    The job and its output are not affected. Use `jobrunner logs JOB --failed` to list failed attempts.
 
-    For an attempt of a reduce task, all map tasks of the job run again first. Only jobs with a failed attempt can be
-    replayed, as long as their logs are kept. Exit status 1 if the attempt fails again.
+    Replaying a reduce attempt first reruns all map tasks. A job can be replayed only if it has a failed attempt and its
+    logs are still retained. Exits with status 1 if the attempt fails again.
 
     \b
     Examples:
@@ -52,7 +54,7 @@ def replay(
         command = f"jobrunner logs {what}{where.arguments()} --failed"
         raise SpecError(f"ATTEMPT: found {what!r}, allowed: JOB/STAGE/17/2 (see `{command}`)")
     if output is not None and output.exists():
-        raise SpecError(f"--output: {output} is there already")
+        raise SpecError(f"--output: {output} already exists")
     with tempfile.TemporaryDirectory(prefix="jobrunner-replay-") as scratch:
         plan, code = _find_plan_and_code(where, attempt, Path(scratch))
         home = Path(scratch, "home")
@@ -60,13 +62,13 @@ def replay(
         output = output.absolute() if output is not None else None  # The job may change the current directory.
         began = time.monotonic()
         done = _run(attempt, plan, code, home, final=output is not None, debug=debug)
-        print(f"{attempt} succeeds here, in {time.monotonic() - began:.2f} s: {_summary(done)}", file=sys.stderr)
+        print(f"{attempt} succeeded locally in {time.monotonic() - began:.2f} s: {_summary(done)}", file=sys.stderr)
         if output is not None:
             _keep_output(done, home, output)
 
 
 def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
-    """Do what `find_path` does. Ask the masters only if the cluster directory does not know the job."""
+    """Resolve an id like `find_path`, querying the masters only if the job is not in the cluster directory."""
     from jobrunner.api.client import only_job
 
     job, slash, rest = what.partition("/")
@@ -84,7 +86,7 @@ def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
 
 
 def _find_plan_and_code(where: ClusterOptions, attempt: AttemptId, scratch: Path) -> tuple[str, str]:
-    """Return the paths of the job's plan and code, from the cluster directory or from a worker on which it failed."""
+    """Return paths to the job's plan and code, from the cluster directory or a worker where the job failed."""
     from jobrunner.worker.logs import REPLAY_FILES, replay_file
 
     located = locate(where)
@@ -103,7 +105,7 @@ def _find_plan_and_code(where: ClusterOptions, attempt: AttemptId, scratch: Path
             continue
         return str(scratch / "plan"), str(scratch / "code")
     raise SpecError(
-        f"{attempt}: its code is not here. Only the workers on which the job failed keep it, and none of them answers "
+        f"{attempt}: code not available: only the workers where the job failed keep it, and none is reachable "
         f"({len(failed)} failed attempts)"
         if failed
         else f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept"
@@ -123,7 +125,7 @@ def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, d
         return Replay(plan, code, home, log=lambda text: print(text, file=sys.stderr)).run(attempt, decoded, stage)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # SystemExit too: it fails an attempt.
+    except BaseException as error:  # SystemExit also fails an attempt.
         original = original_error(error)
         if isinstance(original, InputChanged):
             url = original.fields["url"]
@@ -134,7 +136,7 @@ def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, d
             print(trace, file=sys.stderr)
             _debug(original)
             trace = ""
-        failed = FailedAgain(f"{attempt} fails here, too: {failure.message}", traceback=trace)
+        failed = FailedAgain(f"{attempt} also failed locally: {failure.message}", traceback=trace)
         if failure.position is not None:
             failed.add_note(position_note(failure.position))
         raise failed from None

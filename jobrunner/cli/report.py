@@ -1,4 +1,4 @@
-"""The command `report`: saves the page of a job as one file."""
+"""The `report` command, which saves a job's web UI page as a single file."""
 
 import json
 import time
@@ -19,15 +19,15 @@ from jobrunner.rpc.tls import certificates_of
 @takes_cluster
 def report(
     where: ClusterOptions,
-    job: Annotated[str, typer.Argument(metavar="JOB", show_default=False)],
+    job: Annotated[str, typer.Argument(metavar="JOB", help="Job id or a unique prefix.", show_default=False)],
     file: Annotated[
-        Path, typer.Option("--html", metavar="FILE", help="Write to this file, which may exist.", show_default=False)
+        Path, typer.Option("--html", metavar="FILE", help="File to create or overwrite.", show_default=False)
     ],
 ) -> None:
-    """Save the page of a job as one HTML file.
+    """Save a job report as a single HTML file.
 
-    The file has all that the page shows, with the logs of attempts that failed. It opens in any browser without network
-    and without the cluster, so it can be attached to a ticket.
+    The report contains everything on the job's web UI page, including the logs of failed attempts. It opens offline in
+    any browser, so you can attach it to a ticket.
 
     \b
     Example:
@@ -39,12 +39,12 @@ def report(
     with open_client(where) as client:
         id = client.find_job(job)
         located = replace(located, certificates=certificates_of(client.settings.cluster))
-    answers = collect(lambda path: _ask(located, path), id)
-    file.write_text(make_page(answers, id, rfc3339(time.time_ns() // 1_000_000)), encoding="utf-8")
+    responses = collect(lambda path: _fetch(located, path), id)
+    file.write_text(make_page(responses, id, rfc3339(time.time_ns() // 1_000_000)), encoding="utf-8")
 
 
-def _ask(located: ClusterAddress, path: str) -> bytes:
-    """Return the answer of the first master that has one. Raises SpecError, Unavailable."""
+def _fetch(located: ClusterAddress, path: str) -> bytes:
+    """Return the response body from the first master that responds. Raises SpecError or Unavailable."""
     reasons = []
     for address in located.addresses:
         try:
@@ -56,4 +56,4 @@ def _ask(located: ClusterAddress, path: str) -> bytes:
             reasons.append(f"{address}: {detail}")
         except OSError as error:
             reasons.append(f"{address}: {error}")
-    raise Unavailable(f"no master answers: {'; '.join(reasons)}")
+    raise Unavailable(f"no master is reachable: {'; '.join(reasons)}")

@@ -1,4 +1,4 @@
-"""The commands `run`, `submit` and `wait`."""
+"""The `run`, `submit` and `wait` commands."""
 
 import os
 import shutil
@@ -69,14 +69,14 @@ class JobArguments(msgspec.Struct, frozen=True):
     archives: list[str]
     requirements: str | None
     sharing: SharingOptions
-    needs: ResourceOptions
+    resources: ResourceOptions
 
 
 @takes_sharing
 @takes_resource_options
 def run(
     sharing: SharingOptions,
-    needs: ResourceOptions,
+    resources: ResourceOptions,
     target: TargetArg,
     inputs: InputsArg = None,
     output: OutputOrNoneOpt = None,
@@ -97,23 +97,23 @@ def run(
     slots: SlotsOpt = None,
     cluster: ClusterOpt = None,
     directory: Annotated[
-        Path | None, typer.Option("--dir", metavar="DIR", help="Run on the cluster in this cluster directory.")
+        Path | None, typer.Option("--dir", metavar="DIR", help="Run on the cluster in this directory.")
     ] = None,
     token_file: TokenFileOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
     reach_timeout: ReachOpt = None,
     as_json: JsonOpt = False,
-    ray: Annotated[bool, typer.Option("--ray", help="Start masters and workers on this machine's Ray.")] = False,
+    ray: Annotated[bool, typer.Option("--ray", help="Run the job on the local Ray cluster.")] = False,
     ray_address: Annotated[
-        str | None, typer.Option("--ray-address", metavar="HOST:PORT", help="Start them on the Ray at this address.")
+        str | None, typer.Option("--ray-address", metavar="HOST:PORT", help="Run the job on this Ray cluster.")
     ] = None,
 ) -> None:
-    """Run a job and wait for its end.
+    """Run a job and wait for it to finish.
 
-    By default, the job runs on this machine: the command starts masters and a worker, and stops them after the job. If
-    the job fails, their logs are kept, and a message says where. With --cluster or --dir, the job runs on a running
-    cluster. Without --output, the result is printed.
+    By default the job runs locally: the command starts masters and a worker, and stops them afterwards. If the job
+    fails, their logs are kept and the location is printed. With --cluster or --dir, the job runs on an existing
+    cluster. Without --output, the result is printed to stdout.
 
     \b
     Examples:
@@ -122,7 +122,10 @@ def run(
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
-    inputs, rest = [*(inputs or ()), *(more_inputs or ())], (files or [], archives or [], requirements, sharing, needs)
+    inputs, rest = (
+        [*(inputs or ()), *(more_inputs or ())],
+        (files or [], archives or [], requirements, sharing, resources),
+    )
     arguments = JobArguments(target, inputs, output or "", reducers, params or [], if_exists, job_id, *rest)
     where, sets = ClusterOptions(cluster, directory, token_file, reach_timeout), sets or []
     has_cluster = bool(cluster or directory or os.environ.get("JOBRUNNER_CLUSTER"))
@@ -150,7 +153,7 @@ def run(
 def submit(
     where: ClusterOptions,
     sharing: SharingOptions,
-    needs: ResourceOptions,
+    resources: ResourceOptions,
     target: TargetArg,
     output: OutputOpt,
     inputs: InputsArg = None,
@@ -167,8 +170,8 @@ def submit(
 ) -> None:
     """Submit a job to a running cluster.
 
-    This prints the job's id and does not wait for its end. If the connection is lost, nobody knows whether the cluster
-    has the job (exit status 3). With --job-id you can then safely run the same command again.
+    Prints the job id and returns without waiting. If the connection is lost (exit status 3), the job may or may not
+    have been accepted. Pass --job-id to make the command safe to retry.
 
     \b
     Examples:
@@ -176,7 +179,10 @@ def submit(
       jobrunner submit wordcount.py books/ --output counts --job-id $(uuidgen)
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
-    inputs, rest = [*(inputs or ()), *(more_inputs or ())], (files or [], archives or [], requirements, sharing, needs)
+    inputs, rest = (
+        [*(inputs or ()), *(more_inputs or ())],
+        (files or [], archives or [], requirements, sharing, resources),
+    )
     arguments = JobArguments(target, inputs, output, reducers, params or [], if_exists, job_id, *rest)
     with open_client(where, config=config, sets=sets or []) as client:
         job, request = _load(arguments)
@@ -192,9 +198,9 @@ def wait(
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Wait for the end of a job.
+    """Wait for a job to finish.
 
-    Exit status: 0 if the job is done, 1 if it failed, 4 if it was killed.
+    Exit status: 0 if the job succeeded, 1 if it failed, 4 if it was killed.
 
     \b
     Example:
@@ -208,7 +214,7 @@ def wait(
 
 @contextmanager
 def temporary_output() -> Iterator[str]:
-    """Yield an output directory for a job whose result is printed. Delete it afterwards."""
+    """Yield a temporary output directory for a job whose result is printed."""
     from jobrunner.cluster.run_directory import PREFIX, hold, mark_temporary
 
     directory = Path(tempfile.mkdtemp(prefix=f"{PREFIX}result-"))
@@ -225,7 +231,7 @@ def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
     """Raise SpecError if the result cannot be printed."""
     if as_json or has_cluster:
         when = "with --json" if as_json else "on a running cluster, or on Ray"
-        raise SpecError(f"--output: found none, allowed {when}: the URL of a directory to make")
+        raise SpecError(f"--output: found none, allowed {when}: the URL of a directory to create")
 
 
 class _Size(msgspec.Struct, frozen=True):
@@ -246,10 +252,10 @@ def _run_embedded(
     as_json: bool,
     prints: bool,
 ) -> None:
-    """Run the job on an embedded cluster. `prints`: print the result, instead of its path."""
+    """Run the job on an embedded cluster. If `prints` is true, print the result instead of its path."""
     from jobrunner.cluster.embedded import prefork_embedded
 
-    launcher = prefork_embedded()  # First: a process with user code, an event loop or threads cannot fork safely.
+    launcher = prefork_embedded()  # Fork first: it is unsafe once there is user code, a loop or threads.
     try:
         from jobrunner.api.run import check_counts, prepare_embedded
 
@@ -262,10 +268,10 @@ def _run_embedded(
         _signals_as_interrupts(),
         launcher.start(settings, masters=size.masters, workers=size.workers, slots=slots) as cluster,
     ):
-        job, request = _load(arguments)  # While the masters start, because the user's imports may be slow.
+        job, request = _load(arguments)  # The user's imports may be slow, so overlap them with master startup.
         built = prepare_embedded(cluster, job, request, settings, workers=size.workers, slots=slots)
         end = _run_built(cluster, built, output="stdout" if prints else "")
-    _conclude(end.status, as_json=as_json, kept=end.kept, shape=built.plan.output.format, prints=prints)
+    _conclude(end.status, as_json=as_json, kept=end.kept, file_format=built.plan.output.format, prints=prints)
 
 
 def _run_on_ray(
@@ -278,7 +284,7 @@ def _run_on_ray(
     sets: list[str],
     as_json: bool,
 ) -> None:
-    """Run the job on its own cluster on Ray. `counts`: masters, workers and slots, None for those not given."""
+    """Run the job on a job cluster on Ray. `counts` is (masters, workers, slots), with None for the default."""
     from jobrunner.api.leftovers import clean_up_leftovers
     from jobrunner.api.prepare import prepare
     from jobrunner.api.run import check_counts
@@ -302,24 +308,24 @@ def _run_on_ray(
 
 
 def _run_built(cluster: "JobCluster", built: "BuiltJob", output: str = "") -> "EmbeddedEnd":
-    """Run the job on its own cluster, and show its progress and what its functions print.
+    """Run the job on a job cluster, showing its progress and anything its functions print.
 
-    `output`: name to show for the output, instead of its path.
+    If given, `output` is displayed instead of the output path.
     """
     from jobrunner.api.run import run_embedded
     from jobrunner.cli.display import UserOutput, make_display
 
     with make_display() as display:
-        printed = UserOutput(cluster.directory, display.tell)
+        printed = UserOutput(cluster.directory, display.write)
 
         def show(status: "JobStatus") -> None:
             display.show(msgspec.structs.replace(status, output=output or status.output))
-            printed.look()
+            printed.poll()
 
         try:
             return run_embedded(cluster, built, show)
         finally:
-            printed.look(last=True)
+            printed.poll(last=True)
 
 
 def _run_on_cluster(
@@ -335,8 +341,8 @@ def _run_on_cluster(
             client.settings,
             lambda: {one.id for one in client.jobs() if not one.cleaned_up},
         )
-        shape = output_format(job.output_format)
-        _follow(client.submit_request(job, request), where, timeout=None, as_json=as_json, shape=shape)
+        file_format = output_format(job.output_format)
+        _follow(client.submit_request(job, request), where, timeout=None, as_json=as_json, file_format=file_format)
 
 
 def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
@@ -346,7 +352,7 @@ def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
 
     params = _params(arguments.params)
     target = load_target(arguments.target)
-    job = _with_resources(_with_files(target.job, arguments), arguments.needs)
+    job = _with_resources(_with_files(target.job, arguments), arguments.resources)
     request = make_request(
         job,
         input=arguments.inputs,
@@ -375,8 +381,8 @@ def _with_files(job: "Job", arguments: JobArguments) -> "Job":
     )
 
 
-def _with_resources(job: "Job", needs: ResourceOptions) -> "Job":
-    given = {name: value for name, value in msgspec.structs.asdict(needs).items() if value is not None}
+def _with_resources(job: "Job", resources: ResourceOptions) -> "Job":
+    given = {name: value for name, value in msgspec.structs.asdict(resources).items() if value is not None}
     if not given:
         return job
     from dataclasses import replace
@@ -400,7 +406,7 @@ def _follow(
     *,
     timeout: float | None,
     as_json: bool,
-    shape: OutputFormat | None = None,
+    file_format: OutputFormat | None = None,
 ) -> None:
     from jobrunner.cli.display import make_display
 
@@ -411,12 +417,12 @@ def _follow(
             for status in handle.watch(timeout):
                 display.show(status)
     except TimeoutError as error:
-        raise Unavailable(f"{error}; it goes on: wait again, or `jobrunner kill {job}`") from error
+        raise Unavailable(f"{error}; it is still running: wait again, or `jobrunner kill {job}`") from error
     except KeyboardInterrupt:
         raise KeyboardInterrupt(
-            f"interrupted; the job goes on: `jobrunner wait {job}` or `jobrunner kill {job}`"
+            f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
         ) from None
-    _conclude(status, as_json=as_json, where=where, shape=shape)
+    _conclude(status, as_json=as_json, where=where, file_format=file_format)
 
 
 def _conclude(
@@ -425,24 +431,24 @@ def _conclude(
     as_json: bool,
     kept: Path | None = None,
     where: ClusterOptions | None = None,
-    shape: OutputFormat | None = None,
+    file_format: OutputFormat | None = None,
     prints: bool = False,
 ) -> None:
-    """Print how the job ended, or its result. Raises TaskError or JobKilled, which give the exit status.
+    """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status.
 
-    `kept`: the directory that is left of the job's own cluster. `where`: the running cluster.
+    `kept` is the retained directory of a job cluster; `where` identifies a long-running cluster.
     """
     from jobrunner.api.handle import ran_user_code, result_of
     from jobrunner.cli.display import print_result, reading_hint
     from jobrunner.cli.present import end_line, position_note, to_json
-    from jobrunner.cli.stdio import say_result
+    from jobrunner.cli.stdio import print_outcome
     from jobrunner.errors import JobrunnerError
     from jobrunner.protocol.views import job_view
     from jobrunner.spec.file_counts import closing_lines
     from jobrunner.spec.params import unread_warnings
 
     if as_json:
-        say_result(to_json(job_view(status)))
+        print_outcome(to_json(job_view(status)))
     try:
         result_of(status)
     except JobrunnerError as error:
@@ -450,7 +456,7 @@ def _conclude(
             error.add_note(position_note(status.error.input))
         if status.error and ran_user_code(status, status.error.attempt or ""):
             options = ClusterOptions(directory=kept) if kept else where or ClusterOptions()
-            error.add_note(f"to run it again here: jobrunner replay {status.error.attempt}{options.arguments()}")
+            error.add_note(f"to replay it locally: jobrunner replay {status.error.attempt}{options.arguments()}")
         if kept:
             error.add_note(f"the logs of masters and workers are kept in {kept}")
         raise
@@ -459,16 +465,16 @@ def _conclude(
     if prints:
         print_result(status.output)
     elif not as_json:
-        say_result(end_line(status))
-        if hint := reading_hint(status, shape) if shape else "":
+        print_outcome(end_line(status))
+        if hint := reading_hint(status, file_format) if file_format else "":
             print(f"jobrunner: {hint}", file=sys.stderr)
 
 
 @contextmanager
 def _signals_as_interrupts() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP do the same as Ctrl-C, so that the job's cluster ends with the command.
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the job cluster stops with the command.
 
-    Signals that the parent process told this one to ignore, as `nohup` does, stay ignored.
+    Signals that are already ignored, for example under `nohup`, stay ignored.
     """
 
     def interrupt(number: int, frame: FrameType | None) -> None:

@@ -1,4 +1,4 @@
-"""Repairs stdin, stdout and stderr, which a command may find closed, on a full disk, or without a reader."""
+"""Handling of standard streams that are closed, on a full disk, or connected to a broken pipe."""
 
 import io
 import os
@@ -7,9 +7,9 @@ from typing import Any, TextIO
 
 
 def open_closed() -> None:
-    """Open /dev/null for each of the three that is closed, as a supervisor or `<&-` may leave them.
+    """Open /dev/null in place of any closed standard stream, as left by a supervisor or `<&-`.
 
-    Otherwise the next file that is opened gets its number, and libuv aborts a process that closes such a file.
+    Otherwise the next opened file would reuse the descriptor, and libuv aborts when such a file is closed.
     """
     while (null := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(null, True)
@@ -20,14 +20,14 @@ def open_closed() -> None:
 
 
 def escape_unprintable() -> None:
-    """Print characters that the terminal's encoding lacks as `\\xe9`, instead of raising an error."""
+    """Escape characters that the terminal cannot encode (`\\xe9`) instead of raising an error."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
 
 
 class _ErrorIgnoringFile(io.FileIO):
-    """Drops data that cannot be written."""
+    """A file that discards data it cannot write."""
 
     def write(self, data: Any) -> int:
         try:
@@ -37,23 +37,23 @@ class _ErrorIgnoringFile(io.FileIO):
 
 
 def ignore_stderr_errors() -> None:
-    """Let a command end with its own exit status, even if stderr cannot be written, as on a full disk."""
+    """Ignore write errors on stderr, such as a full disk, so that they do not change the exit status."""
     if isinstance(sys.stderr, io.TextIOWrapper):
         encoding, errors = sys.stderr.encoding, sys.stderr.errors
         raw = io.BufferedWriter(_ErrorIgnoringFile(sys.stderr.fileno(), "w", closefd=False))
         sys.stderr = io.TextIOWrapper(raw, encoding, errors, line_buffering=True)
 
 
-def to_nowhere(stream: TextIO) -> None:
-    """Drop what is written to `stream` from now on, and what is still in its buffer: its reader has gone."""
+def redirect_to_devnull(stream: TextIO) -> None:
+    """Redirect `stream` to /dev/null, discarding buffered and future output."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, stream.fileno())
     os.close(null)
 
 
-def say_result(text: str) -> None:
-    """Print how a job ended. If nobody reads stdout, this is no error: the exit status is that of the job."""
+def print_outcome(text: str) -> None:
+    """Print a job's outcome, ignoring a broken pipe so that the exit status still reflects the job."""
     try:
         print(text, flush=True)
     except BrokenPipeError:
-        to_nowhere(sys.stdout)
+        redirect_to_devnull(sys.stdout)

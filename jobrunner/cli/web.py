@@ -1,4 +1,4 @@
-"""The commands `ui`, `token create` and `token revoke`."""
+"""The `ui`, `token create` and `token revoke` commands."""
 
 import asyncio
 import getpass
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
     from jobrunner.spec.settings import Settings
 
 token = typer.Typer(
-    help="Let people and programs see the cluster.\n\n"
-    "They get tokens of their own, which open pages, REST and metrics, and can be revoked.\n\n"
+    help="Manage access tokens.\n\n"
+    "Access tokens give users and programs revocable access to the web UI, REST API and metrics.\n\n"
     "\b\nExample:\n  jobrunner token create grafana > grafana.token",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 RoleName = Literal["view", "submit", "operate"]
-NameArg = Annotated[str, typer.Argument(metavar="NAME", help="The person or program that uses it.", show_default=False)]
-_ANSWER_S = 5.0
-_SOON_S, _LATER_S = 60, 600  # Life of a ticket, if we open the browser, and if the user does.
+NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
+_RESPONSE_TIMEOUT_S = 5.0
+_SOON_S, _LATER_S = 60, 600  # Ticket lifetime if we open the browser, and if the user does.
 _DAY_S, _DAYS_MAX = 86_400, 3_650
 
 
@@ -45,22 +45,24 @@ _DAY_S, _DAYS_MAX = 86_400, 3_650
 def ui(
     where: ClusterOptions,
     what: Annotated[
-        str | None, typer.Argument(metavar="[JOB|ATTEMPT]", help="Show this job or attempt.  [default: all jobs]")
+        str | None, typer.Argument(metavar="[JOB|ATTEMPT]", help="Job or attempt to open.  [default: all jobs]")
     ] = None,
     role: Annotated[
-        RoleName, typer.Option("--role", help="What the page may do: look, also submit and kill your jobs, or all.")
+        RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
     ] = "operate",
     port: Annotated[
-        int | None, typer.Option("--port", metavar="N", help="Serve the pages here, at this port of 127.0.0.1.")
+        int | None, typer.Option("--port", metavar="N", help="Serve the web UI locally on this port of 127.0.0.1.")
     ] = None,
-    browser: Annotated[bool, typer.Option("--browser/--no-browser", help="Open a browser, or only print.")] = True,
+    browser: Annotated[
+        bool, typer.Option("--browser/--no-browser", help="Open a browser, or just print the URL.")
+    ] = True,
 ) -> None:
-    """Open the cluster's pages in your browser.
+    """Open the cluster's web UI in your browser.
 
-    The printed address signs one browser in, once. The browser then stays signed in for 12 hours.
+    The printed URL is a single-use sign-in link. The browser stays signed in for 12 hours.
 
-    The masters of a cluster on this machine serve the pages themselves. Those of any other cluster want a certificate,
-    which your browser has not: then this command serves the pages on this machine, until you press Ctrl-C.
+    For a local cluster, the masters serve the web UI directly. Other clusters require a client certificate, which your
+    browser does not have, so this command serves the web UI locally until you press Ctrl-C.
 
     \b
     Examples:
@@ -73,24 +75,24 @@ def ui(
         settings, info = client.settings, client.cluster(stale=True)
         query = _query_of(find_path(client, what)) if what else ""
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
-    asked = _Asked(role, user, _SOON_S if browser and _has_browser() else _LATER_S)
+    wanted = _TicketRequest(role, user, _SOON_S if browser and _has_browser() else _LATER_S)
     addresses = sorted(located.addresses, key=lambda each: each != leader_address(info))
 
     def show(address: str, ticket: str) -> None:
         _show(f"http://{address}/{query}#t={ticket}", address, opens=browser)
 
     if port is None and certificates_of(settings.cluster) is None and all(map(_is_here, addresses)):
-        show(*_ask_for_ticket(addresses, located.token, asked))
+        show(*_request_ticket(addresses, located.token, wanted))
         return
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_serve(located, settings, asked, port or 0, show))
+            runner.run(_serve(located, settings, wanted, port or 0, show))
     except KeyboardInterrupt:
-        print("the pages are closed", file=sys.stderr)
+        print("web UI stopped", file=sys.stderr)
 
 
-class _Asked(msgspec.Struct, frozen=True):
-    """The ticket that the browser needs."""
+class _TicketRequest(msgspec.Struct, frozen=True):
+    """A request for a sign-in ticket."""
 
     role: str
     user: str
@@ -106,7 +108,7 @@ def leader_address(info: "ClusterInfo") -> str:
 
 
 def _query_of(path: JobId | TaskId | AttemptId) -> str:
-    """Return the query with which the page shows a job or an attempt."""
+    """Return the web UI query string that selects a job or attempt."""
     if isinstance(path, str):
         return "?" + urlencode({"job": path})
     if isinstance(path, TaskId):
@@ -114,36 +116,36 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
     return "?" + urlencode({"job": path.job, "attempt": str(path).partition("/")[2]}, safe="/")
 
 
-def _ask_for_ticket(addresses: Sequence[str], token: str, asked: _Asked) -> tuple[str, str]:
-    """Return the address of a master that answers, and its ticket. Raises Unavailable."""
+def _request_ticket(addresses: Sequence[str], token: str, wanted: _TicketRequest) -> tuple[str, str]:
+    """Return the address of the first responding master and its ticket. Raises Unavailable."""
     import urllib.request  # Slow to import.
 
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy would see the token.
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     failure: object = ""
     for address in addresses:
-        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(asked), headers)
+        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(wanted), headers)
         try:
-            with opener.open(request, timeout=_ANSWER_S) as answer:
-                return address, json.loads(answer.read())["ticket"]
+            with opener.open(request, timeout=_RESPONSE_TIMEOUT_S) as response:
+                return address, json.loads(response.read())["ticket"]
         except OSError as error:
             failure = error
-    raise Unavailable(f"no master opens its pages: {failure}")
+    raise Unavailable(f"no master issued a sign-in ticket: {failure}")
 
 
 async def _serve(
-    located: ClusterAddress, settings: "Settings", asked: _Asked, port: int, show: Callable[[str, str], None]
+    located: ClusterAddress, settings: "Settings", wanted: _TicketRequest, port: int, show: Callable[[str, str], None]
 ) -> None:
-    """Serve the pages here until the task is cancelled."""
+    """Serve the web UI locally until cancelled."""
     from jobrunner.web.authorization import Caller
     from jobrunner.web.on_client import ClientSource, serve_pages
 
     source = ClientSource(located.addresses, located.token, located.cluster_id, settings)
     try:
-        caller = Caller(WebRole[asked.role.upper()], asked.user)
-        server, address, ticket = await serve_pages(source, caller, port=port, ticket_s=asked.seconds)
+        caller = Caller(WebRole[wanted.role.upper()], wanted.user)
+        server, address, ticket = await serve_pages(source, caller, port=port, ticket_s=wanted.seconds)
         show(address, ticket)
-        print("serves the pages until you press Ctrl-C", file=sys.stderr)
+        print("serving the web UI until you press Ctrl-C", file=sys.stderr)
         try:
             await asyncio.get_running_loop().create_future()
         finally:
@@ -153,12 +155,12 @@ async def _serve(
 
 
 def _has_browser() -> bool:
-    """Return whether a browser can open a window. Python would otherwise start one in the terminal."""
+    """Return whether a graphical browser is available. Otherwise `webbrowser` would start a terminal browser."""
     return sys.platform == "darwin" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
 
 
 def _show(url: str, address: str, *, opens: bool) -> None:
-    """Print the URL of the pages, and open it if a browser is here. `address` has host and port."""
+    """Print the web UI's URL, and open it if a browser is available. `address` is host:port."""
     print(url, flush=True)
     if opens and _has_browser():
         import webbrowser
@@ -166,7 +168,7 @@ def _show(url: str, address: str, *, opens: bool) -> None:
         webbrowser.open(url)
     elif connection := os.environ.get("SSH_CONNECTION", "").split():
         tunnel = f"ssh -N -L {address.rpartition(':')[2]}:{address} {getpass.getuser()}@{connection[2]}"
-        print(f"to open it on your own machine, first run there: {tunnel}", file=sys.stderr)
+        print(f"to open it from your own machine, first run this there: {tunnel}", file=sys.stderr)
 
 
 @token.command("create")
@@ -175,14 +177,14 @@ def create(
     where: ClusterOptions,
     name: NameArg,
     role: Annotated[
-        RoleName, typer.Option("--role", help="view: look. submit: also submit jobs and kill one's own. operate: all.")
+        RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
     ] = "view",
-    days: Annotated[int, typer.Option("--days", metavar="N", help="How long it is good.")] = 365,
+    days: Annotated[int, typer.Option("--days", metavar="N", help="Days until the token expires.")] = 365,
 ) -> None:
-    """Print a new token for a person or a program.
+    """Create an access token for a user or program.
 
-    Programs send it as `Authorization: Bearer TOKEN`. People enter it on the page. It opens pages, REST and metrics,
-    but not the cluster itself: commands such as `jobrunner submit` need the cluster's own token.
+    Programs send the token as `Authorization: Bearer TOKEN`; users enter it in the web UI. It grants access to the web
+    UI, REST API and metrics only. Commands such as `jobrunner submit` need the cluster token.
 
     \b
     Examples:
@@ -203,14 +205,14 @@ def create(
 @token.command("revoke")
 @takes_cluster
 def revoke(where: ClusterOptions, name: NameArg) -> None:
-    """End all tokens of somebody, and sign out their browsers.
+    """Revoke a user's tokens and browser sessions.
 
-    Tokens that you create later are good.
+    Tokens created afterwards are valid.
 
     \b
     Example:
       jobrunner token revoke ann
     """
     with open_client(where) as client:
-        client.kv.put(generation_key(check_user(name)), "without this key, old tokens would be good again")
+        client.kv.put(generation_key(check_user(name)), "without this key, revoked tokens would be valid again")
     print(f"the tokens of {name} are revoked", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""The commands `workers list`, `drain`, `resume` and `forget`."""
+"""The `workers` subcommands: `list`, `drain`, `resume` and `forget`."""
 
 import time
 from typing import Annotated
@@ -10,21 +10,21 @@ from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
 from jobrunner.errors import SpecError, Unavailable
 
 workers = typer.Typer(
-    help="Show workers, and empty one before you stop it.\n\n\b\nExample:\n  jobrunner workers list",
+    help="List, drain, resume and forget workers.\n\n\b\nExample:\n  jobrunner workers list",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
-WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Number of the worker, as `workers list` shows it.")]
-_LOOK_S = 0.2
+WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Worker id, from `workers list`.")]
+_POLL_S = 0.2
 
 
 @workers.command("list")
 @takes_cluster
 def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
-    """Show the state of every worker, and how much it runs.
+    """List workers with their state and load.
 
-    A suspect worker has missed heartbeats. A draining worker gets nothing new to do. Nor does an avoided one, for a
-    while, because tasks have failed there or took too long.
+    A suspect worker has missed heartbeats. A draining worker receives no new tasks. An avoided worker temporarily
+    receives none because tasks failed or ran too slowly on it.
 
     \b
     Example:
@@ -45,14 +45,14 @@ def drain(
     worker: WorkerArg,
     wait: Annotated[
         float | None,
-        typer.Option("--wait", metavar="S", help="Wait until you may stop it, but at most S seconds (then exit 3)."),
+        typer.Option("--wait", metavar="S", help="Wait up to S seconds for the drain; exit 3 on timeout."),
     ] = None,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Shown by `workers list`.")] = "",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `workers list`.")] = "",
 ) -> None:
-    """Give a worker nothing new to do.
+    """Stop assigning new tasks to a worker.
 
-    You may stop the worker when nothing runs there and no job needs its map output. Then no task has to run again. The
-    worker stays drained, also after a restart, until `workers resume`.
+    Once the worker is idle and no job needs its map output, you can stop it without causing any task to rerun. It stays
+    drained, even across restarts, until you run `workers resume`.
 
     \b
     Example:
@@ -70,14 +70,14 @@ def drain(
                 raise Unavailable(
                     f"worker {worker} is not drained after {wait:g} s: {_rest(left.running, left.needed)}"
                 )
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
     print(f"worker {worker} may stop" if left.drained else f"worker {worker}: {_rest(left.running, left.needed)}")
 
 
 @workers.command("resume")
 @takes_cluster
 def resume(where: ClusterOptions, worker: WorkerArg) -> None:
-    """Give a drained worker new tasks again.
+    """Resume assigning tasks to a drained worker.
 
     \b
     Example:
@@ -91,9 +91,9 @@ def resume(where: ClusterOptions, worker: WorkerArg) -> None:
 @workers.command("forget")
 @takes_cluster
 def forget(where: ClusterOptions, worker: WorkerArg) -> None:
-    """Stop listing a lost worker that will not come back.
+    """Remove a permanently lost worker from the list.
 
-    `jobrunner doctor` reports a lost worker until then. If the worker starts again after all, it joins as usual.
+    `jobrunner doctor` reports a lost worker until it is forgotten. If the worker does restart, it rejoins as usual.
 
     \b
     Example:
@@ -105,4 +105,4 @@ def forget(where: ClusterOptions, worker: WorkerArg) -> None:
 
 
 def _rest(running: int, needed: int) -> str:
-    return f"{running} attempts run there, {needed} of its map outputs are needed"
+    return f"{running} attempts running, {needed} of its map outputs are needed"

@@ -127,7 +127,7 @@ def test_what_a_killed_run_leaves_is_deleted_and_what_a_failed_one_keeps_is_not(
     [kept] = tmp.iterdir()
     assert kill_a_run(tmp_path, tmp) == {kept}
     [left] = set(tmp.iterdir()) - {kept}
-    assert gc(tmp) == f"{left}: of a run that was killed\n"
+    assert gc(tmp) == f"{left}: left by a killed run\n"
     assert gc(tmp, "--delete") == f"deleted: {left}\n"
     assert not run.left()
     kill_a_run(tmp_path, tmp)
@@ -148,7 +148,7 @@ def kill_a_run(directory: Path, tmp: Path) -> set[Path]:
     before = set(tmp.iterdir())
     with embedded(directory, map_s=30) as run:
         pids = run.wait_running()
-        assert "nothing is left" in gc(tmp, "--delete"), "it runs"
+        assert "no leftovers" in gc(tmp, "--delete"), "it runs"
         left = set(tmp.iterdir()) & before
         run.process.kill()
         run.end()

@@ -66,7 +66,7 @@ def test_a_map_fails_here_too_at_the_same_record_and_ends_well_when_that_is_mend
     found = replay(attempt, *where)
     assert found.returncode == 1, found.stderr
     assert 'raise ValueError("a bad word")' in found.stderr
-    assert f"jobrunner: {attempt} fails here, too: ValueError: a bad word" in found.stderr
+    assert f"jobrunner: {attempt} also failed locally: ValueError: a bad word" in found.stderr
     assert "1.txt at byte 0" in found.stderr
     (tmp_path / "poison-map").unlink()
     found = replay(attempt, *where)
@@ -117,7 +117,7 @@ def test_what_cannot_be_run_again_is_told_in_one_line(cluster: LocalCluster, tmp
         ([job], "allowed: JOB/STAGE/17/2"),
         ([f"{job}/map/99/0"], "has tasks 0 to"),
         ([f"{job}/nap/0/0"], "found stage 'nap', allowed: map, reduce"),
-        ([attempt, "--output", tmp_path], "is there already"),
+        ([attempt, "--output", tmp_path], "already exists"),
         ([attempt, "--output", tmp_path / "new"], "writes no part of the output"),
         (["j-00000000000000000000000001/map/0/0"], "j-00000000000000000000000001"),
     ]:

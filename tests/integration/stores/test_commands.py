@@ -79,7 +79,7 @@ def test_a_decided_output_is_finished_and_verified(shell: Shell, store: ObjectSt
     stop_at("commit.publish.before", commit)
     assert "is missing: there is no committed output" in shell.run("verify", f"s3://{path}", status=5)
     said = shell.run("gc", f"s3://{path}", "--delete", "--yes")
-    assert f"it is decided: `jobrunner recover s3://{path}` finishes it" in said
+    assert f"ready to publish: `jobrunner recover s3://{path}` finishes it" in said
     assert len(store.uploads(path)) == 1  # That of _SUCCESS: the command was asked to delete, and did not.
     found = json.loads(shell.run("recover", f"s3://{path}", "--json"))
     assert [(one["job"], one["outcome"]) for one in found["jobs"]] == [(job_id_from_number(1), "published")]

@@ -214,7 +214,7 @@ def test_an_interrupted_wait_leaves_the_job_and_says_how_to_go_on(
     masters.states = [JobState.RUNNING]
     masters.jobs[JOB] = status_of(JobState.RUNNING)
     _, err = invoke("wait", JOB, status=130)
-    assert f"the job goes on: `jobrunner wait {JOB}`" in err
+    assert f"the job is still running: `jobrunner wait {JOB}`" in err
     assert masters.jobs[JOB].state is JobState.RUNNING
 
 
@@ -264,7 +264,7 @@ def test_an_error_of_the_system_is_one_line(masters: FakeMasters, monkeypatch: p
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("jobrunner.cli.present.jobs_text", full)
-    monkeypatch.setattr("jobrunner.cli.app.to_nowhere", lambda _: None)  # The runner's stdout is no file.
+    monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # The runner's stdout is no file.
     assert invoke("jobs", status=2) == ("", "jobrunner: [Errno 28] No space left on device: '<stdout>'\n")
 
 

@@ -49,8 +49,8 @@ def test_what_is_missing_is_said(cluster: ClusterDir, tmp_path: Path) -> None:
     none, empty = tmp_path / "none", tmp_path / "empty"
     empty.touch()
     for where, line in (
-        (ClusterOptions(), "no cluster: give --cluster"),
-        (ClusterOptions(cluster="a:1"), "no token: give --token-file"),
+        (ClusterOptions(), "no cluster: pass --cluster"),
+        (ClusterOptions(cluster="a:1"), "no token: pass --token-file"),
         (ClusterOptions(cluster="a"), "allowed: host:port"),
         (ClusterOptions(cluster="a:1", token_file=none), "cannot be read: No such file"),
         (ClusterOptions(cluster="a:1", token_file=empty), "it is empty"),

@@ -14,21 +14,21 @@ def test_lines_that_functions_print_are_shown_once_and_whole(tmp_path: Path) -> 
     shown: list[str] = []
     now = [10.0]
     printed = UserOutput(tmp_path, shown.append, lambda: now[0])
-    printed.look()
+    printed.poll()
     first, second = tmp_path / "jobs/j/logs/map/0/0", tmp_path / "jobs/j/logs/map/1/0"
     for directory in (first, second):
         directory.mkdir(parents=True)
     (first / "stdout").write_text("one\ntw")
     (second / "stderr").write_text("warning\n")
     (second / "traceback").write_text("not printed\n")
-    printed.look()
+    printed.poll()
     assert shown == []  # Not at every change of a job with thousands of tasks.
     now[0] += 1
-    printed.look()
+    printed.poll()
     assert shown == ["one", "warning"]
     (first / "stdout").write_text("one\ntwo")
-    printed.look(last=True)
-    printed.look(last=True)
+    printed.poll(last=True)
+    printed.poll(last=True)
     assert shown == ["one", "warning", "two"]
 
 
@@ -37,8 +37,8 @@ def test_a_job_that_prints_without_end_does_not_flood_the_terminal(tmp_path: Pat
     shown: list[str] = []
     (tmp_path / "jobs/j").mkdir(parents=True)
     (tmp_path / "jobs/j/stdout").write_text("x" * 99 + "\n" + "y\n" * 2_000_000)
-    UserOutput(tmp_path, shown.append).look(last=True)
-    assert 1 << 20 <= sum(map(len, shown)) < 1.2 * (1 << 20) and "prints more than is shown" in shown[-1]
+    UserOutput(tmp_path, shown.append).poll(last=True)
+    assert 1 << 20 <= sum(map(len, shown)) < 1.2 * (1 << 20) and "output truncated" in shown[-1]
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--cluster", "a:1"], ["--dir", "here"], ["--ray"]])

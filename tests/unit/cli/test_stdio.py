@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner.cli.display import make_display
 from jobrunner.cli.present import to_json
-from jobrunner.cli.stdio import say_result
+from jobrunner.cli.stdio import print_outcome
 from jobrunner.protocol.client import JobState
 from tests.support.cli_fakes import status_of
 
@@ -87,6 +87,6 @@ def test_a_job_does_not_end_with_the_reader_of_its_progress(unread: TextIO) -> N
 def test_a_result_that_nobody_reads_is_no_failure(unread: TextIO, monkeypatch: pytest.MonkeyPatch) -> None:
     """Exit status 1 says that the job has failed."""
     monkeypatch.setattr(sys, "stdout", unread)
-    say_result("committed")
-    say_result("committed")
+    print_outcome("committed")
+    print_outcome("committed")
     unread.close()

@@ -111,7 +111,7 @@ def test_an_error_at_import_comes_with_the_users_traceback_only(tmp_path: Path) 
     """Our frames and those of importlib would hide the line that matters."""
     (tmp_path / "raising.py").write_text("def go():\n    raise ValueError('no')\ngo()\n")
     error = refusal("raising.py")
-    assert "raised when it was imported: ValueError: no" in str(error)
+    assert "raised an exception on import: ValueError: no" in str(error)
     trace = error.fields["traceback"]
     assert "line 2, in go" in trace and "importlib" not in trace and "target.py" not in trace
 
@@ -127,7 +127,7 @@ def test_whatever_is_raised_at_import_is_one_line(tmp_path: Path) -> None:
     for target in ("own_file.py", "own_module"):
         name = target.removesuffix(".py")
         (tmp_path / f"{name}.py").write_text("class Own(BaseException): pass\nraise Own('hey')\n")
-        assert str(refusal(target)).endswith(f"{target} raised when it was imported: {name}.Own: hey")
+        assert str(refusal(target)).endswith(f"{target} raised an exception on import: {name}.Own: hey")
 
 
 def test_a_job_that_is_refused_is_named_by_its_line(tmp_path: Path) -> None:

@@ -234,8 +234,8 @@ def test_status_says_what_is_wrong() -> None:
     lines = "\n".join(ray_lines(ray))
     for word in (
         "masters share nodes",
-        "does not run: jr-master-0",
-        "without a place now: jr-worker-0",
+        "is not running: jr-master-0",
+        "not placed on a node: jr-worker-0",
         "node node away in 30 s: jr-master-0",
     ):
         assert word in lines

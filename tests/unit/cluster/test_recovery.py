@@ -91,7 +91,7 @@ def test_a_master_whose_state_differed_is_not_gone_on_from(tmp_path: Path) -> No
     said = CliRunner().invoke(make_app(), ["masters", "recover", "--dir", str(cluster.path)])
     assert said.exit_code == 2
     assert "master 2: cannot be used: its state differed" in said.output
-    assert "another hash (log up to entry 6 of epoch 2)\n" in said.output and "goes on from master 1" in said.output
+    assert "another hash (log up to entry 6 of epoch 2)\n" in said.output and "recovering from master 1" in said.output
 
 
 def test_the_log_of_a_master_whose_state_differed_still_shows_that_nothing_is_lost(tmp_path: Path) -> None:
