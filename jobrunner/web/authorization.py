@@ -1,12 +1,12 @@
-"""Decides who may ask for what: one rule for every request that does not come from the cluster itself.
+"""Authentication and authorization for all requests from outside the cluster.
 
-1. `Host` is an IP address or a known name. Otherwise a web page could reach us under its own name (DNS rebinding).
-2. No page of another site or port has caused the request. The browser says that, and a page cannot change it.
-3. Every method but GET and HEAD sends JSON, which a plain form cannot.
-4. The caller has a role: by the cluster's token, an access token or a cookie.
+1. `Host` must be an IP address or a known name, to prevent DNS rebinding.
+2. The request must not be cross-origin, according to headers that the browser sets and pages cannot forge.
+3. Methods other than GET and HEAD must send JSON, which an HTML form cannot do.
+4. The caller must have a role, from the cluster token, an access token or a cookie.
 
-A request that answers without data, such as the static page, needs only the first point. Whatever is not said here
-does not depend on the method or on the path. So nobody can forget a check.
+Requests that expose no data, such as static files, need only the first check. Otherwise the checks do not depend on the
+method or path, so a new route cannot omit one.
 """
 
 import hmac
@@ -24,14 +24,13 @@ from aiohttp import web
 from jobrunner.errors import Denied, SpecError
 from jobrunner.rpc.address import split_address
 
-# --- tokens ----------------------------------------------------------------------------------------------------------
-# Signed texts that say who somebody is: the access tokens of people and programs, and the cookies of browsers.
+# --- signed access tokens and cookies --------------------------------------------------------------------------------
 #
-#     jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, Unix time of its end, signature
+#     jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
 #
-# The key follows from the cluster's token. So every process of the cluster can check a text, and none keeps a list. To
-# revoke the texts of a user, `jobrunner token revoke` writes a key of the key-value store. The revision of this key is
-# the user's generation, and texts of any other generation are refused.
+# The signing key is derived from the cluster token, so any process can verify a token without keeping a list.
+# `jobrunner token revoke` writes a per-user key in the key-value store. That key's revision is the user's
+# generation, and tokens from any other generation are rejected.
 
 COOKIE_S = 12 * 3600
 _SIGNATURE_CHARS = 32
@@ -39,11 +38,11 @@ _USER = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 
 
 class WebRole(IntEnum):
-    """What a caller may do. Each role may do all that the lower ones may."""
+    """A caller's permission level. Each role includes the lower ones."""
 
-    NONE = 0  # The page itself, which has no data, and whether the process is alive.
+    NONE = 0  # Static files and health probes only.
     VIEW = 1
-    SUBMIT = 2  # Submit jobs, and kill one's own.
+    SUBMIT = 2  # Submit jobs and kill own jobs.
     OPERATE = 3
 
 
@@ -53,7 +52,7 @@ class GrantKind(StrEnum):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """What a signed text says."""
+    """The claims in a signed token or cookie."""
 
     kind: GrantKind
     role: WebRole
@@ -63,7 +62,7 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class Signer:
-    """Signs grants, and reads them."""
+    """Signing and verification of grants."""
 
     def __init__(self, cluster_token: str) -> None:
         self._key = hmac.digest(cluster_token.encode(), b"jobrunner access", "sha256")
@@ -73,16 +72,16 @@ class Signer:
         return f"{text}_{self._signature(text)}"
 
     def read(self, kind: GrantKind, text: str, now_s: float) -> Grant:
-        """Return what `text` says. Raises Denied if it is not signed by this cluster, or has expired."""
+        """Verify `text` and return its grant. Raises Denied if it is expired or not signed by this cluster."""
         body, _, signature = text.rpartition("_")
         given = signature.encode(errors="surrogateescape")
         if not hmac.compare_digest(given, self._signature(body).encode()) or not body.startswith(f"{kind}_"):
-            raise Denied("this is no token of this cluster")
+            raise Denied("invalid token for this cluster")
         start, generation, expires = body.rsplit("_", 2)
         _, role, user = start.split("_", 2)
         grant = Grant(kind, WebRole[role.upper()], user, int(generation, 16), int(expires, 16))
         if grant.expires_s <= now_s:
-            raise Denied(f"this token ended on {datetime.fromtimestamp(grant.expires_s, UTC):%Y-%m-%d %H:%M} UTC")
+            raise Denied(f"token expired on {datetime.fromtimestamp(grant.expires_s, UTC):%Y-%m-%d %H:%M} UTC")
         return grant
 
     def _signature(self, text: str) -> str:
@@ -90,14 +89,14 @@ class Signer:
 
 
 def check_user(name: str) -> str:
-    """Return the name of a token's user. Raises SpecError if it has other characters, or too many."""
+    """Validate and return a token's user name. Raises SpecError if it is invalid."""
     if not _USER.fullmatch(name):
         raise SpecError(f"name: found {name!r}, allowed: up to 64 letters, digits, and any of . _ @ -")
     return name
 
 
 def generation_key(user: str) -> str:
-    """Return the key whose revision is the user's generation. No key: 0."""
+    """Return the key whose revision is the user's generation. The generation is 0 if the key is absent."""
     return f"jobrunner/tokens-revoked/{user}"
 
 
@@ -105,12 +104,12 @@ def generation_key(user: str) -> str:
 
 READS = ("GET", "HEAD")
 JSON = "application/json"
-_OWN_SITES = ("same-origin", "none")  # None: the user typed the address, or opened a bookmark.
+_OWN_SITES = ("same-origin", "none")  # "none": the user typed the URL or opened a bookmark.
 _BEARER = "Bearer "
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """Who asks. `user` is the name in the caller's token, or "" for the cluster's own token."""
+    """A request's identity. `user` is the name in the caller's token, or "" for the cluster token."""
 
     role: WebRole
     user: str = ""
@@ -120,10 +119,10 @@ ANONYMOUS = Caller(WebRole.NONE)
 
 
 class Authorizer:
-    """Checks requests.
+    """The host, origin and credential checks for requests.
 
-    `host_names`: by which browsers may reach this process, with or without a port. `generation` returns the generation
-    of a user: see authorization.py.
+    `host_names` are the names, with or without a port, by which browsers may reach this process. `generation` returns a
+    user's token generation.
     """
 
     def __init__(
@@ -139,31 +138,31 @@ class Authorizer:
         self.host_names = {split_address(name.strip())[0] for name in host_names} - {""}
         self.generation = generation
         self.wall = wall
-        # Cookies of one host are sent to all its ports, so each cluster needs a name of its own.
+        # Cookies are shared across a host's ports, so each cluster needs its own cookie name.
         self.cookie = f"jobrunner-{cluster_id[:8]}"
         self._cluster_token = cluster_token.encode()
 
     def check_name(self, headers: Mapping[str, str]) -> None:
-        """Raise Denied if the request asks for a name that is not ours. A browser always sends a name."""
+        """Raise Denied if the Host header is an unknown name. Browsers always send this header."""
         host, _ = split_address(headers.get("Host", ""))
         if host and host != "localhost" and not _is_ip(host) and host not in self.host_names:
             raise Denied(f"host: found {host}, allowed: an IP address, or a name in web.hosts")
 
     def check_origin(self, method: str, headers: Mapping[str, str]) -> None:
-        """Raise Denied if a page of another site may have caused the request."""
+        """Raise Denied if the request may be cross-origin."""
         site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
         if site is not None:
             if site not in _OWN_SITES:
-                raise Denied("requests of other web pages are refused")
+                raise Denied("cross-origin requests are not allowed")
         elif origin is not None and not self._is_own(origin, headers.get("Host", "")):
-            raise Denied(f"requests of other web pages are refused; if {origin} is ours, name it in web.hosts")
+            raise Denied(f"cross-origin requests are not allowed; if {origin} is this cluster, add it to web.hosts")
         if method not in READS and headers.get("Content-Type", "").partition(";")[0].strip().lower() != JSON:
             raise Denied(f"{method} needs the header Content-Type: {JSON}")
 
     async def caller(self, headers: Mapping[str, str], cookies: Mapping[str, str]) -> Caller:
-        """Return who asks, or ANONYMOUS without a token and a cookie.
+        """Return the caller, or ANONYMOUS if there is no token or cookie.
 
-        Raises Denied for a token that is not valid. An old cookie is nobody's fault: it counts as none.
+        Raises Denied for an invalid token. An invalid or expired cookie is ignored.
         """
         if given := headers.get("Authorization", ""):
             return await self.caller_of_token(given.removeprefix(_BEARER).strip())
@@ -176,7 +175,7 @@ class Authorizer:
         return ANONYMOUS
 
     async def caller_of_token(self, token: str) -> Caller:
-        """Return whom the cluster's token or an access token is for. Raises Denied."""
+        """Return the caller identified by the cluster token or an access token. Raises Denied."""
         if hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token):
             return Caller(WebRole.OPERATE)
         return await self._caller_of(self.signer.read(GrantKind.TOKEN, token, self.wall()))
@@ -187,7 +186,7 @@ class Authorizer:
         return Caller(grant.role, grant.user)
 
     def _is_own(self, origin: str, host: str) -> bool:
-        """Return whether `origin` is the address at which the browser sees us."""
+        """Return whether `origin` is one of this server's own addresses."""
         parts = urlsplit(origin)
         return bool(parts.netloc) and (parts.netloc.lower() == host.lower() or parts.hostname in self.host_names)
 
@@ -201,5 +200,5 @@ def _is_ip(host: str) -> bool:
 
 
 def is_secure(request: web.Request) -> bool:
-    """Return whether the browser uses TLS, also if a proxy ends it. For this, `Origin` needs no trust."""
+    """Return whether the browser uses TLS, even if a proxy terminates it. A forged `Origin` is harmless here."""
     return request.secure or request.headers.get("Origin", "").startswith("https://")

@@ -1,11 +1,10 @@
-"""Server-Sent Events: what has changed, four times a second at most.
+"""Server-Sent Events that report changes, at most four times per second.
 
-A stream sends states, not a queue: each event has what differs from what the stream sent before. So a slow reader costs
-no memory, and skips what is out of date.
+A stream sends state differences rather than queueing events, so a slow client uses no extra memory and skips outdated
+states.
 
-The id of an event is an index of the log, which all masters count alike. A reader that has lost its master goes on at
-another one: browsers send the last id by themselves (`Last-Event-ID`). If this master does not know what has changed
-since then, it says `reset`.
+Event ids are log indexes, which are the same on all masters. A client can therefore resume on another master; browsers
+send `Last-Event-ID` automatically. If the master does not know what changed since then, it sends `reset`.
 """
 
 import asyncio
@@ -27,8 +26,8 @@ logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 64
 _PAUSE_S = 0.25
-_LAST = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # An id: see News.
-_SEND_S = 30.0  # A reader that takes nothing for so long is cut off.
+_LAST = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # An event id; see EventBatch.id.
+_SEND_S = 30.0  # A client that reads nothing for this long is disconnected.
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -36,8 +35,8 @@ class Event(msgspec.Struct, frozen=True):
     data: str  # JSON
 
 
-class News(msgspec.Struct, frozen=True):
-    """What to send next: all up to the entry `index` of the log, and up to the event `seen` of the job's story."""
+class EventBatch(msgspec.Struct, frozen=True):
+    """The next events to send, covering the log up to `index` and the job's history up to event `seen`."""
 
     events: list[Event]
     index: int
@@ -49,54 +48,56 @@ class News(msgspec.Struct, frozen=True):
 
 
 class EventStreams:
-    """The streams of this process. `count` of them are open.
+    """This process's event streams, of which `count` are open.
 
-    All of them send at the same moments. So those that have sent the same before share what comes next.
+    All streams send on the same tick, so streams at the same position share the next batch.
     """
 
     def __init__(self) -> None:
         self.count = 0
         self._moment = 0
-        self._next: dict[tuple[JobId | None, str], asyncio.Task[News]] = {}
+        self._next: dict[tuple[JobId | None, str], asyncio.Task[EventBatch]] = {}
 
     async def serve(self, request: web.Request, source: Source, job: JobId | None) -> web.StreamResponse:
-        """Send events until the reader goes away. `job`: only events of this job. Raises Unavailable, UnknownJob."""
+        """Send events, optionally for one `job`, until the client disconnects. Raises Unavailable or UnknownJob."""
         if self.count >= STREAMS_MAX:
-            raise Unavailable(f"{STREAMS_MAX} streams of events are open: ask for the data instead, every few seconds")
+            raise Unavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
         last = _LAST.fullmatch(request.headers.get("Last-Event-ID", ""))
-        news = await self._after(source, job, News([], int(last[1]), int(last[2] or 0)) if last else News([], -1))
+        batch = await self._after(
+            source, job, EventBatch([], int(last[1]), int(last[2] or 0)) if last else EventBatch([], -1)
+        )
         self.count += 1
         try:
             async with sse_response(request, sep="\n", send_timeout=_SEND_S) as stream:
                 while stream.is_connected():
-                    for number, event in enumerate(news.events, 1):
-                        # Only the last one has the id: who misses it gets all of them again.
-                        id = news.id if number == len(news.events) else None
+                    for number, event in enumerate(batch.events, 1):
+                        # Only the last event has the id, so a client that misses it gets the whole batch again.
+                        id = batch.id if number == len(batch.events) else None
                         await stream.send(event.data, event=event.kind, id=id)
                     await asyncio.sleep(_PAUSE_S - asyncio.get_running_loop().time() % _PAUSE_S)
-                    news = await self._after(source, job, news)
+                    batch = await self._after(source, job, batch)
         except (ConnectionError, TimeoutError, JobrunnerError) as error:
-            logger.debug("a stream of events ends: %s", error)  # Its reader is gone, or will ask again.
+            logger.debug("event stream closed: %s", error)  # The client is gone or will reconnect.
         finally:
             self.count -= 1
         return stream
 
-    async def _after(self, source: Source, job: JobId | None, last: News) -> News:
-        """Return what has happened since `last`. Streams that ask at the same moment share the answer."""
+    async def _after(self, source: Source, job: JobId | None, last: EventBatch) -> EventBatch:
+        """Return the batch following `last`, shared among the streams that request it on the same tick."""
         moment = int(asyncio.get_running_loop().time() / _PAUSE_S)
         if moment != self._moment:
             self._moment, self._next = moment, {}
         key = (job, last.id)
         if key not in self._next:
-            self._next[key] = asyncio.create_task(news_after(source, job, last))
+            self._next[key] = asyncio.create_task(batch_after(source, job, last))
         return await asyncio.shield(self._next[key])
 
 
 STREAMS = EventStreams()
 
 
-async def news_after(source: Source, job: JobId | None, last: News) -> News:
-    """Return what has happened since `last`. Raises UnknownJob, Unavailable."""
+async def batch_after(source: Source, job: JobId | None, last: EventBatch) -> EventBatch:
+    """Return the batch following `last`. Raises UnknownJob or Unavailable."""
     changes = await source.ask(GetChanges(last.index))
     assert isinstance(changes, Changes)
     events, seen = [Event(kind, _json(data)) for kind, data in events_of(changes, job)], last.seen
@@ -108,7 +109,7 @@ async def news_after(source: Source, job: JobId | None, last: News) -> News:
             seen = story.events[-1].number
         if not story.more:
             break
-    return News(events, changes.index, seen)
+    return EventBatch(events, changes.index, seen)
 
 
 def _json(data: object) -> str:
@@ -116,9 +117,10 @@ def _json(data: object) -> str:
 
 
 def events_of(changes: Changes, job: JobId | None = None) -> Iterator[tuple[str, object]]:
-    """Yield the kind and the data of each event. Readers know from the id of the last one how new an answer must be.
+    """Yield each event's kind and data.
 
-    So `jobs` comes last: all pages listen to it.
+    Clients use the last event's id as the minimum index for responses, so `jobs`, which every page listens to, comes
+    last.
     """
     if changes.reset:
         yield "reset", {}

@@ -1,11 +1,11 @@
-"""Answers all requests that do not come from the cluster itself. Each process that people can reach has one Door.
+"""The HTTP front end for all requests from outside the cluster. Each reachable process has one FrontEnd.
 
-request ──► guard: a known name ──► page, probes: no role needed
-                                └─► guard: no other site ──► login
-                                                         └─► guard: a role ──► the process's own answer: REST, metrics
+request ──► host check ──► web UI files, probes (no role required)
+                       └─► origin check ──► login
+                                        └─► role check ──► the process's handler: REST, metrics
 
-    GET livez      200 while the process works: its loop turns, and its disk answers. Restart it if not.
-    GET readyz     200 while it is of use to others. `?verbose` says for both what was checked.
+GET livez      200 while the event loop and disk are responsive. Otherwise, restart the process.
+GET readyz     200 while the process can serve requests. For both, `?verbose` lists the checks.
 """
 
 import asyncio
@@ -28,19 +28,19 @@ from jobrunner.web.login import LOGIN, TICKETS, Login
 from jobrunner.web.static_files import StaticFile, read_static_files
 
 HEADERS = {
-    # Texts of users can't become scripts, styles or addresses of other hosts, even if the page has a mistake.
+    # User content cannot inject scripts, styles or external URLs, even if the web UI has a bug.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cross-Origin-Opener-Policy": "same-origin",
-    "Server": "jobrunner",  # Without the versions of our libraries.
+    "Server": "jobrunner",  # Hide library versions.
 }
 
 
 class HealthCheck(msgspec.Struct, frozen=True):
-    """Something that a probe asks for. `vital`: only a restart can mend it."""
+    """The result of one health check. A `vital` check also counts for liveness: only a restart can fix it."""
 
     name: str
     ok: bool
@@ -50,18 +50,18 @@ class HealthCheck(msgspec.Struct, frozen=True):
 class FrontEnd:
     def __init__(
         self,
-        guard: Authorizer,
-        answer: Callable[[web.Request, Caller], Awaitable[web.StreamResponse]],
+        authorizer: Authorizer,
+        handler: Callable[[web.Request, Caller], Awaitable[web.StreamResponse]],
         *,
         health: Callable[[], Sequence[HealthCheck]],
         has_page: bool = True,
     ) -> None:
-        """`answer` gets the requests of callers that have a role."""
-        self.login = Login(guard)
-        # Called with the requests of these callers, so that their connections stay open: see listener.py.
+        """Create a front end that passes authenticated requests to `handler`."""
+        self.login = Login(authorizer)
+        # Callbacks for authenticated requests, which keep their connections open (see listener.py).
         self.let_in: list[Callable[[web.Request], None]] = []
-        self._guard = guard
-        self._answer = answer
+        self._authorizer = authorizer
+        self._handle = handler
         self._health = health
         self._files: Mapping[str, StaticFile] | None = None if has_page else {}
 
@@ -72,27 +72,27 @@ class FrontEnd:
             response = refuse(403, error)
         except SpecError as error:
             response = refuse(400, error)
-        if not response.prepared:  # A stream of events has been sent already.
+        if not response.prepared:  # An event stream has already sent its headers.
             for name, value in HEADERS.items():
                 response.headers.setdefault(name, value)
             response.headers.setdefault("Cache-Control", "no-store")
         return response
 
     async def _pass(self, request: web.Request) -> web.StreamResponse:
-        guard, path = self._guard, request.path
-        guard.check_name(request.headers)
+        authorizer, path = self._authorizer, request.path
+        authorizer.check_name(request.headers)
         if request.method in READS:
             if path in ("/livez", "/readyz"):
                 return self._probe(request)
             if self._files is None:
-                self._files = await asyncio.to_thread(read_static_files)  # It takes longer than a master has.
+                self._files = await asyncio.to_thread(read_static_files)  # Too slow for a master's event loop.
             if path in self._files:
                 return web.Response(body=self._files[path].data, headers=self._files[path].headers)
-        guard.check_origin(request.method, request.headers)
+        authorizer.check_origin(request.method, request.headers)
         if path == LOGIN:
             return await self.login.handle_login(request)
         try:
-            caller = await guard.caller(request.headers, request.cookies)
+            caller = await authorizer.caller(request.headers, request.cookies)
         except Denied as error:
             return refuse(401, error)
         if caller.role is WebRole.NONE:
@@ -101,7 +101,7 @@ class FrontEnd:
             let_in(request)
         if path == TICKETS and request.method == "POST":
             return await self.login.handle_tickets(request, caller)
-        return await self._answer(request, caller)
+        return await self._handle(request, caller)
 
     def _probe(self, request: web.Request) -> web.Response:
         checks = [check for check in self._health() if check.vital or request.path == "/readyz"]
@@ -112,39 +112,39 @@ class FrontEnd:
 
 
 def problem(status: int, kind: str, detail: str) -> web.Response:
-    """Return an error as application/problem+json. `kind` is its class in errors.py."""
+    """Return an application/problem+json response. `kind` is the error's class name in errors.py."""
     body = {"title": web.Response(status=status).reason, "status": status, "detail": detail, "kind": kind}
     return web.Response(status=status, body=msgspec.json.encode(body), content_type="application/problem+json")
 
 
 def refuse(status: int, error: Denied | SpecError) -> web.Response:
-    answer = problem(status, type(error).__name__, str(error))
+    response = problem(status, type(error).__name__, str(error))
     if status == 401:
-        answer.headers["WWW-Authenticate"] = "Bearer"
-    return answer
+        response.headers["WWW-Authenticate"] = "Bearer"
+    return response
 
 
-# --- page server -----------------------------------------------------------------------------------------------------
-# Serves a Door at an address of its own: `web.listen` of a master, or the user's loopback for `jobrunner ui`.
+# --- dedicated listener ----------------------------------------------------------------------------------------------
+# Serves a FrontEnd on its own address: a master's `web.listen`, or the user's loopback for `jobrunner ui`.
 #
-# Here browsers need no certificate of the cluster. No request of the cluster's own processes is answered.
+# Browsers need no client certificate here, and cluster-internal RPCs are not served.
 
 logger = logging.getLogger(__name__)
 
-_NOBODY_S = 60.0  # Who has not signed in for so long is disconnected. Browsers connect again by themselves.
+_UNAUTHENTICATED_S = 60.0  # Unauthenticated connections are closed after this. Browsers reconnect.
 _CLOSE_S = 0.1
 _RENEW_S = 60.0
 _RETRY_S = 10.0
 
 
 class PageServer:
-    def __init__(self, door: FrontEnd) -> None:
-        self._frontend = door
+    def __init__(self, frontend: FrontEnd) -> None:
+        self._frontend = frontend
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
 
     async def start(self, host: str, port: int, *, shared: bool = False, context: ssl.SSLContext | None = None) -> str:
-        """Listen, and return "host:port". Port 0 lets the system choose. For `shared` see `bind`. Raises SpecError."""
+        """Listen and return "host:port". Port 0 picks a free port; see `bind` for `shared`. Raises SpecError."""
         sock = bind(host, port, shared=shared)
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._frontend.answer)
@@ -153,7 +153,7 @@ class PageServer:
         )
         await self._runner.setup()
         assert self._runner.server is not None
-        listener = Listener(sock, self._runner.server, authenticate_s=_NOBODY_S, context=context)
+        listener = Listener(sock, self._runner.server, authenticate_s=_UNAUTHENTICATED_S, context=context)
         self._frontend.let_in.append(lambda request: listener.authenticated(request.protocol))
         self._listener = listener
         listener.start()
@@ -167,14 +167,14 @@ class PageServer:
 
 
 class TeamPages:
-    """Serves pages at `web.listen` until `close`.
+    """The web UI server at `web.listen`, running until `close`.
 
-    Masters of one machine share the port, so it answers as long as one of them lives. A certificate that is replaced on
-    disk is used within a minute.
+    Masters on one machine share the port, so it stays available while any of them is alive. A certificate replaced on
+    disk is reloaded within a minute.
     """
 
-    def __init__(self, door: FrontEnd, section: WebSection) -> None:
-        self._server = PageServer(door)
+    def __init__(self, frontend: FrontEnd, section: WebSection) -> None:
+        self._server = PageServer(frontend)
         self._section = section
         self._task = asyncio.create_task(self._serve())
 
@@ -187,8 +187,8 @@ class TeamPages:
         section, context = self._section, None
         address = pages_address(section)
         assert address is not None, "web.listen is not set"
-        # A taken port or a missing file must not end a master: the cluster's work does not depend on its pages.
-        said = ""
+        # A busy port or missing file must not crash the master: the cluster does not depend on the web UI.
+        message = ""
         while True:
             try:
                 if section.tls_cert:
@@ -197,11 +197,11 @@ class TeamPages:
                 bound = await self._server.start(*address, shared=True, context=context)
                 break
             except SpecError as error:
-                if str(error) != said:
-                    said = str(error)
-                    logger.error("no pages at web.listen yet: %s", said)
+                if str(error) != message:
+                    message = str(error)
+                    logger.error("cannot serve the web UI at web.listen yet: %s", message)
                 await asyncio.sleep(_RETRY_S)
-        logger.info("serves pages at %s://%s", "https" if context else "http", bound)
+        logger.info("serving the web UI at %s://%s", "https" if context else "http", bound)
         await self._renew(context)
 
     async def _renew(self, context: ssl.SSLContext | None) -> None:
@@ -212,15 +212,15 @@ class TeamPages:
                 try:
                     _load(context, self._section)
                     loaded = found
-                    logger.info("uses the new certificate %s", self._section.tls_cert)
-                except SpecError as error:  # Maybe only one of the two files is new yet.
-                    logger.warning("keeps the old certificate: %s", error)
+                    logger.info("loaded the new certificate %s", self._section.tls_cert)
+                except SpecError as error:  # Perhaps only one of the two files has been replaced so far.
+                    logger.warning("keeping the old certificate: %s", error)
 
 
 def _load(context: ssl.SSLContext, section: WebSection) -> None:
     try:
         context.load_cert_chain(section.tls_cert, section.tls_key)
-    except OSError as error:  # This includes errors of ssl.
+    except OSError as error:  # Includes ssl.SSLError.
         files = f"{section.tls_cert} and {section.tls_key}"
         raise SpecError(f"web.tls_cert, web.tls_key: {files} cannot be used: {error.strerror or error}") from None
 

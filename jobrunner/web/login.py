@@ -1,14 +1,14 @@
-"""Signs browsers in and out: a ticket or an access token becomes a cookie.
+"""Browser sign-in and sign-out: a ticket or access token is exchanged for a cookie.
 
-    POST tickets {"role": "operate", "user": "etl"}   {"ticket": …} for somebody; needs the cluster's own token
-    POST login {"ticket": …} or {"token": …}          sets the cookie; answers {"role": "operate", "user": "etl"}
-    GET login                                         answers the same for who asks; nobody has the role none
+    POST tickets {"role": "operate", "user": "etl"}   returns {"ticket": …}; requires the cluster token
+    POST login {"ticket": …} or {"token": …}          sets the cookie; returns {"role": "operate", "user": "etl"}
+    GET login                                         returns the caller's role and user; role "none" if anonymous
     DELETE login                                      deletes the cookie
 
-`jobrunner ui` puts a ticket behind the # of the address that it opens. This part reaches no server and no log. A ticket
-works once, for a minute if not said otherwise, at the process that has made it.
+`jobrunner ui` puts the ticket in the URL fragment, which is never sent to a server or logged. A ticket is single-use,
+expires after a minute by default, and is valid only in the process that issued it.
 
-Scripts cannot read the cookie. Browsers send it only with requests that the cluster's own pages have caused.
+The cookie is HttpOnly and SameSite=Strict.
 """
 
 import secrets
@@ -42,7 +42,7 @@ class LoginView(msgspec.Struct, frozen=True):
 
 
 class LoginProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of the two."""
+    """Login credentials: either a ticket or a token."""
 
     ticket: str = ""
     token: str = ""
@@ -51,7 +51,7 @@ class LoginProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TicketBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: str
     user: str
-    seconds: Annotated[int, msgspec.Meta(ge=1, le=600)] = TICKET_S  # How long the ticket is good.
+    seconds: Annotated[int, msgspec.Meta(ge=1, le=600)] = TICKET_S  # Ticket lifetime.
 
 
 class TicketView(msgspec.Struct, frozen=True):
@@ -59,13 +59,13 @@ class TicketView(msgspec.Struct, frozen=True):
 
 
 class Login:
-    def __init__(self, guard: Authorizer) -> None:
-        self._guard = guard
-        self._tickets: dict[str, tuple[float, Caller]] = {}  # With the time of their end, the oldest first.
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+        self._tickets: dict[str, tuple[float, Caller]] = {}  # Ticket -> (expiry, caller), oldest first.
 
     def make_ticket(self, caller: Caller, life_s: int = TICKET_S) -> str:
-        """Return a ticket with which a browser becomes `caller`."""
-        now = self._guard.wall()
+        """Return a ticket that signs a browser in as `caller`."""
+        now = self._authorizer.wall()
         self._tickets = {text: value for text, value in self._tickets.items() if value[0] > now}
         if len(self._tickets) >= _TICKETS_MAX:
             del self._tickets[next(iter(self._tickets))]
@@ -74,50 +74,54 @@ class Login:
         return ticket
 
     async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
-        """Answer POST tickets. Raises Denied, SpecError."""
-        if caller != Caller(WebRole.OPERATE):  # Others could become somebody else, or outlive their token.
-            raise Denied("tickets need the cluster's own token")
-        asked = await _read(request, TicketBody)
+        """Handle POST /tickets. Raises Denied or SpecError."""
+        if caller != Caller(WebRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
+            raise Denied("tickets require the cluster token")
+        params = await _read(request, TicketBody)
         roles = [role.name.lower() for role in WebRole if role is not WebRole.NONE]
-        if asked.role not in roles:
-            raise SpecError(f"role: found {asked.role}, allowed: {', '.join(roles)}")
-        wanted = Caller(WebRole[asked.role.upper()], check_user(asked.user))
-        return _json(TicketView(self.make_ticket(wanted, asked.seconds)))
+        if params.role not in roles:
+            raise SpecError(f"role: found {params.role}, allowed: {', '.join(roles)}")
+        wanted = Caller(WebRole[params.role.upper()], check_user(params.user))
+        return _json(TicketView(self.make_ticket(wanted, params.seconds)))
 
     async def handle_login(self, request: web.Request) -> web.Response:
-        """Answer a request for LOGIN, of which the guard knows only that no other site has caused it.
+        """Handle a request to LOGIN, which has passed the origin check but is not authenticated.
 
-        Raises Denied, SpecError.
+        Raises Denied or SpecError.
         """
-        guard = self._guard
+        authorizer = self._authorizer
         if request.method in ("GET", "HEAD"):
-            return _show(await guard.caller(request.headers, request.cookies))
+            return _show(await authorizer.caller(request.headers, request.cookies))
         if request.method == "DELETE":
             return self._set_cookie(request, _show(ANONYMOUS), "", 0)
         if request.method != "POST":
             raise SpecError(f"method: found {request.method}, allowed: GET, POST, DELETE")
         proof = await _read(request, LoginProof)
         caller, expires_s = await self._check(proof)
-        grant = Grant(GrantKind.COOKIE, caller.role, caller.user, await guard.generation(caller.user), int(expires_s))
-        return self._set_cookie(request, _show(caller), guard.signer.sign(grant), int(expires_s - guard.wall()))
+        grant = Grant(
+            GrantKind.COOKIE, caller.role, caller.user, await authorizer.generation(caller.user), int(expires_s)
+        )
+        return self._set_cookie(
+            request, _show(caller), authorizer.signer.sign(grant), int(expires_s - authorizer.wall())
+        )
 
     async def _check(self, proof: LoginProof) -> tuple[Caller, float]:
-        """Return whom the proof is for, and when the cookie ends: not after the token. Raises Denied."""
-        guard, now = self._guard, self._guard.wall()
+        """Return the caller and the cookie's expiry, which is no later than the token's. Raises Denied."""
+        authorizer, now = self._authorizer, self._authorizer.wall()
         if proof.ticket:
             expires_s, caller = self._tickets.pop(proof.ticket, (0.0, ANONYMOUS))
             if expires_s <= now:
-                raise Denied("this address was used before, or is too old: run `jobrunner ui` again")
+                raise Denied("this sign-in link was already used or has expired: run `jobrunner ui` again")
             return caller, now + COOKIE_S
-        caller = await guard.caller_of_token(proof.token)
+        caller = await authorizer.caller_of_token(proof.token)
         expires_s = now + COOKIE_S
         if caller.user:
-            expires_s = min(expires_s, guard.signer.read(GrantKind.TOKEN, proof.token, now).expires_s)
+            expires_s = min(expires_s, authorizer.signer.read(GrantKind.TOKEN, proof.token, now).expires_s)
         return caller, expires_s
 
     def _set_cookie(self, request: web.Request, response: web.Response, value: str, seconds: int) -> web.Response:
         secure = is_secure(request)
-        name = f"__Host-{self._guard.cookie}" if secure else self._guard.cookie
+        name = f"__Host-{self._authorizer.cookie}" if secure else self._authorizer.cookie
         response.set_cookie(name, value, max_age=seconds, path="/", httponly=True, samesite="Strict", secure=secure)
         return response
 

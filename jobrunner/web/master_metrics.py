@@ -1,4 +1,4 @@
-"""Metrics of a master. Each master speaks for itself, and only the leader for the cluster, so that sums are right."""
+"""A master's metrics. Only the leader reports cluster-wide values, so that sums across masters are correct."""
 
 import asyncio
 from collections import Counter
@@ -19,28 +19,28 @@ from jobrunner.raft.core.interfaces import RoleName
 from jobrunner.web.events import STREAMS
 from jobrunner.web.metrics import build_info, counter, durations, gauge, histogram
 
-_JOBS_AT_ONCE, _LOCKS_AT_ONCE = 25, 1_000  # Then the master does other work.
+_JOBS_AT_ONCE, _LOCKS_AT_ONCE = 25, 1_000  # Batch sizes between yields to the event loop.
 _OTHER = "other"
 
 
 async def master_metrics(
     parts: MasterParts, requests: Mapping[tuple[str, str], DurationCounts] = MappingProxyType({})
 ) -> Iterable[Metric]:
-    """`requests` has the times of requests by route and status."""
+    """Collect this master's metrics. `requests` holds request durations by route and status."""
     status = parts.driver.status()
     usage = parts.driver.usage()
     metrics = [
         build_info(),
-        gauge("master_leads", "1 if this master leads.", status.role == RoleName.LEADER),
-        gauge("raft_applied_index", "Last entry of the log that this master has applied.", status.applied_index),
+        gauge("master_leads", "1 if this master is the leader.", status.role == RoleName.LEADER),
+        gauge("raft_applied_index", "Index of the last log entry applied by this master.", status.applied_index),
         gauge("raft_log_bytes", "Size of the log on this master's disk, without snapshots.", usage.log_bytes),
-        gauge("raft_peer_connected", "1 if this master is connected to the other one.",
+        gauge("raft_peer_connected", "1 if this master is connected to the peer.",
               {(str(slot),): float(up) for slot, up in parts.roster.connected().items()}, ("peer",)),
-        counter("raft_elections", "Elections that this master began.", usage.elections),
-        durations("raft_sync_duration_seconds", "Time to write and sync entries of the log.", {(): usage.sync_times}),
-        durations("http_request_duration_seconds", "Time to answer requests for REST, without streams of events.",
+        counter("raft_elections", "Elections started by this master.", usage.elections),
+        durations("raft_sync_duration_seconds", "Time to write and sync log entries.", {(): usage.sync_times}),
+        durations("http_request_duration_seconds", "REST request duration, excluding event streams.",
                   requests, ("route", "status")),
-        gauge("event_streams", "Pages that follow events here.", STREAMS.count),
+        gauge("event_streams", "Open event streams.", STREAMS.count),
     ]  # fmt: skip
     try:
         controller = parts.master.leading()
@@ -52,14 +52,14 @@ async def master_metrics(
 async def _of_cluster(parts: MasterParts, controller: Controller) -> Iterable[Metric]:
     state, settings = parts.master.state, parts.config.settings.web
     totals = state.totals.copy()
-    metrics = [*_workers(parts, controller), *_notices(state), *_ended(state)]
+    metrics = [*_workers(parts, controller), *_notifications(state), *_ended(state)]
     metrics += await _jobs(state, totals, parts.master.wall_ms() - settings.stalled_ms)
     metrics += await _locks(state)
     return chain(metrics, _attempts(totals), _names(totals, settings.metric_names_max))
 
 
 async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int) -> list[Metric]:
-    """Return the metrics of jobs that have not ended. Add to `totals` the attempts of all that are not cleaned up."""
+    """Return metrics for unfinished jobs, and add the attempts of jobs not yet cleaned up to `totals`."""
     jobs = Counter({(of,): 0 for of in ("queued", "running", "committing")})
     tasks = Counter({(kind, of): 0 for kind in ("map", "reduce") for of in ("open", "running", "done")})
     stalled = 0
@@ -77,9 +77,9 @@ async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int)
             tasks[kind, "running"] += len(stage.running)
             tasks[kind, "done"] += stage.done
     return [
-        gauge("jobs", "Jobs that have not ended.", jobs, ("state",)),
-        gauge("tasks", "Tasks of jobs that have not ended.", tasks, ("kind", "state")),
-        gauge("jobs_stalled", "Running jobs of which nothing has started or ended for web.stalled_ms.", stalled),
+        gauge("jobs", "Unfinished jobs.", jobs, ("state",)),
+        gauge("tasks", "Tasks of unfinished jobs.", tasks, ("kind", "state")),
+        gauge("jobs_stalled", "Running jobs with no activity for web.stalled_ms.", stalled),
     ]
 
 
@@ -89,12 +89,12 @@ def _ended(state: MasterState) -> Iterator[Metric]:
     yield counter("jobs_ended", "Jobs that have ended.", ended, ("state",))
 
 
-def _notices(state: MasterState) -> Iterator[Metric]:
+def _notifications(state: MasterState) -> Iterator[Metric]:
     none = {(sink,): 0.0 for sink in state.outbox.wanted}
     pending = Counter((one.sink,) for notices in state.outbox.pending.values() for one in notices)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
-    yield gauge("notices_pending", "Notices that their sinks have not taken yet.", none | pending, ("sink",))
-    yield counter("notices_failed", "Notices that were given up.", none | given_up, ("sink",))
+    yield gauge("notices_pending", "Notifications awaiting delivery.", none | pending, ("sink",))
+    yield counter("notices_failed", "Notifications dropped after failed delivery.", none | given_up, ("sink",))
 
 
 def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
@@ -119,8 +119,8 @@ async def _locks(state: MasterState) -> list[Metric]:
             waiters += len(lock.waiters)
         await asyncio.sleep(0)
     return [
-        gauge("locks", "Locks that clients hold.", modes, ("mode",)),
-        gauge("lock_waiters", "Clients that wait for a lock.", waiters),
+        gauge("locks", "Locks held by clients.", modes, ("mode",)),
+        gauge("lock_waiters", "Clients waiting for a lock.", waiters),
     ]
 
 
@@ -132,12 +132,12 @@ def _attempts(totals: EndedTotals) -> Iterator[Metric]:
     times = {(str(kind),): (one.run_times, one.run_ms / 1000) for kind, one in totals.attempts.items()
              if one.run_times and kind not in COMMIT_KINDS}  # fmt: skip
     buckets = max((len(counts) for counts, _ in times.values()), default=1)
-    bounds = [2**power / 1000 for power in range(buckets - 1)]  # Bucket N has times below 2^N ms.
-    yield histogram("attempt_duration_seconds", "Run times of attempts that succeeded.", times, bounds, ("kind",))
+    bounds = [2**power / 1000 for power in range(buckets - 1)]  # Bucket N counts durations below 2^N ms.
+    yield histogram("attempt_duration_seconds", "Duration of successful attempts.", times, bounds, ("kind",))
 
 
 def _names(totals: EndedTotals, names_max: int) -> Iterator[Metric]:
-    """Tell about each name of jobs. Those that have not ended for longest count as one name."""
+    """Yield metrics per job name. Beyond `names_max`, the least recently finished names are merged into "other"."""
     names = list(totals.names.items())
     found: dict[tuple[str, ...], NameTotals] = {}
     for position, (name, states) in enumerate(names):
@@ -147,9 +147,9 @@ def _names(totals: EndedTotals, names_max: int) -> Iterator[Metric]:
             latest = max(before, one, key=lambda each: each.ended_ms)
             found[shown, str(state)] = NameTotals(before.count + one.count, latest.ended_ms, latest.ran_ms)
     labels = ("name", "state")
-    yield counter("job_runs", "Jobs of this name that have ended.",
+    yield counter("job_runs", "Finished jobs by name.",
                   {of: one.count for of, one in found.items()}, labels)  # fmt: skip
-    yield gauge("job_last_end_timestamp_seconds", "When the last job of this name ended.",
+    yield gauge("job_last_end_timestamp_seconds", "End time of the last job with this name.",
                 {of: one.ended_ms / 1000 for of, one in found.items()}, labels)  # fmt: skip
-    yield gauge("job_last_duration_seconds", "How long it took, from its submission.",
+    yield gauge("job_last_duration_seconds", "Time from submission to end of the last job with this name.",
                 {of: one.ran_ms / 1000 for of, one in found.items()}, labels)  # fmt: skip

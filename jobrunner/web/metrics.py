@@ -1,7 +1,6 @@
-"""GET /metrics, in the text formats of Prometheus and OpenMetrics.
+"""GET /metrics in the Prometheus and OpenMetrics text formats.
 
-Nothing is counted for it while nobody asks, and nothing here runs in a process that was never asked. A process collects
-its numbers in its event loop. A thread makes the text.
+Metrics are computed only when scraped: values are collected on the event loop and formatted in a thread.
 """
 
 import asyncio
@@ -22,7 +21,7 @@ from jobrunner.master.state.commands import LEVEL
 
 METRICS = "/metrics"
 _PREFIX = "jobrunner_"
-Values = Mapping[Any, float]  # Numbers by a tuple with the values of the labels.
+Values = Mapping[Any, float]  # Values keyed by a tuple of label values.
 
 
 def gauge(name: str, help: str, value: float | Values, labels: Sequence[str] = ()) -> Metric:
@@ -30,7 +29,7 @@ def gauge(name: str, help: str, value: float | Values, labels: Sequence[str] = (
 
 
 def counter(name: str, help: str, value: float | Values, labels: Sequence[str] = ()) -> Metric:
-    """`name` has no `_total`: it is added."""
+    """Return a counter. The `_total` suffix is appended to `name` automatically."""
     return _fill(CounterMetricFamily(_PREFIX + name, help, labels=labels), value)
 
 
@@ -47,7 +46,7 @@ def histogram(
     bounds: Sequence[float],
     labels: Sequence[str] = (),
 ) -> Metric:
-    """`values` has numbers by bucket, and the sum. The last bucket has no bound."""
+    """Return a histogram. Each value is (bucket counts, sum); the last bucket is unbounded."""
     family = HistogramMetricFamily(_PREFIX + name, help, labels=labels)
     names = [*map(str, bounds), "+Inf"]
     for of, (counts, total) in values.items():
@@ -62,7 +61,7 @@ def durations(name: str, help: str, values: Mapping[Any, DurationCounts], labels
 
 def build_info() -> Metric:
     values = {(jobrunner.__version__, str(LEVEL)): 1.0}
-    return gauge("build_info", "Version of the program, and the highest log level that it knows.", values,
+    return gauge("build_info", "Software version and highest supported log level.", values,
                  ("version", "level"))  # fmt: skip
 
 
@@ -81,7 +80,7 @@ def _process() -> ProcessCollector:
 
 
 async def metrics_response(request: web.Request, metrics: Iterable[Metric]) -> web.Response:
-    """Return the metrics as text. A thread goes through `metrics`, so they must not refer to what changes."""
+    """Return the metrics as text. `metrics` is iterated in a thread, so it must not refer to mutable state."""
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
     body = await asyncio.to_thread(encode, _Collected(metrics))
     response = web.Response(body=body, headers={"Content-Type": content_type}, zlib_executor_size=0)

@@ -1,4 +1,4 @@
-"""Pages and REST on a user's machine, for `jobrunner ui`. It asks the masters as any client does."""
+"""The web UI and REST API served locally by `jobrunner ui`, as an ordinary client of the masters."""
 
 import secrets
 from collections.abc import Sequence
@@ -12,11 +12,11 @@ from jobrunner.web.authorization import Authorizer, Caller
 from jobrunner.web.frontend import FrontEnd, HealthCheck, PageServer
 from jobrunner.web.source import LogChunk, read_log
 
-_ANSWER_S = 10.0
+_RESPONSE_TIMEOUT_S = 10.0
 
 
 class ClientSource:
-    """A Source: see source.py."""
+    """A Source backed by a client connection (see source.py)."""
 
     def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
         self.settings = settings
@@ -25,9 +25,9 @@ class ClientSource:
         self.http = self.masters.session
 
     async def ask(self, message: Message) -> Message:
-        answer = await self.masters.call(message, deadline_s=_ANSWER_S, timeout_s=_ANSWER_S)
-        assert isinstance(answer, Message)
-        return answer
+        response = await self.masters.call(message, deadline_s=_RESPONSE_TIMEOUT_S, timeout_s=_RESPONSE_TIMEOUT_S)
+        assert isinstance(response, Message)
+        return response
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         return await read_log(self.http, info, stream, offset, await self._readers_of_store())
@@ -45,20 +45,20 @@ class ClientSource:
 
 
 async def serve_pages(source: ClientSource, caller: Caller, *, port: int, ticket_s: int) -> tuple[PageServer, str, str]:
-    """Serve pages at loopback. Return the server, its "host:port", and a ticket for `caller`. Raises SpecError.
+    """Serve the web UI on loopback. Return the server, its "host:port" and a ticket for `caller`.
 
-    The cookies are signed with a secret of this process, so they are worth nothing elsewhere or later.
+    Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
     """
 
     async def generation(user: str) -> int:
         return 0
 
-    guard = Authorizer(
+    authorizer = Authorizer(
         cluster_id=secrets.token_hex(4), cluster_token=secrets.token_hex(32), host_names=(), generation=generation
     )
-    door = FrontEnd(
-        guard, App(source).answer, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
+    frontend = FrontEnd(
+        authorizer, App(source).answer, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
     )
-    server = PageServer(door)
+    server = PageServer(frontend)
     address = await server.start("127.0.0.1", port)
-    return server, address, door.login.make_ticket(caller, ticket_s)
+    return server, address, frontend.login.make_ticket(caller, ticket_s)

@@ -1,4 +1,4 @@
-"""Pages and REST on a master. Any master answers: it asks the leader only what it cannot know itself."""
+"""The web UI and REST API on a master. Any master serves requests, forwarding to the leader only when necessary."""
 
 from aiohttp import web
 
@@ -15,12 +15,12 @@ from jobrunner.web.master_metrics import master_metrics
 from jobrunner.web.metrics import METRICS, metrics_response
 from jobrunner.web.source import LogChunk, read_log
 
-_LEADER_S = 5.0  # Then the answer is that no master leads.
-_BEHIND_MAX = 10_000  # Entries that a ready master may still have to apply.
+_LEADER_S = 5.0  # Timeout for reaching the leader.
+_BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.
 
 
 class MasterSource:
-    """A Source: see source.py."""
+    """A Source backed by this master (see source.py)."""
 
     def __init__(self, parts: MasterParts) -> None:
         self.settings = parts.config.settings
@@ -30,33 +30,33 @@ class MasterSource:
         self._leader: MasterClient | None = None
 
     async def ask(self, message: Message) -> Message:
-        if isinstance(message, GetCluster) and self._follows():  # Only the leader knows how the workers are.
+        if isinstance(message, GetCluster) and self._follows():  # Only the leader knows the workers' health.
             try:
-                return await self._ask_leader(GetCluster())
+                return await self._call_leader(GetCluster())
             except Unavailable:
                 pass
         try:
-            answer = await self._parts.requests.answer(message)
+            response = await self._parts.requests.answer(message)
         except NotLeader:
-            return await self._ask_leader(message)
-        assert isinstance(answer, Message)
-        return answer
+            return await self._call_leader(message)
+        assert isinstance(response, Message)
+        return response
 
     def _follows(self) -> bool:
-        """Return whether another master leads."""
+        """Return whether another master is known to be the leader."""
         try:
             self._parts.master.leading()
         except NotLeader as error:
             return bool(error.fields["leader"])
         return False
 
-    async def _ask_leader(self, message: Message) -> Message:
-        answer = await self._connection().call(message, deadline_s=_LEADER_S, timeout_s=_LEADER_S)
-        assert isinstance(answer, Message)
-        return answer
+    async def _call_leader(self, message: Message) -> Message:
+        response = await self._connection().call(message, deadline_s=_LEADER_S, timeout_s=_LEADER_S)
+        assert isinstance(response, Message)
+        return response
 
     def _connection(self) -> MasterClient:
-        """Return the connections with which this master asks the leader, as any client does."""
+        """Return the client used to forward requests to the leader."""
         if self._leader is None:
             config, roster = self._parts.config, self._parts.roster
             addresses = [*roster.other_addresses(), roster.own_address]
@@ -78,13 +78,13 @@ class MasterSource:
 
 
 class MasterWebHandler:
-    """A WebHandler: see rpc/server.py."""
+    """The master's WebHandler (see rpc/server.py)."""
 
     def __init__(self, parts: MasterParts) -> None:
         self._parts = parts
         self._source = MasterSource(parts)
         settings, roster = parts.config.settings, parts.roster
-        guard = Authorizer(
+        authorizer = Authorizer(
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,
             host_names=[
@@ -95,20 +95,20 @@ class MasterWebHandler:
             generation=self._generation,
         )
         self._app = App(self._source)
-        self._frontend = FrontEnd(guard, self._answer, health=self._health)
+        self._frontend = FrontEnd(authorizer, self._handle, health=self._health)
         self._frontend.let_in.append(parts.server.let_in)
         self._team = TeamPages(self._frontend, settings.web) if settings.web.listen else None
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         return await self._frontend.answer(request)
 
-    async def _answer(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+    async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
             return await metrics_response(request, await master_metrics(self._parts, self._app.times))
         return await self._app.answer(request, caller)
 
     async def _generation(self, user: str) -> int:
-        """Return the generation of a user's tokens, as this master knows it."""
+        """Return the generation of a user's tokens from this master's local state."""
         keys = self._parts.master.state.service.keys
         found = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
         return found[0].modified if found else 0
@@ -116,7 +116,7 @@ class MasterWebHandler:
     def _health(self) -> list[HealthCheck]:
         status = self._parts.driver.status()
         return [
-            HealthCheck("event loop", ok=True, vital=True),  # It answers.
+            HealthCheck("event loop", ok=True, vital=True),  # Implied by handling this request.
             HealthCheck("disk", ok=not status.disk_hangs, vital=True),
             HealthCheck("leader", ok=status.leader is not None),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),

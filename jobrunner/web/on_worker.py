@@ -1,4 +1,4 @@
-"""Probes and metrics of a worker, and jobs that it submits for masters: see submission.py. It has no pages."""
+"""A worker's HTTP endpoints: probes, metrics and job submission (see submission.py). Workers serve no web UI."""
 
 import asyncio
 import time
@@ -17,8 +17,7 @@ from jobrunner.web.submission import PATH, handle_submit
 from jobrunner.worker.daemon.http_server import WorkerParts
 from jobrunner.worker.daemon.master_session import measure_load
 
-# --- worker metrics --------------------------------------------------------------------------------------------------
-# Metrics of a worker: its host, its slots, and what its attempts did.
+# --- metrics ---------------------------------------------------------------------------------------------------------
 
 
 async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
@@ -34,43 +33,43 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
             moved[kind, phase] = count
     return [
         build_info(),
-        gauge("worker_session_start_time_seconds", "When the worker's session with the masters began.",
+        gauge("worker_session_start_time_seconds", "Start time of the worker's session with the masters.",
               totals.session_began),
         gauge("worker_slots", "Slots of this worker.", {("busy",): busy, ("free",): config.slots - busy}, ("state",)),
-        gauge("worker_memory_bytes", "Memory of this worker and its attempts.", load.memory_bytes),
-        gauge("worker_memory_limit_bytes", "Memory that all attempts may have. 0: no limit.", load.memory_max_bytes),
-        gauge("worker_disk_free_bytes", "What is left of the disk with the map output.", load.disk_free_bytes),
-        gauge("worker_disk_size_bytes", "Size of this disk.", load.disk_total_bytes),
+        gauge("worker_memory_bytes", "Memory used by this worker and its attempts.", load.memory_bytes),
+        gauge("worker_memory_limit_bytes", "Memory limit for all attempts, or 0 if unlimited.", load.memory_max_bytes),
+        gauge("worker_disk_free_bytes", "Free space on the map output disk.", load.disk_free_bytes),
+        gauge("worker_disk_size_bytes", "Size of the map output disk.", load.disk_total_bytes),
         counter("phase_seconds", "Time that successful attempts spent in each phase.", seconds, ("kind", "phase")),
-        counter("phase_bytes", "What successful attempts read or wrote in each phase.", moved, ("kind", "phase")),
-        counter("shuffle_served_bytes", "Map output that this worker has sent to others.", totals.served_bytes),
+        counter("phase_bytes", "Bytes read or written by successful attempts, by phase.", moved, ("kind", "phase")),
+        counter("shuffle_served_bytes", "Bytes of map output served to other workers.", totals.served_bytes),
         counter("shuffle_fetch_failures", "Attempts that could not read map output.",
                 {(kind,): totals.lost_inputs.get(kind, 0) for kind in LossKind}, ("kind",)),
     ]  # fmt: skip
 
 
-# --- on worker -------------------------------------------------------------------------------------------------------
+# --- handler ---------------------------------------------------------------------------------------------------------
 
-_KNOWN_S = 10.0  # A revoked token may still be good for so long.
-_ANSWER_S = 2.0
+_KNOWN_S = 10.0  # A revoked token may still be accepted for this long.
+_RESPONSE_TIMEOUT_S = 2.0
 _KNOWN_MAX = 1_000
 
 
 class WorkerWebHandler:
-    """A WebHandler: see rpc/server.py."""
+    """The worker's WebHandler (see rpc/server.py)."""
 
     def __init__(self, parts: WorkerParts) -> None:
         self._parts = parts
-        self._generations: dict[str, tuple[float, int]] = {}  # By user, with the time of the answer.
+        self._generations: dict[str, tuple[float, int]] = {}  # User -> (fetch time, generation).
         self._submitting = asyncio.Lock()
         config = parts.config
-        guard = Authorizer(
+        authorizer = Authorizer(
             cluster_id=config.cluster_id,
             cluster_token=config.cluster_token,
             host_names=[config.host, config.advertised_host, *config.settings.web.hosts.split(",")],
             generation=self._generation,
         )
-        self._frontend = FrontEnd(guard, self._answer, health=self._health, has_page=False)
+        self._frontend = FrontEnd(authorizer, self._handle, health=self._health, has_page=False)
         self._frontend.let_in.append(parts.server.let_in)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
@@ -79,7 +78,7 @@ class WorkerWebHandler:
     async def close(self) -> None:
         pass
 
-    async def _answer(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+    async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
             return await metrics_response(request, await worker_metrics(self._parts))
         if (request.method, request.path) == ("POST", PATH) and caller.role is WebRole.OPERATE and not caller.user:
@@ -93,21 +92,23 @@ class WorkerWebHandler:
 
     def _health(self) -> list[HealthCheck]:
         return [
-            HealthCheck("event loop", ok=True, vital=True),  # It answers.
+            HealthCheck("event loop", ok=True, vital=True),  # Implied by handling this request.
             HealthCheck("session", ok=bool(self._parts.core.session)),
         ]
 
     async def _generation(self, user: str) -> int:
         """Return the generation of a user's tokens.
 
-        If no master answers, it is the last one known: metrics are wanted most while something is wrong.
+        If no master responds, fall back to the cached value: metrics matter most during an outage.
         """
-        asked_at, known = self._generations.get(user, (float("-inf"), 0))
-        if time.monotonic() - asked_at < _KNOWN_S:
+        fetched_at, known = self._generations.get(user, (float("-inf"), 0))
+        if time.monotonic() - fetched_at < _KNOWN_S:
             return known
         try:
             request = ReadKeys(generation_key(user), exact=True)
-            keys = await self._parts.masters.call(request, deadline_s=_ANSWER_S, timeout_s=_ANSWER_S)
+            keys = await self._parts.masters.call(
+                request, deadline_s=_RESPONSE_TIMEOUT_S, timeout_s=_RESPONSE_TIMEOUT_S
+            )
         except JobrunnerError:
             return known
         assert isinstance(keys, Keys)

@@ -1,10 +1,10 @@
-"""Puts the page of a job and all its data into one HTML file, for a ticket or a bucket.
+"""A self-contained HTML report: a job's web UI page with all its data embedded.
 
-    answers of REST by path ─┐
-    files of static/        ─┴► one file, which asks nobody
+    REST responses by path ─┐
+    files in static/       ─┴► one file that makes no requests
 
-The page finds each answer under the path with which it would ask a cluster. The security policy allows no script but
-that of the page.
+The page looks up each response by the path it would have requested. The Content Security Policy allows only the page's
+own scripts.
 """
 
 import base64
@@ -17,21 +17,21 @@ from urllib.parse import quote
 
 from jobrunner.web.static_files import join_files
 
-TASKS_MAX = 65_536  # The timeline of a larger job is left out.
-LOGS_MAX = 20  # Attempts with logs.
-_LOG_BYTES = 65_536  # Of each log, the end.
-_ALIKE_MAX = 3  # Of them, those that failed in the same way.
+TASKS_MAX = 65_536  # The timeline is omitted for larger jobs.
+LOGS_MAX = 20  # Maximum number of attempts whose logs are included.
+_LOG_BYTES = 65_536  # Size of the tail included from each log.
+_ALIKE_MAX = 3  # Maximum number of those attempts with the same error message.
 
-Get = Callable[[str], bytes]  # Returns the answer of GET /api/v1/PATH. Raises the errors of errors.py.
+Get = Callable[[str], bytes]  # Returns the body of GET /api/v1/PATH. Raises errors from errors.py.
 
 
 def collect(get: Get, job: str) -> dict[str, Any]:
-    """Ask for all that the page of a job shows. Return the answers by path."""
-    answers: dict[str, Any] = {}
+    """Fetch everything that a job's page shows, and return the responses by path."""
+    responses: dict[str, Any] = {}
 
     def ask(path: str) -> Any:
-        answers[path] = json.loads(get(path))
-        return answers[path]
+        responses[path] = json.loads(get(path))
+        return responses[path]
 
     path = f"jobs/{job}"
     status = ask(path)
@@ -48,17 +48,17 @@ def collect(get: Get, job: str) -> dict[str, Any]:
                 rows = len(base64.b64decode(page["columns"]["state"]))
                 start += rows
     failed = ask(f"{path}/attempts?failed=true")["attempts"]
-    for attempt in _told_apart(failed, (status["error"] or {}).get("attempt")):
+    for attempt in _sample_failures(failed, (status["error"] or {}).get("attempt")):
         _, stage, task, number = attempt.split("/")
         ask(f"{path}/attempts?task={stage}/{task}")
         for stream in ("stdout", "stderr"):
             log = f"{path}/attempts/{stage}/{task}/{number}/log?stream={stream}"
-            answers[log] = get(f"{log}&offset=-{_LOG_BYTES}").decode(errors="replace")
-    return answers
+            responses[log] = get(f"{log}&offset=-{_LOG_BYTES}").decode(errors="replace")
+    return responses
 
 
-def _told_apart(failed: list[dict[str, Any]], first: str | None) -> list[str]:
-    """Return up to LOGS_MAX attempts: `first`, and some of each way to fail."""
+def _sample_failures(failed: list[dict[str, Any]], first: str | None) -> list[str]:
+    """Return up to LOGS_MAX attempts: `first`, and a sample for each distinct error."""
     alike: dict[str, list[str]] = {}
     for attempt in failed:
         alike.setdefault(attempt["message"], []).append(attempt["attempt"])
@@ -66,14 +66,16 @@ def _told_apart(failed: list[dict[str, Any]], first: str | None) -> list[str]:
     return ([first] if first else []) + chosen[: LOGS_MAX - 1]
 
 
-def make_page(answers: dict[str, Any], job: str, made_at: str) -> str:
-    """Return the HTML. `made_at` is the time of the answers, RFC 3339."""
+def make_page(responses: dict[str, Any], job: str, made_at: str) -> str:
+    """Return the HTML. `made_at` is when the responses were fetched, in RFC 3339 format."""
     files = join_files()
     script, plot, style = files["page.js"], files["plot.js"], files["page.css"]
     hashes = f"{_hash(script)} {_hash(plot)}"
     policy = f"default-src 'none'; script-src {hashes}; style-src {_hash(style)}; img-src data:; base-uri 'none'"
-    data = json.dumps(answers, separators=(",", ":")).replace("<", "\\u003c")  # No text can end the script element.
-    name = html.escape(answers[f"jobs/{job}"]["name"])
+    data = json.dumps(responses, separators=(",", ":")).replace(
+        "<", "\\u003c"
+    )  # Data must not close the script element.
+    name = html.escape(responses[f"jobs/{job}"]["name"])
     return f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">

@@ -1,4 +1,4 @@
-"""The REST routes: each turns its parameters into messages to the masters, and the answers into JSON."""
+"""The REST handlers, which translate parameters into master requests and the responses into JSON views."""
 
 import asyncio
 import sys
@@ -69,21 +69,21 @@ from jobrunner.web.source import Source
 from jobrunner.web.submission import JobText, SubmitBody, submit_at_worker
 from jobrunner.web.trace import trace_file
 
-# --- targets ---------------------------------------------------------------------------------------------------------
-# The list of processes that have metrics, as Prometheus asks for it (HTTP service discovery).
+# --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
 
 
 class TargetGroup(msgspec.Struct, frozen=True):
-    """Processes with the same labels. Prometheus adds the labels to each of their metrics."""
+    """Scrape targets that share labels. Prometheus adds the labels to all of their metrics."""
 
     targets: list[str]
     labels: dict[str, str]
 
 
-async def get_targets(source: Source, asked: NoParameters, caller: Caller) -> TextResponse:
-    """Return all masters and workers for Prometheus, which asks again every minute.
+async def get_targets(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+    """List masters and workers as Prometheus scrape targets.
 
-    Masters that are down are listed, because they are missed. Lost workers are not: others may have taken their place.
+    Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
+    been replaced.
     """
     info = await source.ask(GetCluster(stale=True))
     assert isinstance(info, ClusterInfo)
@@ -97,24 +97,22 @@ async def get_targets(source: Source, asked: NoParameters, caller: Caller) -> Te
     return TextResponse(msgspec.json.encode(groups))
 
 
-# --- rest ------------------------------------------------------------------------------------------------------------
+# --- shared definitions ----------------------------------------------------------------------------------------------
 
-_STEP = 25  # Rows that are made at once. In between, a master does its other work.
-Answer = TypeVar("Answer", bound=Message)
-Limit = Annotated[
-    int, msgspec.Meta(ge=1, le=1000, description="Return at most so many. There may be more: see `next`.")
-]
+_STEP = 25  # Rows built per step before yielding to the master's other work.
+ResponseT = TypeVar("Answer", bound=Message)
+Limit = Annotated[int, msgspec.Meta(ge=1, le=1000, description="Maximum number of results. Use `next` to fetch more.")]
 Fresh = Annotated[
     bool,
-    msgspec.Meta(description="Ask the leader. Otherwise any master answers, which may be a moment behind."),
+    msgspec.Meta(description="Read from the leader. By default any master responds, possibly with stale data."),
 ]
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
-Reason = Annotated[str, msgspec.Meta(max_length=500, description="Why. Others will read it.")]
+Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visible to other users.")]
 
 
-async def ask(source: Source, message: Message, answer: type[Answer]) -> Answer:
+async def ask(source: Source, message: Message, kind: type[ResponseT]) -> ResponseT:
     found = await source.ask(message)
-    assert isinstance(found, answer), f"{type(message).__name__} was answered by {type(found).__name__}"
+    assert isinstance(found, kind), f"{type(message).__name__} got a response of type {type(found).__name__}"
     return found
 
 
@@ -123,10 +121,10 @@ async def ask(source: Source, message: Message, answer: type[Answer]) -> Answer:
 
 class JobsQuery(Parameters, frozen=True):
     state: tuple[JobState, ...] = ()
-    name: Annotated[str, msgspec.Meta(description="A pattern, such as etl-*.")] = ""
+    name: Annotated[str, msgspec.Meta(description="Glob pattern, such as etl-*.")] = ""
     user: str = ""
     limit: Limit = 100
-    after: Annotated[str, msgspec.Meta(description="`next` of the page before.")] = ""
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
     fresh: Fresh = False
 
 
@@ -139,15 +137,15 @@ class JobPath(Parameters, frozen=True):
         return parse_job_id(self.job)
 
 
-async def list_jobs(source: Source, asked: JobsQuery, caller: Caller) -> JobsView:
+async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobsView:
     """List jobs, newest first."""
-    after = _job_id(asked.after) if asked.after else None
+    after = _job_id(params.after) if params.after else None
     found: list[JobView] = []
     more = True
-    while more and len(found) < asked.limit:
-        limit = min(_STEP, asked.limit - len(found))
-        question = ListJobs(not asked.fresh, after, asked.user, asked.name, asked.state, limit=limit)
-        page = await ask(source, question, JobList)
+    while more and len(found) < params.limit:
+        limit = min(_STEP, params.limit - len(found))
+        query = ListJobs(not params.fresh, after, params.user, params.name, params.state, limit=limit)
+        page = await ask(source, query, JobList)
         found += map(job_view, page.jobs)
         after, more = page.last, page.more
         await asyncio.sleep(0)
@@ -161,24 +159,24 @@ def _job_id(text: str) -> JobId:
         raise SpecError(f"after: {error}") from None
 
 
-async def submit_job(source: Source, asked: SubmitBody, caller: Caller) -> JobView:
-    """Submit a job whose module the workers can import. A worker imports it, and lists the input.
+async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobView:
+    """Submit a job.
 
-    After an error 503, send the same request with the same id again.
+    A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
     """
-    if caller.user and asked.user not in ("", caller.user):  # Only the cluster's own token has no user.
-        raise Denied(f"user: found {asked.user}, allowed: {caller.user}")
-    id = await submit_at_worker(source, msgspec.structs.replace(asked, user=asked.user or caller.user))
+    if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
+        raise Denied(f"user: found {params.user}, allowed: {caller.user}")
+    id = await submit_at_worker(source, msgspec.structs.replace(params, user=params.user or caller.user))
     return job_view(await ask(source, GetJob(id), JobStatus))
 
 
-async def get_job(source: Source, asked: JobPath, caller: Caller) -> JobView:
-    """Return a job."""
-    return job_view(await ask(source, GetJob(asked.id, stale=not asked.fresh), JobStatus))
+async def get_job(source: Source, params: JobPath, caller: Caller) -> JobView:
+    """Get a job."""
+    return job_view(await ask(source, GetJob(params.id, stale=not params.fresh), JobStatus))
 
 
 def check_owner(caller: Caller, owner: str) -> None:
-    """Raise Denied if the caller may not change a job of the user `owner`."""
+    """Raise Denied unless the caller may modify a job belonging to `owner`."""
     if caller.role < WebRole.OPERATE and caller.user != owner:
         raise Denied(
             f"this job belongs to {owner or 'nobody'}: found user {caller.user}, needed: its user or an operator"
@@ -190,14 +188,14 @@ class KillBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def kill_job(source: Source, asked: KillBody, caller: Caller) -> JobView:
-    """Kill a job and delete what it has written. A job that has ended stays as it is.
+async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobView:
+    """Kill a job and delete its partial output.
 
-    Callers with the role submit can kill only their own jobs.
+    A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
     """
-    id = parse_job_id(asked.job)
+    id = parse_job_id(params.job)
     check_owner(caller, (await ask(source, GetJob(id), JobStatus)).user)
-    reason = f"killed by {caller.user or 'an operator'}" + (f": {asked.reason}" if asked.reason else "")
+    reason = f"killed by {caller.user or 'an operator'}" + (f": {params.reason}" if params.reason else "")
     status = await ask(source, KillJob(id, reason), JobStatus)
     if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
@@ -209,27 +207,30 @@ class PriorityBody(Parameters, frozen=True):
     priority: Priority
 
 
-async def set_priority(source: Source, asked: PriorityBody, caller: Caller) -> JobView:
-    """Change the priority of a job that waits or runs. Callers with the role submit can change only their own jobs."""
-    id = parse_job_id(asked.job)
+async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> JobView:
+    """Change the priority of a queued or running job.
+
+    Callers with the submit role can change only their own jobs.
+    """
+    id = parse_job_id(params.job)
     check_owner(caller, (await ask(source, GetJob(id), JobStatus)).user)
-    return job_view(await ask(source, PrioritizeJob(id, asked.priority), JobStatus))
+    return job_view(await ask(source, PrioritizeJob(id, params.priority), JobStatus))
 
 
-# --- what a job did --------------------------------------------------------------------------------------------------
+# --- job details -----------------------------------------------------------------------------------------------------
 
 
 class HistoryQuery(JobPath, frozen=True):
-    task: Annotated[str, msgspec.Meta(description="Only events of this task, such as map/17, and of the job.")] = ""
+    task: Annotated[str, msgspec.Meta(description="Only job-level events and those of this task, such as map/17.")] = ""
     limit: Limit = 1000
     after: Number = 0
 
 
-async def get_story(source: Source, asked: HistoryQuery, caller: Caller) -> HistoryView:
-    """Return what happened to a job, or to one of its tasks, and why."""
-    task = _task(asked.id, asked.task)
-    question = GetHistory(asked.id, task, asked.after, stale=not asked.fresh, limit=asked.limit)
-    return history_view(str(task or asked.id), await ask(source, question, JobHistory))
+async def get_story(source: Source, params: HistoryQuery, caller: Caller) -> HistoryView:
+    """Get the event history of a job or one of its tasks."""
+    task = _task(params.id, params.task)
+    query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
+    return history_view(str(task or params.id), await ask(source, query, JobHistory))
 
 
 def _task(job: JobId, text: str) -> TaskId | None:
@@ -248,18 +249,18 @@ class AttemptsQuery(JobPath, frozen=True):
     task: Annotated[str, msgspec.Meta(description="Only attempts of this task, such as map/17.")] = ""
     failed: Annotated[bool, msgspec.Meta(description="Only attempts that ended without a result.")] = False
     limit: Limit = 1000
-    after: Annotated[str, msgspec.Meta(description="`next` of the page before.")] = ""
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
 
 
-async def list_attempts(source: Source, asked: AttemptsQuery, caller: Caller) -> AttemptsView:
-    """List the attempts that run, whose output counts, or that ended without a result."""
-    task = _task(asked.id, asked.task)
+async def list_attempts(source: Source, params: AttemptsQuery, caller: Caller) -> AttemptsView:
+    """List attempts that are running, were accepted, or ended without a result."""
+    task = _task(params.id, params.task)
     found: list[AttemptView] = []
-    after, dropped = asked.after, 0
-    while len(found) < asked.limit:
-        limit = min(_STEP, asked.limit - len(found))
-        question = GetAttempts(asked.id, task, asked.failed, after, stale=not asked.fresh, limit=limit)
-        page = await ask(source, question, AttemptList)
+    after, dropped = params.after, 0
+    while len(found) < params.limit:
+        limit = min(_STEP, params.limit - len(found))
+        query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
+        page = await ask(source, query, AttemptList)
         found += map(attempt_view, page.attempts)
         after, dropped = page.next, page.dropped
         if not after:
@@ -272,13 +273,13 @@ class PartsQuery(JobPath, frozen=True):
     after: Number = 0
 
 
-async def list_parts(source: Source, asked: PartsQuery, caller: Caller) -> PartsView:
-    """List the files of a job's output."""
-    status = await ask(source, GetJob(asked.id, stale=not asked.fresh), JobStatus)
+async def list_parts(source: Source, params: PartsQuery, caller: Caller) -> PartsView:
+    """List a job's output files."""
+    status = await ask(source, GetJob(params.id, stale=not params.fresh), JobStatus)
     if status.state is not JobState.COMMITTED:
         return PartsView([], None)
-    page = await ask(source, GetWinners(asked.id, asked.after, stale=not asked.fresh), Winners)
-    return PartsView(part_views(page.winners), asked.after + len(page.winners) if page.more else None)
+    page = await ask(source, GetWinners(params.id, params.after, stale=not params.fresh), Winners)
+    return PartsView(part_views(page.winners), params.after + len(page.winners) if page.more else None)
 
 
 class ColumnsQuery(JobPath, frozen=True, kw_only=True):
@@ -286,15 +287,15 @@ class ColumnsQuery(JobPath, frozen=True, kw_only=True):
     from_: Number = msgspec.field(default=0, name="from")
 
 
-async def get_columns(source: Source, asked: ColumnsQuery, caller: Caller) -> ColumnsView:
-    """Return when and where the tasks of a stage ran, and what they read and wrote."""
-    question = GetColumns(asked.id, StageName(asked.stage), asked.from_, stale=not asked.fresh)
-    return columns_view(await ask(source, question, TaskColumns))
+async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> ColumnsView:
+    """Get the timing, worker and bytes read and written for each task of a stage."""
+    query = GetColumns(params.id, StageName(params.stage), params.from_, stale=not params.fresh)
+    return columns_view(await ask(source, query, TaskColumns))
 
 
-async def get_trace(source: Source, asked: JobPath, caller: Caller) -> TextResponse:
-    """Return the timeline of a job as a file for https://ui.perfetto.dev."""
-    status = await ask(source, GetJob(asked.id, stale=not asked.fresh), JobStatus)
+async def get_trace(source: Source, params: JobPath, caller: Caller) -> TextResponse:
+    """Download a job's timeline for https://ui.perfetto.dev."""
+    status = await ask(source, GetJob(params.id, stale=not params.fresh), JobStatus)
     name = f'attachment; filename="{status.id}.trace.json"'
     return TextResponse(await trace_file(source, status), {"Content-Disposition": name})
 
@@ -304,21 +305,21 @@ class LogQuery(JobPath, frozen=True, kw_only=True):
     partition: Number
     attempt: Number
     stream: Literal["stdout", "stderr", "traceback"] = "stderr"
-    offset: Annotated[int, msgspec.Meta(description="In bytes. A negative offset counts from the end.")] = 0
+    offset: Annotated[int, msgspec.Meta(description="Byte offset. If negative, it counts from the end.")] = 0
 
 
-async def get_log(source: Source, asked: LogQuery, caller: Caller) -> TextResponse:
-    """Return what an attempt printed, or a first piece of it. At the end of the log, the answer is empty.
+async def get_log(source: Source, params: LogQuery, caller: Caller) -> TextResponse:
+    """Get a chunk of an attempt's log.
 
-    Headers: `jobrunner-log-from` says who still had the log: worker, store or tail (the last lines, which the masters
-    keep of a failed attempt). `jobrunner-log-offset` is where the answer begins, and `jobrunner-log-size` the size of
-    the whole log, in bytes.
+    The response is empty at the end of the log. The `jobrunner-log-from` header gives the source: worker, store or tail
+    (the final lines of a failed attempt, kept by the masters). `jobrunner-log-offset` is the chunk's offset and
+    `jobrunner-log-size` the size of the whole log, both in bytes.
     """
-    id = AttemptId(asked.id, StageName(asked.stage), asked.partition, asked.attempt)
-    info = await _attempt(source, id, fresh=asked.fresh)
-    piece = await source.log(info, asked.stream, asked.offset)
-    headers = {"from": piece.origin, "offset": str(piece.offset), "size": str(piece.total)}
-    return TextResponse(piece.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
+    id = AttemptId(params.id, StageName(params.stage), params.partition, params.attempt)
+    info = await _attempt(source, id, fresh=params.fresh)
+    chunk = await source.log(info, params.stream, params.offset)
+    headers = {"from": chunk.origin, "offset": str(chunk.offset), "size": str(chunk.total)}
+    return TextResponse(chunk.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
 
 
 async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo:
@@ -331,7 +332,7 @@ async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo
                 return info
         after = page.next
         if not after:
-            raise UnknownTask(f"attempt {id} is not known: it has not begun, or the masters have forgotten it")
+            raise UnknownTask(f"attempt {id} is unknown: it has not started or is no longer retained")
 
 
 # --- clusters --------------------------------------------------------------------------------------------------------
@@ -341,18 +342,20 @@ class ClusterQuery(Parameters, frozen=True):
     fresh: Fresh = False
 
 
-async def get_cluster(source: Source, asked: ClusterQuery, caller: Caller) -> ClusterView:
-    """Return the masters, the workers, and how many jobs are in which state."""
-    return cluster_view(await ask(source, GetCluster(stale=not asked.fresh), ClusterInfo))
+async def get_cluster(source: Source, params: ClusterQuery, caller: Caller) -> ClusterView:
+    """Get the masters, the workers and job counts by state."""
+    return cluster_view(await ask(source, GetCluster(stale=not params.fresh), ClusterInfo))
 
 
 class ClusterEventsQuery(ClusterQuery, frozen=True):
     after: Number = 0
 
 
-async def get_chronicle(source: Source, asked: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
-    """Return what happened to workers and masters."""
-    return cluster_events_view(await ask(source, GetClusterEvents(asked.after, stale=not asked.fresh), ClusterEventLog))
+async def get_chronicle(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
+    """Get the cluster event log."""
+    return cluster_events_view(
+        await ask(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterEventLog)
+    )
 
 
 class WorkerBody(Parameters, frozen=True):
@@ -360,14 +363,17 @@ class WorkerBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def drain_worker(source: Source, asked: WorkerBody, caller: Caller) -> DrainingView:
-    """Give a worker no new attempts. Repeat the request until it is drained."""
-    return _draining(await ask(source, DrainWorker(asked.worker, reason=asked.reason), Draining))
+async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
+    """Stop assigning new attempts to a worker.
+
+    Repeat the request until the response reports that the worker is drained.
+    """
+    return _draining(await ask(source, DrainWorker(params.worker, reason=params.reason), Draining))
 
 
-async def resume_worker(source: Source, asked: WorkerBody, caller: Caller) -> DrainingView:
-    """Give a worker new attempts again."""
-    return _draining(await ask(source, DrainWorker(asked.worker, on=False, reason=asked.reason), Draining))
+async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
+    """Resume assigning attempts to a worker."""
+    return _draining(await ask(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining))
 
 
 def _draining(left: Draining) -> DrainingView:
@@ -379,9 +385,12 @@ class MasterBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def transfer_leadership(source: Source, asked: MasterBody, caller: Caller) -> LeaderView:
-    """Let another master lead. The answer comes when it leads."""
-    return LeaderView((await ask(source, TransferLeadership(asked.master), Transferred)).leader)
+async def transfer_leadership(source: Source, params: MasterBody, caller: Caller) -> LeaderView:
+    """Transfer leadership to a master.
+
+    Responds once that master is the leader.
+    """
+    return LeaderView((await ask(source, TransferLeadership(params.master), Transferred)).leader)
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------
@@ -390,61 +399,68 @@ async def transfer_leadership(source: Source, asked: MasterBody, caller: Caller)
 class LocksQuery(Parameters, frozen=True):
     prefix: str = ""
     limit: Limit = 1000
-    after: Annotated[str, msgspec.Meta(description="`next` of the page before.")] = ""
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
 
 
-async def list_locks(source: Source, asked: LocksQuery, caller: Caller) -> LocksView:
-    """List who holds which lock, since when, and who waits for it."""
-    page = await ask(source, ListLocks(asked.prefix, asked.after), LockList)
-    if len(page.locks) > asked.limit:
-        page = msgspec.structs.replace(page, locks=page.locks[: asked.limit], more=True)
+async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LocksView:
+    """List locks with their holders and waiters."""
+    page = await ask(source, ListLocks(params.prefix, params.after), LockList)
+    if len(page.locks) > params.limit:
+        page = msgspec.structs.replace(page, locks=page.locks[: params.limit], more=True)
     return locks_view(page)
 
 
 class ReleaseBody(Parameters, frozen=True):
     name: str
-    reason: Annotated[str, msgspec.Meta(min_length=1, max_length=500, description="Why. Others will read it.")]
+    reason: Annotated[str, msgspec.Meta(min_length=1, max_length=500, description="Reason, visible to other users.")]
     token: Annotated[
-        int, msgspec.Meta(ge=0, description="Only the holder with this fencing token. 0: all holders.")
+        int, msgspec.Meta(ge=0, description="Release only the holder with this fencing token, or 0 for all.")
     ] = 0
 
 
-async def release_lock(source: Source, asked: ReleaseBody, caller: Caller) -> LocksView:
-    """Take a lock away from its holders, who learn of it soon. The answer is the lock as it was before."""
-    page = await ask(source, ListLocks(asked.name), LockList)
-    found = [info for info in page.locks if info.name == asked.name]
+async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> LocksView:
+    """Forcibly release a lock.
+
+    The holders find out shortly afterwards. The response shows the lock as it was before the release.
+    """
+    page = await ask(source, ListLocks(params.name), LockList)
+    found = [info for info in page.locks if info.name == params.name]
     if found and found[0].job:
-        raise Refused(f"lock {asked.name} is held by job {found[0].job}: kill the job")
-    holders = [one.token for info in found for one in info.holders if asked.token in (0, one.token)]
+        raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
+    holders = [one.token for info in found for one in info.holders if params.token in (0, one.token)]
     if not holders:
-        raise Refused(f"lock {asked.name} is not held" + (f" with token {asked.token}" if asked.token else ""))
+        raise Refused(f"lock {params.name} is not held" + (f" with token {params.token}" if params.token else ""))
     for token in holders:
-        await ask(source, ForceRelease(asked.name, Token(token), asked.reason), Ack)
+        await ask(source, ForceRelease(params.name, Token(token), params.reason), Ack)
     return locks_view(msgspec.structs.replace(page, locks=found, more=False))
 
 
-# --- the service itself ----------------------------------------------------------------------------------------------
+# --- events and OpenAPI ----------------------------------------------------------------------------------------------
 
 
 class EventsQuery(Parameters, frozen=True):
     job: Annotated[JobText | None, msgspec.Meta(description="Only events of this job.")] = None
 
 
-async def follow_events(source: Source, asked: EventsQuery, caller: Caller) -> StreamResult:
-    """Tell what has changed, as Server-Sent Events.
+async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> StreamResult:
+    """Stream changes as Server-Sent Events.
 
-    `reset`: load everything again. This is the first event, unless `Last-Event-ID` says where to go on, at any master.
-    `jobs`: {"jobs": [...]} with id, version, state and stages of the jobs that have changed. A stage is an array: name,
-    tasks, done, running, failed. `cluster`: a worker came or went, or another master leads. If `job` was given, there
-    are others. `job`: this job, if it has changed. `story`: {"events": [...]}, what has happened to it since the last
-    event of this kind. The first has all that is still known.
+    - `reset`: reload everything. Sent first, unless the stream resumes from `Last-Event-ID`, which works on any master.
+    - `jobs`: {"jobs": [...]} with the id, version, state and stages of each changed job. A stage is an array of name,
+      tasks, done, running and failed.
+    - `cluster`: a worker joined or left, or the leader changed.
+
+    If `job` is given, these replace `jobs` and `cluster`:
+
+    - `job`: the job changed.
+    - `story`: {"events": [...]} with the job's new history events. The first contains the whole retained history.
     """
-    job = None if asked.job is None else parse_job_id(asked.job)
+    job = None if params.job is None else parse_job_id(params.job)
     return StreamResult(lambda request: STREAMS.serve(request, source, job))
 
 
-async def get_openapi(source: Source, asked: NoParameters, caller: Caller) -> TextResponse:
-    """Return this description."""
+async def get_openapi(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+    """Get this OpenAPI document."""
     return TextResponse(await asyncio.to_thread(document, TABLE))
 
 

@@ -1,6 +1,6 @@
-"""The table of REST routes. Handlers, the checks of roles and parameters, and OpenAPI follow from it.
+"""The REST route table, which drives dispatch, role and parameter checks, and the OpenAPI document.
 
-path below /api/v1 ──► Route ──► parameters as a struct ──► handler ──► a struct ──► JSON
+path under /api/v1 ──► Route ──► parameter struct ──► handler ──► response struct ──► JSON
 """
 
 import re
@@ -19,7 +19,7 @@ API = "/api/v1"
 
 
 class Parameters(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Values of a request. Fields that the path does not name come from the query or, for POST, from the JSON body."""
+    """Request parameters. Fields that are not in the path come from the query string or, for POST, the JSON body."""
 
 
 class NoParameters(Parameters, frozen=True):
@@ -27,14 +27,14 @@ class NoParameters(Parameters, frozen=True):
 
 
 class TextResponse(msgspec.Struct, frozen=True):
-    """An answer that is no struct. `body` may come in pieces."""
+    """A raw response. `body` may be streamed in chunks."""
 
     body: bytes | AsyncIterator[bytes]
     headers: dict[str, str] = {}
 
 
 class StreamResult(msgspec.Struct, frozen=True):
-    """An answer that goes on until the reader leaves."""
+    """A response that streams until the client disconnects."""
 
     serve: Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -43,19 +43,19 @@ Handler = Callable[[Source, Any, Caller], Awaitable[View | TextResponse | Stream
 
 
 class Route(msgspec.Struct, frozen=True):
-    """`path` is below API, with names of parameters in braces. `answer` is a struct or a media type.
+    """A REST route. `path` is relative to API, with parameters in braces. `response` is a struct or a media type.
 
-    The first line of the handler's docstring is the route's title in OpenAPI.
+    The first line of the handler's docstring becomes the OpenAPI summary.
     """
 
     method: str
     path: str
     parameters: type[Parameters]
-    answer: type[View] | str
+    response: type[View] | str
     handler: Handler
     role: WebRole = WebRole.VIEW
-    created: bool = False  # The answer is a new thing at PATH/ID: 201, with `Location`.
-    waits: bool = False  # Mostly for other processes: then it does not count as work of this one.
+    created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.
+    waits: bool = False  # Mostly waits on other processes, so it is exempt from the concurrency limit.
 
     @property
     def path_names(self) -> list[str]:
@@ -63,7 +63,7 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class Table:
-    """Finds routes by path."""
+    """A lookup of routes by path."""
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self.routes = routes
@@ -73,7 +73,7 @@ class Table:
             self._patterns.setdefault(pattern, {})[route.method] = route
 
     def find(self, path: str) -> tuple[Mapping[str, Route], dict[str, str]]:
-        """Return the routes at this path by method, and the values that the path has. No routes: unknown path."""
+        """Return the matching routes by method and the path parameters. Both are empty for an unknown path."""
         for pattern, routes in self._patterns.items():
             if match := pattern.fullmatch(path):
                 return routes, match.groupdict()
@@ -81,7 +81,7 @@ class Table:
 
 
 def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[str, list[str]]) -> Parameters:
-    """Return the parameters of a request without a body. Raises SpecError naming the wrong one."""
+    """Parse path and query parameters. Raises SpecError naming the invalid one."""
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     given: dict[str, Any] = dict(path)
     for name, texts in query.items():
@@ -96,19 +96,19 @@ def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[s
 
 
 def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> Parameters:
-    """Return the parameters of a request with a JSON body. No body stands for an empty one. Raises SpecError."""
+    """Parse path parameters and a JSON body, treating a missing body as `{}`. Raises SpecError."""
     try:
         given = msgspec.json.decode(body or b"{}", type=dict[str, Any])
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
         raise SpecError(f"body: {error}") from None
     if both := next((name for name in path if name in given), None):
-        raise SpecError(f"body: found {both}, which the path has already")
+        raise SpecError(f"body: found {both}, which is already in the path")
     return _convert({**given, **path}, kind)
 
 
 def _convert(given: dict[str, Any], kind: type[Parameters]) -> Parameters:
     try:
-        return msgspec.convert(given, kind, strict=False)  # A number in a path or a query is text.
+        return msgspec.convert(given, kind, strict=False)  # Numbers in a path or query arrive as strings.
     except msgspec.ValidationError as error:
         text, _, place = str(error).partition(" - at `$.")
         raise SpecError(f"{place.rstrip('`')}: {text}" if place else text) from None

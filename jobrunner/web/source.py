@@ -1,4 +1,4 @@
-"""The host of pages and REST: a master, `jobrunner ui` on a user's machine, or a report in a file."""
+"""The data source behind the web UI and REST API, and helpers for reading attempt logs."""
 
 import asyncio
 import contextlib
@@ -18,11 +18,11 @@ from jobrunner.protocol.values import Message
 from jobrunner.rpc.dialing import HttpSession
 from jobrunner.spec.settings import Settings
 
-LogOrigin = Literal["worker", "store", "tail"]  # Tail: the last bytes, which the masters keep of a failed attempt.
+LogOrigin = Literal["worker", "store", "tail"]  # "tail": the final bytes of a failed attempt, kept by the masters.
 
 
 class LogChunk(msgspec.Struct, frozen=True):
-    """A piece of an attempt's log, from `offset` on. `total` is the size of the whole log. Both count bytes."""
+    """A chunk of an attempt's log starting at `offset`. `total` is the size of the whole log. Both are in bytes."""
 
     data: bytes
     offset: int
@@ -31,45 +31,44 @@ class LogChunk(msgspec.Struct, frozen=True):
 
 
 class Source(Protocol):
-    """What every route needs of its host."""
+    """The interface that routes require from their host process: a master or `jobrunner ui`."""
 
     settings: Settings
     cluster_id: str
-    http: HttpSession  # Reaches workers, with the credentials of the cluster.
+    http: HttpSession  # For requests to workers, with the cluster's credentials.
 
     async def ask(self, message: Message) -> Message:
-        """Answer any request of a client.
+        """Return the response to a client request.
 
-        A request with `stale` is answered at once, maybe with old data. All others are answered by the leader.
-        Raises the errors of errors.py, but never NotLeader.
+        A request with `stale` set is served immediately, possibly from stale data; all others go to the leader. Raises
+        errors from errors.py, but never NotLeader.
         """
         ...
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-        """Return the log from `offset` on, in bytes, or a first piece of it. `stream`: stdout, stderr or traceback.
+        """Return a chunk of the log starting at byte `offset`. `stream` is stdout, stderr or traceback.
 
-        A negative offset counts from the end. At the end of the log, the piece is empty.
+        A negative offset counts from the end. The chunk is empty at the end of the log.
         """
         ...
 
     def index(self) -> int:
-        """Return the index of the last log entry that the answers show, or 0 if it is unknown."""
+        """Return the index of the last log entry reflected in responses, or 0 if unknown."""
         ...
 
 
 # --- attempt logs ----------------------------------------------------------------------------------------------------
-# Reads the log of an attempt: from its worker, or what the masters keep of it.
 
 _WORKER_S = 2.0
-_OTHERS_MAX = 2  # Workers that are asked for the log of one that is gone.
+_OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 
 
 async def read_log(
     http: HttpSession, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()
 ) -> LogChunk:
-    """Do what Source.log does. `http` has the credentials of the cluster.
+    """Implement Source.log. `http` must carry the cluster's credentials.
 
-    `others` are addresses of workers that can read `worker.logs_url`, if there is one.
+    `others` are the addresses of workers that can read `worker.logs_url`, if it is set.
     """
     for worker in (info.worker, *islice(others, _OTHERS_MAX)):
         with contextlib.suppress(Unavailable):
@@ -78,25 +77,25 @@ async def read_log(
 
 
 async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-    """Return a piece of a log from the worker that ran the attempt. Raises Unavailable if worker or log is gone."""
+    """Fetch a log chunk from the attempt's worker. Raises Unavailable if the worker or the log is gone."""
     if not info.worker:
         raise Unavailable(f"attempt {info.attempt}: its worker is gone")
     url = http.url("http", info.worker, f"/logs/{info.attempt}?{urlencode({'stream': stream, 'offset': offset})}")
     try:
-        async with asyncio.timeout(_WORKER_S), http.client.get(url) as answer:
-            if answer.status == 404 and info.state == "running":  # It has printed nothing yet.
+        async with asyncio.timeout(_WORKER_S), http.client.get(url) as response:
+            if response.status == 404 and info.state == "running":  # No output yet.
                 return LogChunk(b"", 0, 0, "worker")
-            if answer.status != 200:
+            if response.status != 200:
                 raise Unavailable(f"{info.worker} has no log of {info.attempt}")
-            began, total = (int(answer.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
-            origin: LogOrigin = "store" if answer.headers.get("jobrunner-log-from") == "store" else "worker"
-            return LogChunk(await answer.read(), began, total, origin)
+            began, total = (int(response.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
+            origin: LogOrigin = "store" if response.headers.get("jobrunner-log-from") == "store" else "worker"
+            return LogChunk(await response.read(), began, total, origin)
     except (TimeoutError, aiohttp.ClientError, OSError) as error:
         raise Unavailable(f"{info.worker}: {error}") from error
 
 
 def kept_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-    """Return a piece of what the masters keep of an attempt that failed: its last lines and its traceback."""
+    """Return a chunk of the log tail or traceback that the masters keep for a failed attempt."""
     text = info.traceback if stream == "traceback" else info.tail if stream == "stderr" else ""
     data = text.encode()
     began = start_of(offset, len(data))

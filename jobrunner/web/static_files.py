@@ -1,11 +1,11 @@
-"""The files of the page, by the path at which browsers ask for them.
+"""The web UI's static files, by URL path.
 
-    modules of static/ ──► page.js ─┐
-    styles ──────────────► page.css ┼► with a hash in the path
+    modules in static/ ──► page.js ─┐
+    styles ──────────────► page.css ┼► content hash in the path
     uPlot ───────────────► plot.js ─┘
 
-The sources are small modules, and a browser needs a while for each. So they are joined when the first browser comes.
-Because of the hash, browsers keep the files for ever, and never mix those of two versions.
+Fetching many small modules is slow, so they are bundled on the first request. The hash lets browsers cache the files
+indefinitely without mixing versions.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ import msgspec
 
 STATIC = Path(__file__).with_name("static")
 _KINDS = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
-_FOR_EVER, _NEVER = "max-age=31536000, immutable", "no-cache"
+_IMMUTABLE, _NEVER = "max-age=31536000, immutable", "no-cache"
 _IMPORT = re.compile(r'\bimport\s*(?:(\{[^}]*\}|\* as \w+)\s*from\s*)?"(\.[^"]+)";?')
 _EXPORTS = re.compile(r"\bexport\s*\{([^}]*)\};?")
 _EXPORT = re.compile(r"^export (?=(?:async )?(?:const|function|class) (\w+))", re.MULTILINE)
@@ -29,19 +29,19 @@ class StaticFile(msgspec.Struct, frozen=True):
 
 
 def read_static_files() -> dict[str, StaticFile]:
-    """Return all files. There are no others, whatever a path says."""
+    """Return all servable files by URL path. No other file is ever served."""
     page, files = (STATIC / "index.html").read_text(), {}
     for name, text in join_files().items():
         data, kind = text.encode(), _KINDS[Path(name).suffix]
         path = f"static/{hashlib.sha256(data).hexdigest()[:16]}/{name}"
         page = page.replace(f'"static/{name}"', f'"{path}"')
-        files[f"/{path}"] = StaticFile(data, {"Content-Type": f"{kind}; charset=utf-8", "Cache-Control": _FOR_EVER})
+        files[f"/{path}"] = StaticFile(data, {"Content-Type": f"{kind}; charset=utf-8", "Cache-Control": _IMMUTABLE})
     files["/"] = StaticFile(page.encode(), {"Content-Type": "text/html; charset=utf-8", "Cache-Control": _NEVER})
     return files
 
 
 def join_files() -> dict[str, str]:
-    """Return the text of all files that index.html names."""
+    """Return the contents of the files referenced by index.html."""
     plot = STATIC / "uplot/dist"
     return {
         "page.js": join_modules("app.js"),
@@ -52,10 +52,9 @@ def join_files() -> dict[str, str]:
 
 
 def join_modules(name: str) -> str:
-    """Return a module and all that it imports as one script.
+    """Bundle a module and its imports into one script.
 
-    Each becomes a constant, such as `$app_js`, that has what the module exports. Modules must not import each other in
-    a circle.
+    Each module becomes a constant, such as `$app_js`, that holds its exports. Circular imports are not supported.
     """
     joined: dict[str, str] = {}
     _join(name, joined)
@@ -63,7 +62,7 @@ def join_modules(name: str) -> str:
 
 
 def _join(name: str, joined: dict[str, str]) -> None:
-    """Add a module to `joined`, after those that it imports."""
+    """Add a module to `joined`, after its dependencies."""
     exports: dict[str, str] = {}
 
     def take(match: re.Match[str]) -> str:

@@ -1,12 +1,12 @@
-"""Submits a job that a program names by REST.
+"""Job submission through the REST API.
 
-    POST /api/v1/jobs ──► a master ──► POST /submit of a worker ──► `jobrunner submit` in a process of its own
+    POST /api/v1/jobs ──► master ──► POST /submit on a worker ──► `jobrunner submit` in a subprocess
 
-Masters never import users' code and never open URLs. So a worker does what the user's own machine does otherwise: it
-imports the module, lists the input, and submits the planned job.
+Masters never import user code or open URLs, so a worker takes the client's role: it imports the module, lists the input
+and submits the planned job.
 
-The submitter decides which storage a job means, and this worker may lack a mount. So it first compares a local output
-with other hosts, and a worker that cannot use a path leaves the job to the next one.
+The submitter's view of storage defines the job, and this worker may be missing a mount. It therefore first checks that
+a local output path is shared with other hosts. If a worker cannot use a path, the next one is tried.
 """
 
 import asyncio
@@ -36,27 +36,27 @@ if TYPE_CHECKING:
     from jobrunner.worker.directory import AgentConfig
 
 PATH = "/submit"
-_SUBMIT_S = 120.0  # Listing a large input takes long.
+_SUBMIT_S = 120.0  # Listing a large input can be slow.
 _TRIES = 3
-_NOT_HERE = 409  # The request is invalid on this host, and may be valid on another.
+_NOT_HERE = 409  # The request is invalid on this host but may be valid on another.
 _ERROR = re.compile(r"^jobrunner: (.*)$", re.MULTILINE)
 
 JobText = Annotated[
     str,
     msgspec.Meta(
         pattern="^(j-[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12})$",
-        description="A job's id, as j-… or as a uuid.",
+        description="Job id, as j-… or a UUID.",
     ),
 ]
 
 
 class SubmitBody(Parameters, frozen=True):
-    id: Annotated[JobText, msgspec.Meta(description="A new uuid. The same id again is the same job.")]
+    id: Annotated[JobText, msgspec.Meta(description="A new UUID. Resubmitting with the same id is idempotent.")]
     target: Annotated[
         str,
         msgspec.Meta(
             pattern=r"^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*$",
-            description="package.module:name of the job, in a module that workers can import.",
+            description="The job as package.module:name. Workers must be able to import the module.",
         ),
     ]
     output: Annotated[str, msgspec.Meta(min_length=1)]
@@ -67,11 +67,11 @@ class SubmitBody(Parameters, frozen=True):
     queue: str = "default"
     priority: Priority = Priority.NORMAL
     slots_max: Positive | None = None
-    user: Annotated[str, msgspec.Meta(description="Submit for somebody else. Needs the cluster's own token.")] = ""
+    user: Annotated[str, msgspec.Meta(description="Submit on behalf of another user. Requires the cluster token.")] = ""
 
 
 async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
-    """Let a worker submit the job. Raises SpecError, Unavailable, Unknown."""
+    """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
     info = await source.ask(GetCluster())
     assert isinstance(info, ClusterInfo)
     addresses = [worker.address for worker in info.workers if worker.state == "live"]
@@ -81,13 +81,13 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
         headers = {"Content-Type": "application/json"}
         try:
             async with asyncio.timeout(_SUBMIT_S + 5):
-                async with source.http.client.post(url, data=msgspec.json.encode(body), headers=headers) as answer:
-                    text = await answer.text()
-                    if answer.status == 200:
+                async with source.http.client.post(url, data=msgspec.json.encode(body), headers=headers) as response:
+                    text = await response.text()
+                    if response.status == 200:
                         return JobId(text)
-                    if answer.status == 400:
+                    if response.status == 400:
                         raise SpecError(text)
-                    failures.append(SpecError(text) if answer.status == _NOT_HERE else Unavailable(text))
+                    failures.append(SpecError(text) if response.status == _NOT_HERE else Unavailable(text))
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             failures.append(error)
     if not failures:
@@ -101,13 +101,13 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
 
 
 async def handle_submit(config: "AgentConfig", masters: tuple[str, ...], data: bytes) -> tuple[int, str]:
-    """Submit a job. Return a status of HTTP, and the job's id or what is wrong."""
+    """Submit a job. Return an HTTP status and the job id or error message."""
     body = msgspec.json.decode(data, type=SubmitBody)
     return await asyncio.to_thread(_submit, config, masters, body)
 
 
 def _shares_output(config: "AgentConfig", masters: tuple[str, ...], url: str) -> bool:
-    """Raises JobrunnerError."""
+    """Return whether other hosts see the same storage at `url`. Raises JobrunnerError."""
     from jobrunner.api.client import Client  # Slow to import.
 
     if not is_local(url) or all(is_loopback(split_address(address)[0]) for address in masters):
@@ -134,7 +134,7 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
             "output": body.output, "if-exists": body.if_exists, "queue": body.queue, "priority": body.priority.value,
             "reducers": body.reducers, "slots-max": body.slots_max, "user": body.user or None,
         }  # fmt: skip
-        # Each value is in one word with its option, and inputs come after `--`. So no text of a user is an option.
+        # Use --name=value and put inputs after `--`, so that user input is never parsed as an option.
         command = [sys.executable, "-m", "jobrunner", "submit"]
         command += [f"--{name}={value}" for name, value in options.items() if value is not None]
         command += [f"--param={name}={value}" for name, value in body.params.items()]
@@ -147,7 +147,7 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
             return 503, f"the job was not planned within {_SUBMIT_S:g} s"
         if done.returncode == 0:
             return 200, parse_job_id(done.stdout.split()[-1])
-        said = " ".join(_ERROR.findall(done.stderr)) or done.stderr[-500:]
+        message = " ".join(_ERROR.findall(done.stderr)) or done.stderr[-500:]
         if done.returncode != SpecError.exit_status:
-            return 503, said
-        return _NOT_HERE if said.startswith(("input: ", "output: ")) else 400, said
+            return 503, message
+        return _NOT_HERE if message.startswith(("input: ", "output: ")) else 400, message

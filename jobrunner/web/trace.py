@@ -1,7 +1,7 @@
-"""The timeline of a job in the Trace Event format, which https://ui.perfetto.dev opens: one track for each slot.
+"""Export of a job's timeline in Trace Event format for https://ui.perfetto.dev, with one track per slot.
 
-The file is made in pieces while it is sent, so that a job of a million tasks neither blocks a master nor fills its
-memory. Format: "Trace Event Format", Google, 2016.
+The file is streamed in chunks, so a job with a million tasks neither blocks the master nor exhausts its memory. See
+"Trace Event Format", Google, 2016.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ import msgspec
 from jobrunner.protocol.client import AttemptInfo, AttemptList, GetAttempts, GetColumns, JobStatus, TaskColumns
 from jobrunner.web.source import Source
 
-_RUN_ROWS = 4096  # Rows that are sorted at once.
+_RUN_ROWS = 4096  # Rows per sorted run.
 _CHUNK_ROWS = 200
 _PAUSE_S = 0.002
 _TYPES = {"state": "B", "began_ms": "I", "ran_ms": "I", "worker": "H", "read_kib": "I", "written_kib": "I"}
@@ -42,7 +42,7 @@ class Bar(msgspec.Struct, order=True, gc=False):
 
 
 class _StageColumns:
-    """All columns of a stage, with runs of rows that are sorted by their beginning."""
+    """A stage's columns, with runs of rows sorted by start time."""
 
     def __init__(self, name: str, kind: str) -> None:
         self.name, self.kind = name, kind
@@ -72,22 +72,22 @@ class _StageColumns:
 
 
 async def trace_file(source: Source, status: JobStatus) -> AsyncIterator[bytes]:
-    """Read how the tasks went, and return the pieces of the file."""
+    """Fetch the task timings and return an iterator over the file's chunks."""
     now_ms = (status.finished_ms or int(time.time() * 1000)) - status.submitted_ms
     runs: list[Iterator[Bar]] = [iter(await _failed(source, status))]
     for stage in status.stages:
         columns = await _columns(source, status, _StageColumns(stage.name, stage.kind))
         runs += [columns.bars(run, now_ms) for run in columns.runs]
     about = {"job": status.id, "name": status.name, "state": status.state}
-    return _pieces(b'{"displayTimeUnit":"ms","otherData":%b,"traceEvents":[\n' % _encode(about), heapq.merge(*runs))
+    return _chunks(b'{"displayTimeUnit":"ms","otherData":%b,"traceEvents":[\n' % _encode(about), heapq.merge(*runs))
 
 
-async def _pieces(head: bytes, bars: Iterator[Bar]) -> AsyncIterator[bytes]:
-    """Yield the file. Between pieces, the event loop has as much time for its other work."""
+async def _chunks(head: bytes, bars: Iterator[Bar]) -> AsyncIterator[bytes]:
+    """Yield the file in chunks, pausing between them so that the event loop can do other work."""
     tracks = Tracks()
     yield head + _next_chunk(bars, tracks)
-    while piece := _next_chunk(bars, tracks):
-        yield b",\n" + piece
+    while chunk := _next_chunk(bars, tracks):
+        yield b",\n" + chunk
         await asyncio.sleep(_PAUSE_S)
     yield b"\n]}\n"
 
@@ -113,7 +113,7 @@ async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _
 
 
 async def _failed(source: Source, status: JobStatus) -> list[Bar]:
-    """Return the attempts that ended without a result, by their beginning."""
+    """Return the unsuccessful attempts, sorted by start time."""
     infos: list[AttemptInfo] = []
     after: str | None = ""
     while after is not None:
@@ -131,20 +131,20 @@ async def _failed(source: Source, status: JobStatus) -> list[Bar]:
 
 
 class _WorkerTracks(msgspec.Struct):
-    """Tracks of a worker. Both lists are heaps."""
+    """A worker's tracks. Both lists are heaps."""
 
-    busy: list[tuple[int, int]] = msgspec.field(default_factory=list)  # When each ends, and its number.
+    busy: list[tuple[int, int]] = msgspec.field(default_factory=list)  # (end time, track number)
     free: list[int] = msgspec.field(default_factory=list)
 
 
 class Tracks:
-    """Gives each attempt the first free track of its worker. Attempts must come in the order of their beginning."""
+    """An allocator that gives each attempt its worker's first free track. Attempts must arrive in start order."""
 
     def __init__(self) -> None:
         self._workers: dict[int, _WorkerTracks] = {}
 
     def events(self, bar: Bar) -> Iterator[bytes]:
-        """Yield the event of an attempt, and before it the names of tracks that are new."""
+        """Yield an attempt's event, preceded by name events for any new tracks."""
         own = self._workers.get(bar.worker)
         if own is None:
             own = self._workers[bar.worker] = _WorkerTracks()

@@ -1,7 +1,7 @@
-"""Fetches the JavaScript libraries of the pages from npm, for developers: `python -m jobrunner.web.vendor`.
+"""A developer tool that vendors the web UI's JavaScript libraries from npm: `python -m jobrunner.web.vendor`.
 
-The files stay as npm has them. VENDOR.toml beside them names their versions, licences and hashes, and a test compares
-them. To update a library, change its version here and run this module.
+The files are unmodified. VENDOR.toml records their versions, licences and hashes, and a test verifies them. To update a
+library, change its version here and run this module.
 """
 
 import hashlib
@@ -18,7 +18,7 @@ LIST = STATIC / "VENDOR.toml"
 
 
 class Library(msgspec.Struct, frozen=True):
-    """A package of npm. `files` are paths in the package. The last one is the text of the licence."""
+    """An npm package. `files` are paths within the package; the last one is the licence text."""
 
     name: str
     version: str
@@ -38,7 +38,7 @@ LIBRARIES = (
 
 
 def fetch() -> None:
-    """Replace the libraries in `static` by those of npm, and write VENDOR.toml."""
+    """Download the libraries from npm into `static`, and write VENDOR.toml."""
     lines = ["# Made by `python -m jobrunner.web.vendor`. Each file is as npm has it."]
     for library in LIBRARIES:
         lines += ["", f'["{library.name}"]', f'version = "{library.version}"', f'license = "{library.license}"']

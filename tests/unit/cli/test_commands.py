@@ -285,7 +285,7 @@ def test_every_command_teaches_by_an_example_and_says_in_one_line_what_it_does()
         for name, command in group.commands.items():
             text = command.get_short_help_str(limit=66)
             assert not text.endswith("..."), f"{(*path, name)}: {text}"
-            assert "Example" in command.help or "Which command do I need?" in command.help, (*path, name)
+            assert "Example" in command.help or "Choosing a command" in command.help, (*path, name)
             groups += [((*path, name), command)] if hasattr(command, "commands") else []
             seen += 1
     assert seen > 35

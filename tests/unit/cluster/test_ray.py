@@ -236,7 +236,7 @@ def test_status_says_what_is_wrong() -> None:
         "masters share nodes",
         "is not running: jr-master-0",
         "not placed on a node: jr-worker-0",
-        "node node away in 30 s: jr-master-0",
+        "draining node node in 30 s: jr-master-0",
     ):
         assert word in lines
     assert ray_object(ray)["draining_nodes"] == {"node": 30.4, "other": None}

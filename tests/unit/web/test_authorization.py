@@ -10,8 +10,10 @@ from jobrunner.web.authorization import ANONYMOUS, Authorizer, Caller, GrantKind
 from tests.support.web_fakes import NOW, SECRET, bearer, make_guard, token
 
 
-def caller_of(headers: Mapping[str, str], cookies: Mapping[str, str] = {}, guard: Authorizer | None = None) -> Caller:
-    return asyncio.run((guard or make_guard()).caller(headers, cookies))
+def caller_of(
+    headers: Mapping[str, str], cookies: Mapping[str, str] = {}, authorizer: Authorizer | None = None
+) -> Caller:
+    return asyncio.run((authorizer or make_guard()).caller(headers, cookies))
 
 
 @pytest.mark.parametrize(
@@ -53,20 +55,20 @@ def test_no_method_is_open_to_other_pages(method: str, headers: dict[str, str], 
     if ours:
         make_guard().check_origin(method, request)
     else:
-        with pytest.raises(Denied, match="other web pages"):
+        with pytest.raises(Denied, match="cross-origin"):
             make_guard().check_origin(method, request)
 
 
 @pytest.mark.parametrize("kind", ["", "text/plain", "application/x-www-form-urlencoded", "application/jsonp"])
 def test_every_change_is_json(kind: str) -> None:
     """A form of another page can send the others, without asking first."""
-    guard = make_guard()
+    authorizer = make_guard()
     for method in ("GET", "HEAD"):
-        guard.check_origin(method, {"Content-Type": kind})
+        authorizer.check_origin(method, {"Content-Type": kind})
     for method in ("POST", "PUT", "PATCH", "DELETE", "OPTIONS", "FROB"):
-        guard.check_origin(method, {"Content-Type": "Application/JSON; charset=utf-8"})
+        authorizer.check_origin(method, {"Content-Type": "Application/JSON; charset=utf-8"})
         with pytest.raises(Denied, match="application/json"):
-            guard.check_origin(method, {"Content-Type": kind})
+            authorizer.check_origin(method, {"Content-Type": kind})
 
 
 def test_a_token_gives_its_role_and_the_cluster_s_token_gives_all() -> None:
@@ -85,16 +87,16 @@ def test_a_token_gives_its_role_and_the_cluster_s_token_gives_all() -> None:
      token()[:-1], token() + "0", SECRET[:-1]],
 )  # fmt: skip
 def test_a_token_that_nobody_has_signed_is_refused(text: str) -> None:
-    with pytest.raises(Denied, match="no token of this cluster"):
+    with pytest.raises(Denied, match="invalid token"):
         caller_of(bearer(text))
 
 
 def test_a_token_ends_and_can_be_revoked() -> None:
-    guard = make_guard({"grafana": 1})
+    authorizer = make_guard({"grafana": 1})
     with pytest.raises(Denied, match="revoked"):
-        caller_of(bearer(token()), guard=guard)
-    assert caller_of(bearer(token(generation=1)), guard=guard).user == "grafana"
-    with pytest.raises(Denied, match="ended on 2027-01-15 08:00 UTC"):
+        caller_of(bearer(token()), authorizer=authorizer)
+    assert caller_of(bearer(token(generation=1)), authorizer=authorizer).user == "grafana"
+    with pytest.raises(Denied, match="expired on 2027-01-15 08:00 UTC"):
         caller_of(bearer(token(expires_s=int(NOW))))
 
 

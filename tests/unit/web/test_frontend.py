@@ -1,4 +1,4 @@
-"""The door of a process, over real sockets: what is open, who gets in, and what each answer carries."""
+"""The frontend of a process, over real sockets: what is open, who gets in, and what each answer carries."""
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -26,8 +26,8 @@ CHECKS = [HealthCheck("disk", ok=True, vital=True), HealthCheck("leader", ok=Tru
 class Visitor:
     """Sends requests without a memory for cookies."""
 
-    def __init__(self, session: aiohttp.ClientSession, door: FrontEnd, address: str) -> None:
-        self.door = door
+    def __init__(self, session: aiohttp.ClientSession, frontend: FrontEnd, address: str) -> None:
+        self.frontend = frontend
         self._session = session
         self._url = f"http://{address}"
 
@@ -49,11 +49,11 @@ async def visiting(
     async def answer(request: web.Request, caller: Caller) -> web.Response:
         return web.Response(text=f"{caller.role.name} {caller.user}")
 
-    door = FrontEnd(make_guard(generations), answer, health=lambda: checks, **options)
-    server = PageServer(door)
+    frontend = FrontEnd(make_guard(generations), answer, health=lambda: checks, **options)
+    server = PageServer(frontend)
     address = await server.start("127.0.0.1", 0)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
-        yield Visitor(session, door, address)
+        yield Visitor(session, frontend, address)
     await server.stop()
 
 
@@ -63,7 +63,7 @@ def test_only_the_page_and_probes_are_open() -> None:
             for path in (*read_static_files(), "/livez", "/readyz?verbose"):
                 assert (await visitor.ask("GET", path, Origin="http://other.example"))[0] == 200, path
                 assert (await visitor.ask("GET", path, Host="other.example"))[0] == 403, path
-            for path in ("/x", "/metrics", "/api/v1/jobs", "/static/../door.py", "/static/VENDOR.toml", "/livez/"):
+            for path in ("/x", "/metrics", "/api/v1/jobs", "/static/../frontend.py", "/static/VENDOR.toml", "/livez/"):
                 status, problem, _ = await visitor.ask("GET", path)
                 assert (status, problem["kind"]) == (401, "Denied"), path
             for method in ("POST", "DELETE", "PUT"):

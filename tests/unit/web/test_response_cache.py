@@ -9,7 +9,7 @@ from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import HistoryEvent, JobHistory, JobState
 from jobrunner.protocol.views import Changes, GetChanges, JobChange
 from jobrunner.web.app import EncodedResponse, ResponseCache
-from jobrunner.web.events import News, news_after
+from jobrunner.web.events import EventBatch, batch_after
 from tests.support.cli_fakes import JOB
 from tests.support.web_fakes import FakeSource
 
@@ -66,6 +66,6 @@ def test_the_story_goes_on_where_the_last_event_ended_at_any_master() -> None:
         return JobHistory(left[:2], 0, "", more=len(left) > 2)
 
     source.ask = ask  # type: ignore[method-assign]
-    news = asyncio.run(news_after(source, JOB, News([], 4, 2)))
-    assert ([event.kind for event in news.events], news.id) == (["job", "story", "story"], "9-5")
-    assert asyncio.run(news_after(source, None, News([], 4))).id == "9"
+    batch = asyncio.run(batch_after(source, JOB, EventBatch([], 4, 2)))
+    assert ([event.kind for event in batch.events], batch.id) == (["job", "story", "story"], "9-5")
+    assert asyncio.run(batch_after(source, None, EventBatch([], 4))).id == "9"
