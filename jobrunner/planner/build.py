@@ -242,7 +242,9 @@ def build_plan(
 def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", compression: str) -> OutputPlan:
     """Build the output plan. Raise SpecError if compression is requested for a format that does not support it."""
     if compression != "none" and not isinstance(spec.output_format, Text | Lines | Csv | JsonLines):
-        raise SpecError(f"output.compression: found {compression} with {spec.output_format}, allowed: only with lines")
+        raise SpecError(
+            f"output.compression: found {compression} with {spec.output_format}, allowed: only with line-based formats"
+        )
     extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
     plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True, hides_parts=True,
                       is_on_overlay=is_on_overlay(url))  # fmt: skip
@@ -363,9 +365,9 @@ def _split_rule(settings: Settings, reducers: int, slots: int) -> SplitRule | No
 def _check_bytes(*, plan_bytes: int, code_bytes: int, bytes_max: int) -> None:
     if plan_bytes + code_bytes > bytes_max:
         larger = (
-            "the plan is the larger part: fewer input files, or a larger input.split_bytes, make it smaller"
+            "the plan is the larger part: use fewer input files or a larger input.split_bytes"
             if plan_bytes > code_bytes
-            else "the code is the larger part: do functions carry data along in globals or closures?"
+            else "the code is the larger part: check for large values in the functions' globals or closures"
         )
         raise SpecError(
             f"limits.job_bytes_max: found a job of {plan_bytes + code_bytes} bytes (plan {plan_bytes}, "

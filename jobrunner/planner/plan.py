@@ -91,9 +91,9 @@ def _inflate(data: bytes) -> bytes:
     try:
         whole = inflater.decompress(data, _PLAN_BYTES_MAX)
     except zlib.error as error:
-        raise CorruptData(f"a plan that cannot be read: {error}") from None
+        raise CorruptData(f"cannot read the plan: {error}") from None
     if not inflater.eof:
-        raise CorruptData(f"a plan that is cut off, or larger than {_PLAN_BYTES_MAX} bytes")
+        raise CorruptData(f"the plan is truncated or larger than {_PLAN_BYTES_MAX} bytes")
     return whole
 
 

@@ -159,7 +159,7 @@ class Cluster:
         self._beat_at[session] = self.now + self.beat_s(len(self._running))
         self.clock.restart()
         self.clock.charge("worker", len(_encode(beat)))
-        self.leader.beat(beat, self.now)
+        self.leader.on_heartbeat(beat, self.now)
         self.clock.charge("beat", len(_encode(beat)))
 
     def _report(self, session: SessionId) -> None:

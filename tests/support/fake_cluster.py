@@ -100,7 +100,7 @@ class FakeCluster:
 
     def beat(self, session: SessionId) -> None:
         held = [HeldAttempt(t, True, t in self.ready) for t in self.held[session]]  # type: ignore[arg-type]
-        self.leader.beat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
+        self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
 
     def tick(self, *, beats: bool = True) -> None:
         """One round: beats, the leader's tick, its proposals applied, its instructions delivered."""
@@ -207,7 +207,9 @@ def finish_maps(cluster: FakeCluster) -> None:
 def beat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:
     """Let all attempts of a worker have run for so long."""
     held = [HeldAttempt(start.token, True, run_ms=run_ms) for start in cluster.held[session].values()]
-    cluster.leader.beat(WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), cluster.now)
+    cluster.leader.on_heartbeat(
+        WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), cluster.now
+    )
 
 
 def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int) -> None:

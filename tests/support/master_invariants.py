@@ -191,7 +191,7 @@ def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAt
     before = state.assigned.by_token.get(running.after)
     source = job.source(stage, running.attempt.partition)
     if before is not None:
-        if before.session != running.session or running not in state.assigned.followers(before):
+        if before.session != running.session or running not in state.assigned.successors(before):
             yield f"{running.attempt} follows {before.attempt}, which is elsewhere"
     elif job.phase == JobPhase.QUEUED or (source is not None and not source.recorded):
         yield f"{running.attempt} runs too early, and follows no other attempt"

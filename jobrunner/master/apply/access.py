@@ -254,7 +254,7 @@ def _denials_of(job: JobRecord, needed: Requirement) -> list[tuple[DeniedWorker,
     ]
 
 
-def patience_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
+def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
     """Return how long a stranded job should wait. The result is 0 unless a worker or its storage may recover."""
     rules = job.submit.rules
     if is_outcome_open(job):

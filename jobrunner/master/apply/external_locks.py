@@ -35,18 +35,18 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
         for id, lock in guards.of(command.guard).items():
             if lock.state != ExternalLockState.WAITING:
                 _change(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
-    for answer in command.answers:
-        wanted = guards.locks.get(answer.job)
+    for response in command.answers:
+        wanted = guards.locks.get(response.job)
         if wanted is None or wanted.guard != command.guard:
             continue
-        if answer.state is None:
+        if response.state is None:
             if wanted.is_over:
-                guards.remove(answer.job)
+                guards.remove(response.job)
             continue
-        _change(state, answer.job, wanted, answer.state, answer.detail)
-        job = state.active.get(answer.job)
-        if answer.is_final and job is not None and job.phase == JobPhase.QUEUED:
-            state.fail_job(job, JobError("guard", f"output.guard, {answer.detail}"))
+        _change(state, response.job, wanted, response.state, response.detail)
+        job = state.active.get(response.job)
+        if response.is_final and job is not None and job.phase == JobPhase.QUEUED:
+            state.fail_job(job, JobError("guard", f"output.guard, {response.detail}"))
 
 
 def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLockState, detail: str) -> None:

@@ -104,7 +104,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
                 job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
         if state.level >= HOSTS_LEVEL:
             access.forget_worker(state, job, session)
-            leave_unreachable(state, job)
+            evacuate_unreachable(state, job)
         job.workers_used.pop(session.id, None)
 
 
@@ -190,10 +190,10 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
             state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_some(lost)}")
             if is_tracked and broken:
                 access.cut_off(state, job, running.session, broken)
-                leave_unreachable(state, job)
+                evacuate_unreachable(state, job)
 
 
-def leave_unreachable(state: MasterState, job: JobRecord) -> None:
+def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
     """Move the map output of a job off the workers that its readers cannot reach."""
     for id in job.exclusions.unreachable if job.phase == JobPhase.RUNNING else ():
         worker, reason = state.describe_worker(id), f"it {access.unreachable_row(job, id).reason}"

@@ -114,7 +114,7 @@ class Containment:
         # The exception message may vary between Python versions, so it must not enter the state.
         message = "this job triggered a bug in the masters; please report it with the traceback from their logs"
         self._state.fail_job(job, JobError(INTERNAL_ERROR, message))
-        raise Unavailable(f"job {self._id} has failed because of a bug in the masters: repeat the request")
+        raise Unavailable(f"job {self._id} failed because of a bug in the masters; retry the request")
 
 
 def _comes_from_index(error: Exception) -> bool:
@@ -144,7 +144,7 @@ _SETUP = StageName(TaskKind.SETUP.value)
 def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
     """Apply one entry. Return the command's result, or the error if the command is rejected."""
     if entry.epoch < state.epoch:
-        return NotLeader("proposed by a leader that has been replaced meanwhile", leader="")
+        return NotLeader("proposed by a leader that has since been replaced", leader="")
     state.at_ms = entry.at_ms
     if entry.epoch != state.epoch and state.guards.locks:
         doubt_locks(state)
@@ -240,7 +240,7 @@ def _submit(state: MasterState, command: Submit) -> Result:
     _check_submit(submit)
     missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
     if missing:
-        raise Refused(f"job {submit.job}: blob {missing[0][:12]} is not here; send it first")
+        raise Refused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
     if submit.stages[0].locations:
         state.blobs.locations(submit.stages[0].locations)  # Rejects an undecodable blob.
     _reserve_output(state, submit)
@@ -257,11 +257,11 @@ def _check_submit(submit: SubmitJob) -> None:
     if not names or len(set(names)) != len(names) or any(spec.tasks < 1 for spec in submit.stages):
         raise Refused(f"job {submit.job}: stages need distinct names and at least one task each")
     if any(spec.reads and spec.reads not in names[:position] for position, spec in enumerate(submit.stages)):
-        raise Refused(f"job {submit.job}: a stage reads one that is not before it")
+        raise Refused(f"job {submit.job}: a stage may only read an earlier stage")
     if any(spec.locations for spec in submit.stages[1:]):
         raise Refused(f"job {submit.job}: only the first stage may have locations")
     if not any(spec.final for spec in submit.stages):
-        raise Refused(f"job {submit.job}: no stage makes final output")
+        raise Refused(f"job {submit.job}: no stage writes the final output")
 
 
 def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
@@ -269,7 +269,7 @@ def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
     nested = state.locks.find_overlapping(submit.output)
     if nested is not None:
         path, other = nested
-        text = f"job {other} is writing {path}; of {submit.output} one is inside the other"
+        text = f"job {other} is writing {path}, which overlaps {submit.output}"
         raise OutputBusy(text, url=path, job=other)
     holder = state.locks.reserve_path(submit.output, submit.job)
     if holder != submit.job:

@@ -357,7 +357,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
                     worker_id=session.name, record=item.record)
     )  # fmt: skip
     if is_tracked and access.deny(state, job, stage, item.attempt, session, item.denials):
-        lost_output.leave_unreachable(state, job)
+        lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
     if item.cause not in CHARGED or is_pinned:
         return Verdict.ACCEPTED

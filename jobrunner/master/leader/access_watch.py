@@ -27,8 +27,8 @@ class _Timer(msgspec.Struct):
 
 
 class AccessWatch:
-    def __init__(self, room: WorkerCapacity, health: WorkerHealth) -> None:
-        self._room, self._health = room, health
+    def __init__(self, capacity: WorkerCapacity, health: WorkerHealth) -> None:
+        self._capacity, self._health = capacity, health
         self._timers: dict[JobId, _Timer] = {}
         self._scan_at = 0.0
 
@@ -53,13 +53,13 @@ class AccessWatch:
                 self._health.unreachable(id, access.unreachable_row(job, id).reason, now)
         if self._health.avoids_any:
             for stage, needed in access.open_requirements(job):
-                if not any(id in self._room.slots_of for id in access.able_workers(state, job, stage, needed)):
+                if not any(id in self._capacity.slots_of for id in access.able_workers(state, job, stage, needed)):
                     self._health.release(access.able_workers(state, job, stage, needed))
 
 
 def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float) -> AnyCommand | None:
     needed, denied = access.unmet_requirement(state, job), job.exclusions.denied
-    has_news = any(not worker.may_retry for worker in denied.values())
+    should_recheck = any(not worker.may_retry for worker in denied.values())
     if needed is None:
         timer.stranded_at, pause_s = None, _RECHECK_S_MAX
     else:
@@ -68,11 +68,14 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
         waited_s = now - timer.stranded_at
         pause_s = min(_RECHECK_S_MAX, max(_RECHECK_S_MIN, waited_s * _BACKOFF))
         if access.has_network_retries(job, needed):
-            has_news, pause_s = True, min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6))
-        elif waited_s * 1000 >= access.patience_ms(state, job, needed):
+            should_recheck, pause_s = (
+                True,
+                min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6)),
+            )
+        elif waited_s * 1000 >= access.stranded_timeout_ms(state, job, needed):
             # Stop rechecking: on a hung mount the checks would overlap, so one would always be running.
             return None if _is_retrying(job) else GiveUp(job.submit.job, job.phase)
-    if not has_news or now - timer.checked_at < pause_s:
+    if not should_recheck or now - timer.checked_at < pause_s:
         return None
     timer.checked_at = now
     return Recheck(job.submit.job)

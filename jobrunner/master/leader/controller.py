@@ -197,7 +197,7 @@ class Controller:
         self._is_recorded = False  # This master's election has been proposed for the cluster event log.
         self._sessions_seen: tuple[AssignmentIndex, int] | None = None
         self._changed: dict[SessionId, None] = {}
-        self._room = WorkerCapacity()
+        self._capacity = WorkerCapacity()
         self._watch = JobWatch()
         self._sharing = ShareMemory(limits.sharing, now)
         self._crowded: dict[SessionId, None] = {}
@@ -206,9 +206,9 @@ class Controller:
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
-        self._preemptor = Preemptor(self._room, self._sharing, self._failures)
+        self._preemptor = Preemptor(self._capacity, self._sharing, self._failures)
         self.health = WorkerHealth(limits.avoid_s)
-        self._access = AccessWatch(self._room, self.health)
+        self._access = AccessWatch(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = now
@@ -216,19 +216,19 @@ class Controller:
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
-    def beat(self, beat: WorkerHeartbeat, now: float) -> None:
+    def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
         """Process a worker heartbeat."""
-        self.leases.renew(beat.session, now)
-        worker = self.workers.setdefault(beat.session, WorkerReconciler())
-        worker.beat(beat, self.epoch)
-        self._stragglers.hear(beat.session, beat.held)
-        if beat.load is not None:
-            self.loads[beat.session] = beat.load
+        self.leases.renew(heartbeat.session, now)
+        worker = self.workers.setdefault(heartbeat.session, WorkerReconciler())
+        worker.on_heartbeat(heartbeat, self.epoch)
+        self._stragglers.on_heartbeat(heartbeat.session, heartbeat.held)
+        if heartbeat.load is not None:
+            self.loads[heartbeat.session] = heartbeat.load
         if worker.waited:
-            self._crowded[beat.session] = None
+            self._crowded[heartbeat.session] = None
         else:
-            self._crowded.pop(beat.session, None)
-        self._changed[beat.session] = None
+            self._crowded.pop(heartbeat.session, None)
+        self._changed[heartbeat.session] = None
 
     def reported(self, session: SessionId, items: list[Ended], run_us: int, now: float) -> None:
         """Process an acknowledged report. `run_us` is the total run time of its attempts, excluding commit tasks."""
@@ -263,12 +263,12 @@ class Controller:
         """
         reports = self._unreachable.setdefault(source, {})
         reports[reporter] = reports.get(reporter, 0) + 1
-        believed = len(reports) >= 2 or reports[reporter] >= 2
-        if believed:
+        is_confirmed = len(reports) >= 2 or reports[reporter] >= 2
+        if is_confirmed:
             del self._unreachable[source]
-        return believed
+        return is_confirmed
 
-    def blobs_asked(self, hashes: list[Hash], now: float) -> None:
+    def touch_blobs(self, hashes: list[Hash], now: float) -> None:
         """Postpone the expiry of these blobs, because a client has queried them and will rely on them."""
         for hash in hashes:
             if hash in self._blob_seen:
@@ -289,9 +289,9 @@ class Controller:
         instructs = self._reconcile(state, drops, now)
         lost = self.leases.lost(now)
         for id, _ in lost:  # Stop scheduling on them while EndSession is pending.
-            self._room.remove(id)
+            self._capacity.remove(id)
         proposals = [Proposal(f"end {id}", EndSession(id, reason)) for id, reason in lost]
-        proposals += self._take_back(state, drops)
+        proposals += self._revoke(state, drops)
         proposals += self._proposals(state, now)
         proposals = [proposal for proposal in proposals if proposal.key not in self._proposed]
         self._proposed.update(proposal.key for proposal in proposals)
@@ -323,8 +323,8 @@ class Controller:
         for known in (self._crowded, self._changed):
             for id in [id for id in known if id not in live]:
                 known.pop(id)
-        for id in [id for id in self._room.slots_of if id not in live]:
-            self._room.remove(id)
+        for id in [id for id in self._capacity.slots_of if id not in live]:
+            self._capacity.remove(id)
 
     def _reconcile(self, state: MasterState, drops: Drops, now: float) -> list[Instruct]:
         """Reconcile the workers that have changed, and refresh their cache entries."""
@@ -350,13 +350,13 @@ class Controller:
     def _update_capacity(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
         """Update a worker's load, excluding the `ending` slots that are about to be released."""
         session = state.sessions.live[id]
-        is_avoided = self.health.is_avoided(id) and any(other != id for other in self._room.slots_of)
+        is_avoided = self.health.is_avoided(id) and any(other != id for other in self._capacity.slots_of)
         if state.sessions.is_draining(session) or is_avoided:
-            self._room.remove(id)
+            self._capacity.remove(id)
         else:
-            self._room.update(id, session.slots, state.assigned.tasks[id] - ending)
+            self._capacity.update(id, session.slots, state.assigned.tasks[id] - ending)
 
-    def _take_back(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
+    def _revoke(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
             key = f"drop {cause}"
             if key in self._proposed:  # `tick` will skip this proposal, so revisit these workers in the next tick.
@@ -371,7 +371,7 @@ class Controller:
         self._watch.update(state)
         for id in self._watch.sealed:
             yield Proposal(f"commit {id}", CommitJob(id))
-        if "assign" not in self._proposed and self._room.slots_of:
+        if "assign" not in self._proposed and self._capacity.slots_of:
             placer = self._placer(state, now)
             if placements := placer.place_all():
                 yield Proposal("assign", Assign(placements))
@@ -379,18 +379,18 @@ class Controller:
                 yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it waited behind a long attempt"))
             elif "move" not in self._proposed and (preemption := self._preemptor.choose(state, now)):
                 yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
-            elif self._stragglers and (extras := self._second_attempts(state)):
+            elif self._stragglers and (extras := self._speculative_attempts(state)):
                 yield Proposal("speculate", Speculate(extras))
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
             yield Proposal(key, command)
         yield from self._housekeeping(state, now)
 
-    def _second_attempts(self, state: MasterState) -> list[Placement]:
+    def _speculative_attempts(self, state: MasterState) -> list[Placement]:
         """Place speculative attempts for stragglers in idle slots."""
-        if not self._room.free or "speculate" in self._proposed:
+        if not self._capacity.free or "speculate" in self._proposed:
             return []
         limits = self._limits
-        return self._stragglers.place(state, self._room, limits.sharing, self._failures, limits.placements_max)
+        return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
 
     def _movable(self, state: MasterState, next: JobRecord | None) -> list[Token]:
         """Return attempts queued behind a long one, up to the number of free slots on other workers.
@@ -399,12 +399,12 @@ class Controller:
         """
         if not self._crowded:
             return []
-        room = self._limits.placements_max if next else sum(self._room.free_slots().values())
+        count_max = self._limits.placements_max if next else sum(self._capacity.free_slots().values())
         movable: list[Token] = []
-        for id in self._crowded if room else ():
+        for id in self._crowded if count_max else ():
             if id in state.assigned.waiting:
                 movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next)]
-        return movable[:room]
+        return movable[:count_max]
 
     def _may_move(self, state: MasterState, token: Token, next: JobRecord | None) -> bool:
         """Return whether a queued attempt can move to another worker. Previously failed tasks are not moved."""
@@ -422,16 +422,16 @@ class Controller:
 
     def _placer(self, state: MasterState, now: float) -> Placer:
         return Placer(
-            state, self._room, self._watch, self._sharing, self._failures, self._locator, self._attempts_ahead,
+            state, self._capacity, self._watch, self._sharing, self._failures, self._locator, self._attempts_ahead,
             now=now, placements_max=self._limits.placements_max,
         )  # fmt: skip
 
     def _placer_after(self, state: MasterState, command: AnyCommand, now: float) -> Placer:
         """Return a Placer that assumes `command` has been applied."""
         for id in state.assigned.changed:  # Changed since the last tick.
-            if id in self._room.slots_of:
+            if id in self._capacity.slots_of:
                 self._update_capacity(state, id)
-        if isinstance(command, EndAttempts) and command.session in self._room.slots_of:
+        if isinstance(command, EndAttempts) and command.session in self._capacity.slots_of:
             running = {item.token: state.assigned.by_token.get(item.token) for item in command.items}
             ending = sum(one.size.slots for one in running.values() if one and one.kind not in COMMIT_KINDS)
             self._update_capacity(state, command.session, ending)
@@ -442,14 +442,14 @@ class Controller:
     def follow_ups(self, state: MasterState, command: AnyCommand, now: float) -> list[Proposal]:
         """Return the proposals to submit immediately after `command`."""
         self._track_sessions(state, now)  # Sessions may have ended since the last tick.
-        if not self._room.slots_of:
+        if not self._capacity.slots_of:
             return []
         proposals = [
             Proposal(key, due)
             for key, due in follow_up_commands(
                 state,
                 command,
-                lambda: min(self._room.slots_of, key=lambda id: len(state.assigned.by_session.get(id, ()))),
+                lambda: min(self._capacity.slots_of, key=lambda id: len(state.assigned.by_session.get(id, ()))),
                 lambda: self._placer_after(state, command, now),
                 set_ups=sum(key.startswith(TaskKind.SETUP) for key in self._proposed),
                 may_assign="assign" not in self._proposed,
@@ -480,11 +480,11 @@ class Controller:
             yield Proposal("sinks", SetSinks(self._limits.sinks))
         excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGET_MAX)
         if excess > 0:
-            told = list(
+            deletable = list(
                 islice((id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten(job)), excess)
             )
-            if told:
-                yield Proposal("forget jobs", ForgetJobs(told))
+            if deletable:
+                yield Proposal("forget jobs", ForgetJobs(deletable))
         lost = list(state.sessions.lost)
         if len(lost) > LOST_KEPT_MAX:
             yield Proposal("forget workers", ForgetWorkers(lost[:-LOST_KEPT_MAX]))

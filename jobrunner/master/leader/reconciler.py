@@ -38,7 +38,7 @@ Drops = dict[tuple[EndCause, str], list[Token]]
 
 _START_BYTES = 256  # Size of a Start without its schema.
 RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
-FOLLOWED_MS_MAX = 200  # Chained attempts are revoked once their predecessor has run this long.
+PREDECESSOR_MS_MAX = 200  # Chained attempts are revoked once their predecessor has run this long.
 STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats may move to another worker.
 
 
@@ -53,26 +53,26 @@ class WorkerReconciler(msgspec.Struct):
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
     # Reduces with lost input, for which the worker was queried whether they have fetched all of it.
     asked: dict[Token, int] = msgspec.field(default_factory=dict)
-    beats_unreceived: int = 0
+    unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
     # Jobs whose paths the worker has checked, as shown by a finished task.
     checked: dict[JobId, None] = msgspec.field(default_factory=dict)
 
-    def beat(self, beat: WorkerHeartbeat, epoch: Epoch) -> None:
+    def on_heartbeat(self, heartbeat: WorkerHeartbeat, epoch: Epoch) -> None:
         self.heard = True
-        received = beat.sequence if beat.epoch == epoch else 0
-        self.beats_unreceived = self.beats_unreceived + 1 if received < self.sequence else 0
+        received = heartbeat.sequence if heartbeat.epoch == epoch else 0
+        self.unacked_heartbeats = self.unacked_heartbeats + 1 if received < self.sequence else 0
         self.received = received
-        self.held = {held.token: held for held in beat.held}
-        self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in beat.held if not held.running}
-        if self.beats_unreceived >= RESEND_HEARTBEATS:
+        self.held = {held.token: held for held in heartbeat.held}
+        self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running}
+        if self.unacked_heartbeats >= RESEND_HEARTBEATS:
             _drop_above(self.sent, received)
             _drop_above(self.stopped, received)
             _drop_above(self.forgotten, received)
             _drop_above(self.asked, received)
             self.void = self.sequence
-            self.beats_unreceived = 0
+            self.unacked_heartbeats = 0
 
     def reported(self, items: list[Ended]) -> None:
         """Remove attempts whose reports were acknowledged, since the worker no longer holds them."""
@@ -83,7 +83,9 @@ class WorkerReconciler(msgspec.Struct):
 
     def stuck(self) -> list[Token]:
         """Return the attempts that have been queued for too long."""
-        return [token for token, beats in self.waited.items() if beats >= STUCK_HEARTBEATS and token in self.held]
+        return [
+            token for token, heartbeats in self.waited.items() if heartbeats >= STUCK_HEARTBEATS and token in self.held
+        ]
 
     def has_forgotten(self, job: JobId) -> bool:
         """Return whether the worker has acknowledged the instruction to delete a job's data."""
@@ -104,16 +106,16 @@ class WorkerReconciler(msgspec.Struct):
                     drops.setdefault((EndCause.PREEMPTED, "the worker does not have it"), []).append(token)
             elif state.assigned.follows(running):
                 self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
-                if running.after in self.held and self.held[running.after].run_ms > FOLLOWED_MS_MAX:
+                if running.after in self.held and self.held[running.after].run_ms > PREDECESSOR_MS_MAX:
                     drops.setdefault((EndCause.PREEMPTED, "the attempt before it takes long"), []).append(token)
-            elif running.after and self._is_overlooked(state, running):
+            elif running.after and self._is_stalled(state, running):
                 drops.setdefault((EndCause.PREEMPTED, "the worker does not begin it"), []).append(token)
             elif held.ready or not _input_gone(state, running):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
 
-    def _is_overlooked(self, state: MasterState, running: AssignedAttempt) -> bool:
+    def _is_stalled(self, state: MasterState, running: AssignedAttempt) -> bool:
         """Return whether a chained attempt has input and a slot but has not started. Old workers start only three."""
         has_slot = running.token not in state.assigned.waiting.get(running.session, ())
         is_far = running.token - running.after > OLD_CHAINED_MAX

@@ -99,18 +99,20 @@ class LeastLoaded:
     Selectors with different depths can share one WorkerCapacity.
     """
 
-    def __init__(self, room: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
+    def __init__(self, capacity: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
         """Queue attempts only on workers for which `runs_short` is true; others may have no free slot for hours."""
-        self._room, self._depth, self._runs_short = room, depth, runs_short
+        self._capacity, self._depth, self._runs_short = capacity, depth, runs_short
         self.fills = False  # When no slot is free, fill one worker's queue before starting on the next.
-        slots_of = room.slots_of
-        self._heap = [(used - slots_of[id], id) for id, used in room.free.items()]
+        slots_of = capacity.slots_of
+        self._heap = [(used - slots_of[id], id) for id, used in capacity.free.items()]
         if depth:
             self._heap += [
-                (used - slots, id) for id, used in room.full.items() if used <= refill_at(slots := slots_of[id], depth)
+                (used - slots, id)
+                for id, used in capacity.full.items()
+                if used <= refill_at(slots := slots_of[id], depth)
             ]
-        if room.held:
-            self._heap = [entry for entry in self._heap if entry[1] not in room.held]
+        if capacity.held:
+            self._heap = [entry for entry in self._heap if entry[1] not in capacity.held]
         heapify(self._heap)
 
     def __bool__(self) -> bool:
@@ -119,7 +121,7 @@ class LeastLoaded:
 
     def count(self) -> int:
         """Return an upper bound on the number of attempts that can be placed."""
-        return sum(ahead_at(self._room.slots_of[id], self._depth) - over for over, id in self._heap)
+        return sum(ahead_at(self._capacity.slots_of[id], self._depth) - over for over, id in self._heap)
 
     def take(
         self, refuses: Callable[[SessionId], bool] | None = None, *, first: SessionId | None = None
@@ -128,17 +130,17 @@ class LeastLoaded:
 
         The worker `first` is preferred if it has a free slot.
         """
-        heap, room, passed = self._heap, self._room, []
-        if first in room.free and first not in room.held and not (refuses is not None and refuses(first)):
-            room.update(first, room.slots_of[first], room.free[first] + 1)  # `heap` is updated lazily.
+        heap, capacity, passed = self._heap, self._capacity, []
+        if first in capacity.free and first not in capacity.held and not (refuses is not None and refuses(first)):
+            capacity.update(first, capacity.slots_of[first], capacity.free[first] + 1)  # `heap` is updated lazily.
             return first
         chosen = None
         while heap and chosen is None:
             over, id = heap[0]
-            if id in room.held:
+            if id in capacity.held:
                 heappop(heap)
                 continue
-            slots, used = room.slots_of[id], room.attempts(id)
+            slots, used = capacity.slots_of[id], capacity.attempts(id)
             most = ahead_at(slots, self._depth)
             if used - slots != over:  # Another selector placed an attempt on this worker.
                 if used - slots < most:
@@ -151,7 +153,7 @@ class LeastLoaded:
                 passed.append(heappop(heap))
             else:
                 chosen = id
-                room.update(id, slots, used + 1)
+                capacity.update(id, slots, used + 1)
                 if over + 1 >= most:
                     heappop(heap)
                 elif self.fills and over >= 0:
@@ -182,7 +184,7 @@ Refuses = Callable[[SessionId], bool]
 
 
 def unfit_workers(
-    state: MasterState, job: JobRecord, stage: Stage, partition: int, room: WorkerCapacity
+    state: MasterState, job: JobRecord, stage: Stage, partition: int, capacity: WorkerCapacity
 ) -> set[SessionId]:
     """Return the workers excluded from a task, plus those lost while running it if there are alternatives.
 
@@ -193,15 +195,15 @@ def unfit_workers(
         return barred
     sessions, needs = state.sessions.by_directory, task_resource_request(job, stage, partition, state.assigned.shapes)
     lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
-    fitting = (id for id in room.slots_of if slots_for(needs, state.assigned.shape_of(id)))
+    fitting = (id for id in capacity.slots_of if slots_for(needs, state.assigned.shape_of(id)))
     return workers_to_avoid(lost, among=fitting, barred=barred)
 
 
 class FittingWorkers:
     """A selector for the wide tasks of one tick. It keeps one heap per worker shape, ordered by free slots."""
 
-    def __init__(self, state: MasterState, room: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
-        self._state, self._room, self._is_overdue = state, room, is_overdue
+    def __init__(self, state: MasterState, capacity: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
+        self._state, self._capacity, self._is_overdue = state, capacity, is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._gpus: dict[SessionId, int] = {}  # GPUs allocated in this tick.
         self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
@@ -224,11 +226,11 @@ class FittingWorkers:
 
     def take_at(self, id: SessionId, needs: ResourceRequest, slots_max: float) -> int:
         """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
-        room = self._room
-        if id not in room.free or id in room.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
+        capacity = self._capacity
+        if id not in capacity.free or id in capacity.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
             return 0
         slots = slots_for(needs, self._state.assigned.shape_of(id))
-        if not 0 < slots <= min(slots_max, room.slots_of[id] - room.free[id]):
+        if not 0 < slots <= min(slots_max, capacity.slots_of[id] - capacity.free[id]):
             return 0
         self._give(id, slots, needs.gpus)
         return slots
@@ -237,8 +239,8 @@ class FittingWorkers:
         heap, passed, chosen = self._heap(shape, has_gpus=gpus > 0), [], None
         while heap and chosen is None:
             over, id = heap[0]
-            now = self._room.attempts(id) - shape[0]
-            if id in self._room.held or now >= 0 or (gpus and not self._free_gpus(id)):
+            now = self._capacity.attempts(id) - shape[0]
+            if id in self._capacity.held or now >= 0 or (gpus and not self._free_gpus(id)):
                 heappop(heap)
             elif now != over:
                 heapreplace(heap, (now, id))
@@ -255,7 +257,7 @@ class FittingWorkers:
     def _heap(self, shape: WorkerShape, *, has_gpus: bool) -> list[tuple[int, SessionId]]:
         heap = self._heaps.get((shape, has_gpus))
         if heap is None:
-            free = self._room.free.items()
+            free = self._capacity.free.items()
             heap = [(used - shape[0], id) for id, used in free if self._state.assigned.shape_of(id) == shape]
             heapify(heap)
             self._heaps[shape, has_gpus] = heap
@@ -268,7 +270,7 @@ class FittingWorkers:
         return session.capacity.gpus - self._state.assigned.gpus.get(id, 0) - self._gpus.get(id, 0)
 
     def _give(self, id: SessionId, slots: int, gpus: int) -> None:
-        self._room.update(id, self._room.slots_of[id], self._room.attempts(id) + slots)
+        self._capacity.update(id, self._capacity.slots_of[id], self._capacity.attempts(id) + slots)
         if gpus:
             self._gpus[id] = self._gpus.get(id, 0) + gpus
 
@@ -276,18 +278,18 @@ class FittingWorkers:
 
     def hold(self, task: HeldWorker, needs: ResourceRequest, slots_max: float, barred: Container[SessionId]) -> None:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
-        held, assigned = self._room.held, self._state.assigned
+        held, assigned = self._capacity.held, self._state.assigned
         widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
         self.wanted[task.job] = max(widths.values(), default=0)
         if self._is_overdue(task.job):
             held = {id: other for id, other in held.items() if self._is_overdue(other.job)}
-        most = max(1, len(self._room.slots_of) // _HELD_PART)
-        if len(held) >= most or self._room.is_held_for(task.job):
+        most = max(1, len(self._capacity.slots_of) // _HELD_PART)
+        if len(held) >= most or self._capacity.is_held_for(task.job):
             return
         fitting = {shape for shape, slots in widths.items() if 0 < slots <= slots_max}
         if not fitting:
             return
-        among: Iterable[SessionId] = (id for id in self._room.slots_of if id not in barred)
+        among: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in barred)
         if needs.gpus:
             among = [id for id in among if needs.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)]
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
@@ -295,13 +297,13 @@ class FittingWorkers:
             candidates,
             key=lambda id: (
                 max(0, needs.gpus - self._free_gpus(id)),
-                self._room.attempts(id) - self._room.slots_of[id],
+                self._capacity.attempts(id) - self._capacity.slots_of[id],
                 id,
             ),
             default=None,
         )
         if chosen is not None:
-            self._room.held[chosen] = task
+            self._capacity.held[chosen] = task
 
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
@@ -311,13 +313,15 @@ class FittingWorkers:
     def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
-        for id, task in list(self._room.held.items()):
+        for id, task in list(self._capacity.held.items()):
             needs = self._open_needs(task, id)
             slots = slots_for(needs, self._state.assigned.shape_of(id)) if needs is not None else 0
             if needs is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
-                del self._room.held[id]
-            elif slots <= self._room.slots_of[id] - self._room.attempts(id) and needs.gpus <= self._free_gpus(id):
-                del self._room.held[id]
+                del self._capacity.held[id]
+            elif slots <= self._capacity.slots_of[id] - self._capacity.attempts(id) and needs.gpus <= self._free_gpus(
+                id
+            ):
+                del self._capacity.held[id]
                 self._give(id, slots, needs.gpus)
                 limits.given.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))

@@ -58,7 +58,7 @@ class JobWatch:
             if versions.get(id) != job.version:
                 versions[id] = job.version
                 self._forget(id)
-                self._look_at(id, job)
+                self._index(id, job)
         if len(versions) > len(state.begun):
             for id in [id for id in versions if id not in state.begun]:
                 self._forget(id)
@@ -70,7 +70,7 @@ class JobWatch:
         self.sealed.pop(id, None)
         self.commit_tasks.pop(id, None)
 
-    def _look_at(self, id: JobId, job: JobRecord) -> None:
+    def _index(self, id: JobId, job: JobRecord) -> None:
         if id not in self._numbers:
             self.newest += 1
             self._numbers[id] = self.newest

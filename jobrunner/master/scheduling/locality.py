@@ -158,16 +158,18 @@ class DataLocalMaps:
     """Map placement for one job during one tick."""
 
     def __init__(
-        self, state: MasterState, job: JobRecord, hosts: HostDirectory, room: WorkerCapacity, fitting: FittingWorkers,
-        failures: Failures,
+        self, state: MasterState, job: JobRecord, hosts: HostDirectory, capacity: WorkerCapacity,
+        fitting: FittingWorkers, failures: Failures,
     ) -> None:  # fmt: skip
-        self._state, self._job, self._hosts, self._room, self._fitting = state, job, hosts, room, fitting
+        self._state, self._job, self._hosts, self._capacity, self._fitting = state, job, hosts, capacity, fitting
         self._failures = failures
         self._placed: set[int] = set()
         stage = self._stage = job.first_stage
         self._locations = state.blobs.locations(stage.spec.locations)
         self._local = hosts.maps_by_worker(job, self._locations)
-        self._free = [(room.free[id] - room.slots_of[id], id) for id in self._local.keys() & room.free.keys()]
+        self._free = [
+            (capacity.free[id] - capacity.slots_of[id], id) for id in self._local.keys() & capacity.free.keys()
+        ]
         heapify(self._free)
         self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_PASSED_MAX:]
         self._rest = self._in_order()
@@ -251,11 +253,11 @@ class DataLocalMaps:
 
     def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
-        room, fitting = self._room, self._fitting
+        capacity, fitting = self._capacity, self._fitting
         needs = fitting.resource_request_of(self._job, self._stage, partition)
         near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
-        able = (id for id in room.slots_of if slots_for(needs, self._state.assigned.shape_of(id)))
-        barred = unfit_workers(self._state, self._job, self._stage, partition, room)
+        able = (id for id in capacity.slots_of if slots_for(needs, self._state.assigned.shape_of(id)))
+        barred = unfit_workers(self._state, self._job, self._stage, partition, capacity)
         avoided = workers_to_avoid(self._failures.get(partition, set()), among=able, barred=barred)
         for id in near:
             if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):

@@ -36,8 +36,8 @@ _TAKEN_MAX = 256  # Maximum number of victims per search.
 class Preemptor:
     """The preemption policy, which tracks how long each job has been below its share."""
 
-    def __init__(self, room: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
-        self._room, self._memory, self._failures = room, memory, failures
+    def __init__(self, capacity: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
+        self._capacity, self._memory, self._failures = capacity, memory, failures
         self._below_since: dict[JobId, float] = {}
         self._search_at = -inf
 
@@ -47,7 +47,7 @@ class Preemptor:
         if not wait_s or now < self._search_at:
             return None
         self._search_at = now + min(_SEARCH_S_MAX, wait_s / 4)
-        search = VictimSearch(state, self._room, self._memory, self._failures)
+        search = VictimSearch(state, self._capacity, self._memory, self._failures)
         self._below_since = {id: self._below_since.get(id, now) for id in search.below_share()}
         taken = search.serve([id for id, since in self._below_since.items() if now - since >= wait_s])
         if not taken:
@@ -65,8 +65,10 @@ def _paths_of(job: JobRecord) -> tuple[_Path, _Path, _Path]:
 class VictimSearch:
     """A single search for attempts to preempt. Its slot counts reflect the preemptions chosen so far."""
 
-    def __init__(self, state: MasterState, room: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
-        self._state, self._room, self._memory, self._failures = state, room, memory, failures
+    def __init__(
+        self, state: MasterState, capacity: WorkerCapacity, memory: ShareMemory, failures: FailureTracker
+    ) -> None:
+        self._state, self._capacity, self._memory, self._failures = state, capacity, memory, failures
         self._slots: Counter[_Path] = Counter()
         self._weights: dict[_Path, float] = {}
         self._members: dict[_Path, list[_Path]] = {}  # Children of the cluster, each queue and each user.
@@ -74,7 +76,7 @@ class VictimSearch:
         self._open: dict[JobId, int] = {}  # Number of assignable tasks.
         self._ahead: dict[JobId, list[Token]] = {}  # Attempts queued at a worker.
         self._running: dict[JobId, dict[Token, AssignedAttempt]] = {}  # Preemptible attempts, youngest first.
-        self._spare = sum(room.free_slots().values())
+        self._spare = sum(capacity.free_slots().values())
         self._promised: set[SessionId] = set()  # Workers that this search has reserved.
         for job in state.begun.values():
             if job.phase == JobPhase.RUNNING:
@@ -140,7 +142,7 @@ class VictimSearch:
         return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
 
     def _queue_slots_max(self, job: JobRecord) -> float:
-        return self._memory.rules.slots_max(job.submit.queue, self._room.slots)
+        return self._memory.rules.slots_max(job.submit.queue, self._capacity.slots)
 
     def _is_queue_full(self, job: JobRecord) -> bool:
         return self._slots[job.submit.queue,] >= self._queue_slots_max(job)
@@ -170,8 +172,8 @@ class VictimSearch:
         stage = job.open_stages()[0]
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
-        barred = unfit_workers(self._state, job, stage, partition, self._room)
-        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._room.slots_of, barred=barred)
+        barred = unfit_workers(self._state, job, stage, partition, self._capacity)
+        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._capacity.slots_of, barred=barred)
         if not needs_more(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)
@@ -199,7 +201,9 @@ class VictimSearch:
         if not victims:
             return None
         tokens, session = self._take(victims), victims[0].session
-        self._room.held = {id: held for id, held in self._room.held.items() if held.job != task.job} | {session: task}
+        self._capacity.held = {id: held for id, held in self._capacity.held.items() if held.job != task.job} | {
+            session: task
+        }
         self._promised.add(session)
         self._count(job, slots_for(needs, self._state.assigned.shape_of(session)))
         return tokens
@@ -251,7 +255,7 @@ class VictimSearch:
     def _take(self, victims: list[AssignedAttempt]) -> list[Token]:
         """Mark attempts on one worker as preempted. Return the tokens queued there, followed by theirs."""
         session = victims[0].session
-        self._room.held.pop(session, None)
+        self._capacity.held.pop(session, None)
         for one in victims:
             del self._running[one.attempt.job][one.token]
             job = self._state.jobs[one.attempt.job]
@@ -274,5 +278,5 @@ class VictimSearch:
             running.sort(key=lambda one: -one.token)
             if id in self._memory.spared_jobs:
                 running = running[:-1]
-            self._running[id] = {one.token: one for one in running if one.session in self._room.slots_of}
+            self._running[id] = {one.token: one for one in running if one.session in self._capacity.slots_of}
         yield from self._running[id].values()

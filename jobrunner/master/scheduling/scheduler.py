@@ -142,7 +142,7 @@ class OpenTasks:
         self._job, self._stages = job, iter(stages)
         self.stage: Stage | None = next(self._stages, None)
         self._tasks: list[int] = []
-        self._position = self._asked = 0
+        self._position = self._requested = 0
         self.passed = 0  # Tasks skipped because they cannot run on any worker with capacity.
         self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with capacity.
 
@@ -151,17 +151,17 @@ class OpenTasks:
         while self._position == len(self._tasks):
             if self.stage is None:
                 return None
-            if len(self._tasks) < self._asked:  # The stage is exhausted.
+            if len(self._tasks) < self._requested:  # The stage is exhausted.
                 self.leave_stage()
                 continue
-            self._asked = max(2 * self._asked, self._asked + wanted)
-            self._tasks = self._job.next_tasks(self.stage, self._asked)
+            self._requested = max(2 * self._requested, self._requested + wanted)
+            self._tasks = self._job.next_tasks(self.stage, self._requested)
         self._position += 1
         return self._tasks[self._position - 1]
 
     def leave_stage(self) -> None:
         self.stage, self._tasks, self.blocked = next(self._stages, None), [], range(0)
-        self._position = self._asked = 0
+        self._position = self._requested = 0
 
     def put_back(self) -> None:
         """Rewind the cursor by one task."""
@@ -177,7 +177,7 @@ class Placer:
     def __init__(
         self,
         state: MasterState,
-        room: WorkerCapacity,
+        capacity: WorkerCapacity,
         watch: JobWatch,
         memory: ShareMemory,
         failures: FailureTracker,
@@ -187,12 +187,12 @@ class Placer:
         now: float,
         placements_max: int,
     ) -> None:
-        self._state, self._room, self._watch, self._memory = state, room, watch, memory
+        self._state, self._capacity, self._watch, self._memory = state, capacity, watch, memory
         self._failures, self._locator = failures, locator
         self._attempts_ahead, self._now = attempts_ahead, now
         self._max = placements_max
         self._places: dict[int, LeastLoaded] = {}  # By depth.
-        self._fitting = FittingWorkers(state, room, lambda job: memory.is_overdue(job, now))
+        self._fitting = FittingWorkers(state, capacity, lambda job: memory.is_overdue(job, now))
         self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_more`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[JobId, DataLocalMaps] = {}
@@ -204,7 +204,7 @@ class Placer:
         self.waiting: JobRecord | None = None  # The job that is next in order but found no free slot.
 
     def place_all(self) -> list[Placement]:
-        if not self._room.slots_of:
+        if not self._capacity.slots_of:
             return []
         for job, stage in self._watch.commit_tasks.values():
             if len(self.placements) < self._max and not self._is_paused(job, stage.spec.name):
@@ -231,15 +231,15 @@ class Placer:
 
     def _place_tasks(self) -> None:
         """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
-        if self._room.held and self._serve_held():
+        if self._capacity.held and self._serve_held():
             return  # Continue in the next tick, when these slots count toward shares and limits.
         jobs = [*{**self._watch.open, **self._opened}.values()]
-        full = not (self._room.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
+        full = not (self._capacity.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
         if full and not any(self._attempts_ahead(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
         jobs = [one for one in jobs if fits_any(one.job.submit.needs, self._state.assigned.shapes)]
-        order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._room.slots, now=self._now)
+        order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._capacity.slots, now=self._now)
         may_wait = True  # Prefetching is allowed.
         while (first := order.first()) is not None and len(self.placements) < self._max:
             assert first.job is not None
@@ -273,7 +273,9 @@ class Placer:
 
     def _serve_held(self) -> bool:
         """Place the tasks that now fit on their reserved workers. Return whether there were any."""
-        served = self._fitting.serve_held(SlotLimits(self._state.assigned.slots, self._memory.rules, self._room.slots))
+        served = self._fitting.serve_held(
+            SlotLimits(self._state.assigned.slots, self._memory.rules, self._capacity.slots)
+        )
         self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
         return bool(served)
 
@@ -287,7 +289,7 @@ class Placer:
             order.give(slots)
         elif order.is_capped:
             width = self._fitting.wanted.get(job.submit.job, 0)
-            waits = order.queue_slots_left < width <= job_slots_left or self._room.is_held_for(job.submit.job)
+            waits = order.queue_slots_left < width <= job_slots_left or self._capacity.is_held_for(job.submit.job)
             order.dismiss(reserved=width if waits else 0)
         else:
             order.dismiss()
@@ -314,7 +316,7 @@ class Placer:
                 self._fitting.resource_request_of(job, tasks.stage, partition),
                 self._failures.of(id, name, partition),
             )
-            barred = unfit_workers(self._state, job, tasks.stage, partition, self._room)
+            barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
             taken = self._fitting.take(needs, most, self._refuses(failed, barred))
             if taken is None and failed is not None:  # The other workers may all be too small.
                 taken = self._fitting.take(needs, most, barred.__contains__)
@@ -352,7 +354,7 @@ class Placer:
     def _places_of(self, depth: int) -> LeastLoaded:
         places = self._places.get(depth)
         if places is None:
-            places = self._places[depth] = LeastLoaded(self._room, depth, self._runs_short)
+            places = self._places[depth] = LeastLoaded(self._capacity, depth, self._runs_short)
         return places
 
     def _runs_short(self, id: SessionId) -> bool:
@@ -410,7 +412,9 @@ class Placer:
             from jobrunner.master.scheduling.locality import DataLocalMaps  # Not needed on single-host clusters.
 
             hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
-            maps = self._data_local[id] = DataLocalMaps(self._state, job, hosts, self._room, self._fitting, failures)
+            maps = self._data_local[id] = DataLocalMaps(
+                self._state, job, hosts, self._capacity, self._fitting, failures
+            )
         taken = maps.take(places, most)
         if maps.is_exhausted:
             tasks.leave_stage()
@@ -422,7 +426,7 @@ class Placer:
 
     def _refuses(self, failed: TaskFailures | None, barred: set[SessionId]) -> Refuses:
         sessions = failed.sessions if failed is not None else set()
-        return workers_to_avoid(sessions, among=self._room.slots_of, barred=barred).__contains__
+        return workers_to_avoid(sessions, among=self._capacity.slots_of, barred=barred).__contains__
 
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
 
@@ -431,27 +435,27 @@ class Placer:
         state, set_ups = self._state, self._state.assigned.set_ups
         if len(state.queued) == len(set_ups):
             return
-        room, lines = self._capacity_for_jobs(), list(state.lines.items())
-        if room <= 0:  # A line with no started job may still start one, up to a limit.
+        allowance, lines = self._capacity_for_jobs(), list(state.lines.items())
+        if allowance <= 0:  # A line with no started job may still start one, up to a limit.
             begun = {line_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
             lines = [(name, line) for name, line in lines if name not in begun]
             ready = len(self._watch.fresh) + len(set_ups)
-            room = min(len(lines), 2 * JOBS_AHEAD * len(self._room.slots_of) - ready)
-        room = min(room, self._max - len(self.placements))
+            allowance = min(len(lines), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - ready)
+        allowance = min(allowance, self._max - len(self.placements))
         waiting = [
             OpenJob(position * len(lines) + number, job, [job.commit_stages[_SETUP]])
             for number, (_, line) in enumerate(lines)
-            for position, job in enumerate(islice(filter(self._may_set_up, line.values()), max(0, room)))
+            for position, job in enumerate(islice(filter(self._may_set_up, line.values()), max(0, allowance)))
         ]
-        counts, slots = state.assigned.slots, self._room.slots
+        counts, slots = state.assigned.slots, self._capacity.slots
         order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)
-        while room > 0 and (first := order.first()) is not None:
+        while allowance > 0 and (first := order.first()) is not None:
             assert first.job is not None
             job = first.job.job
             # Chained attempts report late, which would hide the task that was running if a worker is lost again.
             if self._place_commit_task(job, first.job.stages[0]) and not job.losses:
                 self._place_chained(job.submit)
-            room -= 1
+            allowance -= 1
             order.give()
 
     def place_set_up(self, job: SubmitJob, session: SessionId) -> None:
@@ -466,21 +470,21 @@ class Placer:
         """
         if job.stages and job.stages[0].locations and self._locator.hosts(self._state).has_several:
             return  # The map should run on the host that stores its input.
-        set_up, room = self.placements[-1], self._room
+        set_up, capacity = self.placements[-1], self._capacity
         is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
-        is_free = set_up.session in room.free and set_up.session not in room.held
+        is_free = set_up.session in capacity.free and set_up.session not in capacity.held
         if not is_free or is_capped or self._watch.open:
             return
-        slots, used = room.slots_of[set_up.session], room.free[set_up.session]
-        if is_tiny(job, slots - used, self._state.level, others_are_free=len(room.free) > 1):
+        slots, used = capacity.slots_of[set_up.session], capacity.free[set_up.session]
+        if is_tiny(job, slots - used, self._state.level, others_are_free=len(capacity.free) > 1):
             self.placements += chained_after(set_up, job)
-            room.update(set_up.session, slots, used + 1)
+            capacity.update(set_up.session, slots, used + 1)
 
     def _may_set_up(self, job: JobRecord) -> bool:
         is_begun = job.submit.job in self._state.assigned.set_ups
         if is_begun or job.lacks_lock or self._is_paused(job, _SETUP):
             return False
-        return not self._room.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
+        return not self._capacity.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
 
     def may_begin(self, proposed: int) -> bool:
         """Return whether a new job can be set up immediately. `proposed` counts setups not yet in the state."""
@@ -489,7 +493,7 @@ class Placer:
 
     def _capacity_for_jobs(self) -> int:
         """Return how many more jobs may be set up now."""
-        workers, set_ups = len(self._room.slots_of), len(self._state.assigned.set_ups)
+        workers, set_ups = len(self._capacity.slots_of), len(self._state.assigned.set_ups)
         ready = len(self._watch.fresh) + set_ups
         return min(JOBS_AHEAD * workers - ready, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
 
@@ -502,10 +506,10 @@ class Placer:
         """Place a commit task on the least loaded eligible worker. Return False if there is none."""
         failed, by_session = self._failures.of(job.submit.job, stage.spec.name, 0), self._state.assigned.by_session
         if not self._commit_places:
-            self._commit_places = [(len(by_session[id]), id) for id in self._room.slots_of]
+            self._commit_places = [(len(by_session[id]), id) for id in self._capacity.slots_of]
             heapify(self._commit_places)
         load, chosen = self._commit_places[0]
-        refuses = self._refuses(failed, unfit_workers(self._state, job, stage, 0, self._room))
+        refuses = self._refuses(failed, unfit_workers(self._state, job, stage, 0, self._capacity))
         if job.exclusions.denied or refuses(chosen):
             near = self._workers_near_input(job)
             others = [(id not in near, load, id) for load, id in self._commit_places if not refuses(id)]

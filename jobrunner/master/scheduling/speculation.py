@@ -57,7 +57,7 @@ class StragglerFinder:
             run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
         run_times.append(run_ms)
 
-    def hear(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
+    def on_heartbeat(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
         """Record the run times in a heartbeat. The caller must then call `judge`."""
         for token in self._long.pop(session, ()):
             self._slow.pop(token, None)
@@ -92,14 +92,14 @@ class StragglerFinder:
     def place(
         self,
         state: MasterState,
-        room: WorkerCapacity,
+        capacity: WorkerCapacity,
         rules: SharingRules,
         failures: FailureTracker,
         placements_max: int,
     ) -> list[Placement]:
         """Place speculative attempts in idle slots, slowest task first."""
-        free = dict(sorted(room.free_slots().items(), key=lambda item: (-item[1], item[0])))
-        limits = SlotLimits(state.assigned.slots, rules, room.slots)
+        free = dict(sorted(capacity.free_slots().items(), key=lambda item: (-item[1], item[0])))
+        limits = SlotLimits(state.assigned.slots, rules, capacity.slots)
         budgets: dict[JobId, int] = {}
         placements: list[Placement] = []
         for token in sorted(self._slow, key=lambda token: (-self._slow[token], token)):
@@ -160,7 +160,7 @@ class StragglerFinder:
     def follow(self, sessions: Container[SessionId]) -> None:
         """Drop the records of all other workers."""
         for id in [id for id in self._long if id not in sessions]:
-            self.hear(id, ())
+            self.on_heartbeat(id, ())
         self._raced = {id: raced for id, raced in self._raced.items() if id in sessions}
 
 

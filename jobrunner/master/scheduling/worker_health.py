@@ -21,7 +21,7 @@ from jobrunner.ids import SessionId
 
 SLOW_PACE = 3.0
 FAULTS_MAX = 3.0
-_FORGIVEN = 0.2  # The fraction by which each finished task reduces the fault score.
+_FAULT_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
 _DOUBLED_MAX = 4
 
 
@@ -89,9 +89,9 @@ class WorkerHealth:
         """Record an attempt's duration relative to the typical one."""
         record = self._records.setdefault(session, WorkerRecord())
         record.pace = min(SLOW_PACE, update_median(record.pace, pace))
-        record.faults *= 1 - _FORGIVEN
+        record.faults *= 1 - _FAULT_DECAY
         if record.pace >= SLOW_PACE:
-            self._avoid(session, record, "tasks take several times as long there", now)
+            self._avoid(session, record, "tasks run several times slower than on other workers", now)
 
     def overtaken(self, session: SessionId, task: str, now: float) -> None:
         """Record that a speculative attempt beat this worker's attempt."""
@@ -104,7 +104,7 @@ class WorkerHealth:
         record = self._records.setdefault(session, WorkerRecord())
         record.faults += 1
         if record.faults >= FAULTS_MAX:
-            self._avoid(session, record, f"tasks fail there and finish elsewhere, such as {task}", now)
+            self._avoid(session, record, f"tasks fail on it but succeed elsewhere, such as {task}", now)
 
     def unreachable(self, session: SessionId, reason: str, now: float) -> None:
         """Record that other workers cannot fetch map output from this one."""

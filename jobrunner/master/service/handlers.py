@@ -215,7 +215,7 @@ class Requests:
     async def _beat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
         controller = self._master.leading()
         await self._check_session(message.session)
-        controller.beat(message, self._master.now())
+        controller.on_heartbeat(message, self._master.now())
         self._master.wake()
         # A deposed leader must not acknowledge, so that the worker looks for the new leader.
         await self._master.barrier()
@@ -332,7 +332,7 @@ class Requests:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     async def _have_blobs(self, message: HaveBlobs) -> BlobsHeld:
-        self._master.leading().blobs_asked(message.hashes, self._master.now())
+        self._master.leading().touch_blobs(message.hashes, self._master.now())
         return BlobsHeld([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
 
     async def _put_blob(self, message: PutBlob) -> Ack:

@@ -155,7 +155,7 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
     if (phase, event) in IGNORED:
         return phase
     if (phase, event) in REFUSED:
-        raise Refused(f"too late to {event}: the job's output is decided and being published")
+        raise Refused(f"too late to {event}: the job's output is already being published")
     raise ImpossibleEvent(f"{event} while {phase}")
 
 

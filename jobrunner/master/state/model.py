@@ -235,35 +235,35 @@ class AssignmentIndex:
 
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         """Remove an ended attempt. Its session may already have ended."""
-        session, has_followed, followers = running.session, self.follows(running), self.followers(running)
+        session, was_chained, successors = running.session, self.follows(running), self.successors(running)
         self.by_token.pop(running.token, None)
         if running.kind == TaskKind.SETUP:
             self.set_ups.pop(submit.job, None)
         if self.by_session.get(session, {}).pop(running.token, None) is None:
             return
         self.changed[session] = None
-        for follower in followers:
-            if follower.kind not in COMMIT_KINDS:
-                self._take_slots(follower, submit)
+        for successor in successors:
+            if successor.kind not in COMMIT_KINDS:
+                self._take_slots(successor, submit)
         waiting = self.waiting.get(session)
-        if running.kind not in COMMIT_KINDS and not has_followed:
+        if running.kind not in COMMIT_KINDS and not was_chained:
             slots = running.size.slots
             self.tasks[session] -= slots
             if running.size.gpus:
                 _decrease(self.gpus, session, running.size.gpus)
             had_slots = not waiting or waiting.pop(running.token, None) is None
-            if had_slots and not (waiting and self._pass_on(waiting, submit, slots)):
+            if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):
                 self._free[session] += slots
                 self.slots.remove(submit, slots)
         while waiting and (free := self._free[session]):
             slots = self.by_token[next(iter(waiting))].size.slots
             if slots > free:
                 break
-            _, heir = waiting.popitem(last=False)
+            _, next_submit = waiting.popitem(last=False)
             self._free[session] -= slots
-            self.slots.add(heir, slots)
+            self.slots.add(next_submit, slots)
 
-    def _pass_on(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
+    def _hand_over_slots(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
         """Hand the slots to the next attempt if job and size match, so no count changes. Otherwise return False."""
         token = next(iter(waiting))
         if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
@@ -278,7 +278,7 @@ class AssignmentIndex:
         """Return whether an attempt is waiting for its predecessor in a chain."""
         return running.after in self.by_token
 
-    def followers(self, running: AssignedAttempt) -> list[AssignedAttempt]:
+    def successors(self, running: AssignedAttempt) -> list[AssignedAttempt]:
         """Return the attempts chained to this one. Their tokens immediately follow its own."""
         if running.attempt.partition:
             return []  # Only a single-task stage can be a predecessor in a chain.
@@ -328,14 +328,14 @@ class BlobTable:
             return True
         partial = self._partial.setdefault(hash, bytearray())
         if offset > len(partial):
-            raise Refused(f"blob {hash[:12]}: piece at {offset}, but only {len(partial)} bytes are here")
+            raise Refused(f"blob {hash[:12]}: chunk at offset {offset}, but only {len(partial)} bytes received")
         if offset + len(data) > len(partial):
             partial[offset:] = data
         if len(partial) < total:
             return False
         del self._partial[hash]
         if len(partial) != total or hashlib.sha256(partial).hexdigest() != hash:
-            raise Refused(f"blob {hash[:12]}: the pieces do not have the hash they are named by")
+            raise Refused(f"blob {hash[:12]}: content does not match its hash")
         self._whole[hash] = bytes(partial)
         return True
 
@@ -424,15 +424,15 @@ class MasterState:
 
         The task is reopened unless it has another running attempt.
         """
-        followers = self.assigned.followers(running)
+        successors = self.assigned.successors(running)
         stage.end_running(running, cause)
         self.assigned.remove(running, job.submit)
         if running.attempt.partition not in stage.running:
             stage.move(running.attempt.partition, TaskEvent.ENDED)
         job.version += 1
-        for follower in followers:
+        for successor in successors:
             reason = f"it was to begin after {running.attempt}, which has no result"
-            self.drop_attempt(follower, EndCause.PREEMPTED, reason)
+            self.drop_attempt(successor, EndCause.PREEMPTED, reason)
 
     def drop_attempt(
         self, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None

@@ -205,10 +205,10 @@ def encode_state(state: MasterState) -> bytes:
 def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> MasterState:
     """Restore a state, or raise LogTooNew or CorruptData. `source` identifies the snapshot in error messages."""
     if len(data) < _HEAD.size or not data.startswith(_MAGIC):
-        raise CorruptData(f"{source} is no snapshot of masters' state")
+        raise CorruptData(f"{source} is not a snapshot of the masters' state")
     _, version, level = _HEAD.unpack_from(data)
     if version > VERSION or level > LEVEL:
-        raise LogTooNew(f"{source} is of version {version}, level {level}; this program knows {VERSION} and {LEVEL}")
+        raise LogTooNew(f"{source} has version {version}, level {level}; this release supports {VERSION} and {LEVEL}")
     try:
         return _restore(_state_decoder.decode(memoryview(data)[_HEAD.size :]))
     except (msgspec.MsgspecError, KeyError, ValueError) as error:

@@ -217,7 +217,7 @@ class Campaign:
                 master.elect()
             for session in list(master.state.sessions.live):
                 if rng.random() < 0.7:
-                    master.controller.beat(self._peers.heartbeat(session), master.seconds)
+                    master.controller.on_heartbeat(self._peers.heartbeat(session), master.seconds)
             self._tick()
             master.check_replica()
             if self._validated:

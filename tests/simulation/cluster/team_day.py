@@ -163,7 +163,7 @@ class TeamDay:
         if worker is None:
             return
         held = [HeldAttempt(token, token in worker.running, ready=True) for token in worker.held]
-        self.leader.beat(Heartbeat(session, Epoch(self.epoch), worker.sequence, held), self.now)
+        self.leader.on_heartbeat(Heartbeat(session, Epoch(self.epoch), worker.sequence, held), self.now)
         self._wake()
 
     def _beat_all(self) -> None:

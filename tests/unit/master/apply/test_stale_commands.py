@@ -223,7 +223,7 @@ def test_a_blob_that_a_client_was_told_of_stays_for_its_job(cluster: FakeCluster
     cluster.propose(PutChunk(code, 0, 4, b"code"))
     cluster.tick()
     cluster.now += ORPHAN_BLOB_S - 1
-    cluster.leader.blobs_asked([code], cluster.now)
+    cluster.leader.touch_blobs([code], cluster.now)
     cluster.now += 2
     cluster.tick()
     assert cluster.state.blobs.has(code)

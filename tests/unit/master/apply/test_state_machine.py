@@ -75,7 +75,7 @@ def test_two_live_jobs_never_share_an_output(cluster: FakeCluster) -> None:
 def test_no_output_of_a_live_job_is_inside_another(cluster: FakeCluster, outputs: tuple[str, str]) -> None:
     """One of the two could not be published, once all its work is done."""
     cluster.submit(output=outputs[0])
-    with pytest.raises(OutputBusy, match="one is inside the other"):
+    with pytest.raises(OutputBusy, match="which overlaps"):
         cluster.submit(job=job_id_from_number(8), output=outputs[1])
     cluster.submit(job=job_id_from_number(9), output="/a-b")
 
@@ -222,14 +222,14 @@ def test_what_was_said_in_an_instruction_that_did_not_arrive_is_said_again(clust
     core, view = Attempts(2), cluster.leader.workers[session]
     core.registered(session, Epoch(cluster.epoch))
     view.forgotten.clear()
-    view.sequence = view.void = view.beats_unreceived = 0
-    cluster.leader.beat(WorkerHeartbeat(session, core.epoch, core.sequence, []), cluster.now)
+    view.sequence = view.void = view.unacked_heartbeats = 0
+    cluster.leader.on_heartbeat(WorkerHeartbeat(session, core.epoch, core.sequence, []), cluster.now)
     _, lost = cluster.leader.tick(cluster.state, cluster.now)
     assert Forget(JOB) in lost[0].items
     view.sequence += 1
     core.instruct(Instruct(Epoch(cluster.epoch), session, view.sequence, []))
     for _ in range(2):
-        cluster.leader.beat(WorkerHeartbeat(session, core.epoch, core.sequence, []), cluster.now)
+        cluster.leader.on_heartbeat(WorkerHeartbeat(session, core.epoch, core.sequence, []), cluster.now)
     _, again = cluster.leader.tick(cluster.state, cluster.now)
     assert Forget(JOB) in again[0].items
     core.instruct(again[0])

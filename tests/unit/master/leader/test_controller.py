@@ -102,7 +102,9 @@ def test_what_a_worker_missed_is_said_again_in_messages_that_can_be_sent(cluster
     assigned = sorted(cluster.state.attempts[session])
     limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, instructions_max=4)
     cluster.leader = Controller(Epoch(cluster.epoch), cluster.now, limits)
-    cluster.leader.beat(WorkerHeartbeat(session, Epoch(cluster.epoch), 0, [HeldAttempt(Token(1), True)]), cluster.now)
+    cluster.leader.on_heartbeat(
+        WorkerHeartbeat(session, Epoch(cluster.epoch), 0, [HeldAttempt(Token(1), True)]), cluster.now
+    )
     instructs = [one for _ in range(4) for one in cluster.leader.tick(cluster.state, cluster.now)[1]]
     assert [len(one.items) for one in instructs] == [4, 4, 3]
     assert [item.token for one in instructs for item in one.items if not isinstance(item, Forget)] == [1, *assigned]
@@ -150,7 +152,9 @@ def test_an_attempt_that_waits_behind_a_long_one_moves_to_a_free_worker(cluster:
     free = cluster.register(1, slots=3)
     for _ in range(4):
         held = [HeldAttempt(Token(token), token in running) for token in cluster.held[busy]]
-        cluster.leader.beat(WorkerHeartbeat(busy, Epoch(cluster.epoch), cluster.sequence[busy], held), cluster.now)
+        cluster.leader.on_heartbeat(
+            WorkerHeartbeat(busy, Epoch(cluster.epoch), cluster.sequence[busy], held), cluster.now
+        )
         cluster.beat(free)
         cluster.tick(beats=False)
     assert list(cluster.held[busy]) == [*running, *waiting[3:]] and len(cluster.held[free]) == 3
@@ -175,7 +179,7 @@ def test_a_tick_looks_only_at_workers_that_something_has_changed_for(cluster: Fa
     assert not cluster.state.assigned.changed
     cluster.finish(*cluster.running("map")[0])
     assert len(cluster.state.assigned.changed) == 1
-    cluster.leader.beat(WorkerHeartbeat(sessions[2], Epoch(cluster.epoch), 0, []), cluster.now)
+    cluster.leader.on_heartbeat(WorkerHeartbeat(sessions[2], Epoch(cluster.epoch), 0, []), cluster.now)
     assert set(cluster.leader._changed) == {sessions[2]}
 
 
@@ -271,7 +275,7 @@ def test_a_job_whose_workers_still_import_its_modules_waits_for_that(cluster: Fa
     job = cluster.state.jobs[JOB]
 
     def waits(*held: HeldAttempt) -> bool:
-        cluster.leader.beat(
+        cluster.leader.on_heartbeat(
             WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], list(held)), cluster.now
         )
         status = job_status(cluster.state, job, workers=cluster.leader.workers)

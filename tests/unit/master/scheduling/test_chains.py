@@ -132,7 +132,9 @@ def test_no_attempt_follows_one_that_takes_long(cluster: FakeCluster) -> None:  
     session, (set_up, map, *reduces) = begin(cluster)
     cluster.finish(session, set_up)
     held = [HeldAttempt(map.token, True, run_ms=5_000), *(HeldAttempt(start.token, False) for start in reduces)]
-    cluster.leader.beat(WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), cluster.now)
+    cluster.leader.on_heartbeat(
+        WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), cluster.now
+    )
     proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
     dropped = [one.command.tokens for one in proposals if isinstance(one.command, DropAttempts)]
     assert dropped == [[start.token for start in reduces]]
@@ -190,7 +192,7 @@ def test_a_follower_that_its_worker_does_not_begin_is_taken_back(cluster: FakeCl
         cluster.finish(session, start)
     beat = WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], [HeldAttempt(last.token, False)])
     for _ in range(2):
-        cluster.leader.beat(beat, cluster.now)
+        cluster.leader.on_heartbeat(beat, cluster.now)
     cluster.tick(beats=False)
     assert last.token not in cluster.state.assigned.by_token
     cluster.run()

@@ -128,7 +128,9 @@ def test_what_waits_behind_a_long_attempt_is_withdrawn_for_a_job_whose_turn_it_i
     cluster.settle()
     for _ in range(4):
         held = [HeldAttempt(token, not number) for number, token in enumerate(cluster.held[session])]  # type: ignore[arg-type]
-        cluster.leader.beat(WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), 0.0)
+        cluster.leader.on_heartbeat(
+            WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), 0.0
+        )
         cluster.tick(beats=False)
     assert len(cluster.held[session]) == 1
     assert cluster.state.jobs[first].stages[MAP].faults == {}, "nothing is charged to the tasks"

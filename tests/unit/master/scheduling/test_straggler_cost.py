@@ -42,7 +42,7 @@ class TimedCluster(FakeCluster):
             HeldAttempt(start.token, start.token in self._ran_s, run_ms=int(1000 * self._ran_s.get(start.token, 0)))
             for start in self.held[session].values()
         ]
-        self.leader.beat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
+        self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
 
     def _go_on(self, session: SessionId, start: Start) -> None:
         """Run an attempt for one step, and report it if it is done."""

@@ -105,7 +105,9 @@ class Scene(FuzzedMaster):
     def beat_and_tick(self) -> None:
         for session in self.workers:
             sequence = self.controller.workers[session].sequence
-            self.controller.beat(WorkerHeartbeat(session, self.controller.epoch, sequence, self.held[session]), 0.0)
+            self.controller.on_heartbeat(
+                WorkerHeartbeat(session, self.controller.epoch, sequence, self.held[session]), 0.0
+            )
         for instruct in self.tick():
             self.held[instruct.session] += [
                 HeldAttempt(one.token, True) for one in instruct.items if isinstance(one, Start)

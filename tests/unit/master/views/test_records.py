@@ -198,8 +198,8 @@ def test_the_leader_knows_the_load_of_each_worker_until_it_is_lost(cluster: Fake
     session = cluster.register(0)
     load = WorkerLoad(1, 2, 3, 4, 0.5)
     beat = WorkerHeartbeat(session, cluster.leader.epoch, 0, [])
-    cluster.leader.beat(msgspec.structs.replace(beat, load=load), 0.0)
-    cluster.leader.beat(beat, 0.0)
+    cluster.leader.on_heartbeat(msgspec.structs.replace(beat, load=load), 0.0)
+    cluster.leader.on_heartbeat(beat, 0.0)
     cluster.tick()
     assert worker_infos(cluster.state, set(), {}, cluster.leader.loads)[0].load == load
     cluster.propose(EndSession(session, "gone"))
