@@ -123,7 +123,7 @@ class WordCounter:
             starts, ends = [], []
             for before, after in text.bounds():
                 first = before + 1
-                long = load_short(text.eight_bytes, first, after - first, self._counter.room(len(first)))
+                long = load_short(text.eight_bytes, first, after - first, self._counter.reserve(len(first)))
                 starts.append(first[long])
                 ends.append(after[long])
             first, after = np.concatenate(starts), np.concatenate(ends)

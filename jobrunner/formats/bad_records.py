@@ -52,10 +52,10 @@ class BadRecords:
     def _add(self, position: RecordPosition | None, reason: str, record: Any, policy: BadRecordPolicy) -> None:
         self._count += 1
         url = shown_url(position.url) if position else "no file"
-        where = f"the record at {url}, byte {position.offset}" if position else "a record of no file"
+        where = f"the record at {url}, byte {position.offset}" if position else "a record without a source file"
         BAD_RECORDS.count(self.counters, url)
         if self._count <= _LOGGED_MAX and not self._quiet:
-            print(f"left out: {where}: {reason}", file=sys.stderr)
+            print(f"skipped: {where}: {reason}", file=sys.stderr)
         if self._count > self.plan.bad_records_max:
             most = f"more than input.bad_records_max = {self.plan.bad_records_max} bad records"
             raise Fatal(f"{most}; the last one is {where}: {reason}")

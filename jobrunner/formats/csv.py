@@ -33,7 +33,7 @@ pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while read
 csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_CUT = "if a quoted field holds line ends, Csv(multiline=True) reads the file without cutting it"
+_CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
 
 
 class _Progress(msgspec.Struct):
@@ -106,7 +106,7 @@ class _CsvReaderBase(LineReader):
             row = self._first_row()
             self._names = tuple(row) if self.shape.has_header else tuple(f"f{number}" for number in range(len(row)))
             if len(set(self._names)) < len(self._names):
-                raise BadInput(f"{self.url}: the first line names a column twice", url=self.url, offset=0)
+                raise BadInput(f"{self.url}: the header has duplicate column names", url=self.url, offset=0)
             self._refuse_misspelt_types()
             self._named = self.url
         return self._names
@@ -150,7 +150,7 @@ class _CsvReaderBase(LineReader):
         shape, width, progress = self.shape, len(self._columns()), self._progress
         progress.skipped = 0
         if self._has_torn_row and not self._lines_are_rows():
-            raise self._no_row(0, "it has a quote too many or too few, after a row that was left out for its quotes")
+            raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
         if (shape.quote and shape.quote in text) or (shape.escape and shape.escape in text):
             rows = self._split_quoted(text)
         else:
@@ -191,11 +191,11 @@ class _CsvReaderBase(LineReader):
                 read = reader.line_num
         except csv.Error as error:
             if next(lines, None) is not None or "end of data" not in str(error):
-                help = "; Csv(escape=...) names the character before a quote" if '\\"' in text else ""
+                help = "; if quotes are escaped, set Csv(escape=...)" if '\\"' in text else ""
                 refusal = self._bad_row if self._lines_are_rows() else self._no_row
-                raise refusal(self._count_records(rows), f"no row of CSV: {error}{help}") from error
+                raise refusal(self._count_records(rows), f"invalid CSV row: {error}{help}") from error
             if self._is_last:
-                raise self._no_row(self._count_records(rows), f"a quoted field does not end; {_CUT}") from error
+                raise self._no_row(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
             self._progress.rest = sum(map(len, _LINE.findall(self._data)[read:]))
         return rows
 
@@ -265,7 +265,7 @@ class _CsvReaderBase(LineReader):
                 except ValueError:
                     end = middle
             text = texts[first : first + 1].cast(pa.binary())[0].as_py().decode("utf-8", "surrogatepass")
-            raise self._bad_row(first, f"column {name}: {text!r:.100} is no {kind}") from error
+            raise self._bad_row(first, f"column {name}: {text!r:.100} is not a valid {kind}") from error
 
 
 class CsvReader(_CsvReaderBase):

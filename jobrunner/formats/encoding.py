@@ -10,7 +10,7 @@ from typing import BinaryIO, cast
 
 import msgspec
 
-from jobrunner.formats.sniff import HEAD_BYTES, Content, is_cut_safely, recognise, recognise_text
+from jobrunner.formats.sniff import HEAD_BYTES, Content, is_splittable, recognise, recognise_text
 from jobrunner.storage.compression import DecompressedFile
 from jobrunner.storage.filesystem import read_exactly
 
@@ -71,7 +71,7 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
 def _text_file(file: BinaryIO, head: bytes, content: Content, *, whole: bool) -> TextFile:
     ahead = head[content.mark :]
     encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8") if content.encoding else "utf-8"
-    if encoding == "utf-8" or is_cut_safely(encoding):
+    if encoding == "utf-8" or is_splittable(encoding):
         return TextFile(file, ahead, encoding, content.mark, whole)
     return TextFile(cast(BinaryIO, _Recoded(ahead, file, encoding)), first=content.mark, whole=True, recoded=True)
 

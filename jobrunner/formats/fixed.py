@@ -55,7 +55,7 @@ class RecordReader:
             self.url = planned.url
             if planned.bytes % self._length:
                 raise BadInput(
-                    f"{planned.url}: {planned.bytes} bytes are no whole number of records of {self._length} bytes",
+                    f"{planned.url}: {planned.bytes} bytes is not a multiple of the record length {self._length}",
                     url=planned.url, offset=planned.bytes - planned.bytes % self._length,
                 )  # fmt: skip
             start = -(-piece.start // self._length) * self._length

@@ -69,7 +69,7 @@ class JsonReader(LineReader):
         if type(value) is float and kind == "int64" and value.is_integer():
             return int(value)
         if type(value) in (int, float) and type(value) is not {"float64": float, "int64": int}[kind]:
-            raise self._bad(number, f"{name}: {value!r:.100} is no {kind}")
+            raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
 
 
@@ -88,5 +88,5 @@ class JsonBatchReader(JsonReader, BatchReader):
                 yield batch
                 self._before += len(batch)
         except NoColumns as error:
-            help = 'JsonLines(types={"a": "float64"}) makes all numbers of column a floats'
-            raise self._bad(0, f"from there on: {error}; {help}").as_fatal() from error
+            help = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
+            raise self._bad(0, f"at or after this line: {error}; {help}").as_fatal() from error

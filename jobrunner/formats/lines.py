@@ -164,10 +164,8 @@ class LineReader:
             raise BadInput(f"{shown_url(self.url)}: found {self._text.foreign}", url=self.url, offset=0)
         if self._text.whole or planned.bytes == UNSIZED:
             if piece.length < planned.bytes:
-                what = "can only be read from its start, which nobody saw before it was cut"
-                raise BadInput(
-                    f"{shown_url(self.url)} {what}: a larger input.split_bytes helps", url=self.url, offset=0
-                )
+                what = "can only be read from its start, but was split during planning"
+                raise BadInput(f"{shown_url(self.url)} {what}: increase input.split_bytes", url=self.url, offset=0)
             return self._text.file, ENDLESS, 0, ENDLESS
         return file, planned.bytes, piece.start, max(end, self._text.first + 1)
 
@@ -282,7 +280,7 @@ class LineReader:
             offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
             what = f"byte {data[error.start]:#04x} at {self._offset + error.start} is not {error.encoding.upper()}"
             if self._text.recoded:
-                what = f"the line at byte {offset} of its text is not {self._encoding or 'what its mark says'}"
+                what = f"the line at byte {offset} of its text is not {self._encoding or 'in the encoding of its BOM'}"
             raise BadRecord(
                 f"{self.url}: {what} (input.errors = strict)", url=self.url, offset=offset, reason=what
             ) from error

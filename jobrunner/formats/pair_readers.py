@@ -25,13 +25,13 @@ def is_table(name: str) -> bool:
 def refuse_untyped(name: str, types: Sequence[ColumnType], where: str) -> None:
     """Raise SpecError if the types of a part's pairs are unknown or ambiguous."""
     if name.endswith(".bin"):
-        raise SpecError(f"{where}: records of a fixed length do not say where a key ends; read them with open(part)")
+        raise SpecError(f"{where}: fixed-length records do not mark the end of the key; read them with open(part)")
     if not types and ".txt" not in name:
-        raise SpecError(f"{where}: its manifest notes no types; read it with arrow()")
+        raise SpecError(f"{where}: its manifest records no types; read it with arrow()")
     if MIXED in types[:2]:
         column = "keys" if types[0] == MIXED else "values"
         raise SpecError(
-            f"{where}: its {column} are of several types, which their text does not tell apart; read lines() or "
+            f"{where}: its {column} are of several types, which are ambiguous as text; read lines() or "
             "arrow(), or write Parquet"
         )
 

@@ -20,7 +20,7 @@ from jobrunner.spec.plan_values import InputFile, Piece
 from jobrunner.storage.partition_columns import file_columns
 
 BATCH_ROWS = 1 << 17
-_HELP = "Parquet(nanoseconds='drop') cuts such times, Parquet(columns=...) leaves columns out"
+_HELP = "Parquet(nanoseconds='drop') truncates such times, Parquet(columns=...) omits columns"
 
 
 class ParquetReader:
@@ -50,7 +50,7 @@ class ParquetReader:
             return [{} for _ in range(len(batch))]
         if repeated := _repeated_name(list(batch.schema)):
             raise self._bad(
-                f"has two columns named {repeated}, and a row can hold only one; rename one, leave both out with "
+                f"has two columns named {repeated}, and a row can hold only one; rename one, omit both with "
                 "Parquet(columns=...), or read them by position in a @batch function"
             )
         columns = []
@@ -83,7 +83,7 @@ class ParquetReader:
         except (pa.ArrowException, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
-            raise self._bad(f"not to be read as Parquet at byte {self._offset}: {error}") from error
+            raise self._bad(f"invalid Parquet data at byte {self._offset}: {error}") from error
 
     def _check_int96(self, file: Any, source: Any, number: int) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
@@ -94,7 +94,7 @@ class ParquetReader:
             coarse = source.read_row_group(number, [name], use_threads=False)
             for fine, micros in zip(_numbers(exact), _numbers(coarse), strict=True):
                 if (fine != micros * 1_000).any():  # Both overflow in the same way.
-                    raise self._bad(f"column {name}: INT96 with times between two microseconds; {_HELP}")
+                    raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {_HELP}")
 
     def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Truncate times to microseconds if `nanoseconds="drop"` is set."""

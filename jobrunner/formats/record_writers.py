@@ -78,7 +78,7 @@ class LinesWriter(PairWriter):
         line = _bytes(key) + _bytes(value)
         if b"\n" in line:
             pair = key, value
-            raise BadOutput(f"{pair!r:.200} holds a line end: output_format = lines cannot tell it from its own")
+            raise BadOutput(f"{pair!r:.200} contains a newline, which output_format = lines cannot escape")
         return line
 
     def _write_chunk(self, forms: list[bytes]) -> None:
@@ -111,7 +111,7 @@ class RecordsWriter(PairWriter):
         record = _bytes(key) + _bytes(value)
         if len(record) != self._length:
             pair = key, value
-            raise BadOutput(f"{pair!r:.200} makes a record of {len(record)} bytes, expected {self._length}")
+            raise BadOutput(f"{pair!r:.200} produces a record of {len(record)} bytes, expected {self._length}")
         return record
 
     def _write_chunk(self, forms: list[bytes]) -> None:
@@ -169,7 +169,7 @@ class CsvWriter(NotingWriter):
         fields = [*_fields(key), *_fields(value)]
         self._width = self._width or len(fields)
         if len(fields) != self._width:
-            raise BadOutput(f"{(key, value)!r:.200} makes a row of {len(fields)} fields, those before it {self._width}")
+            raise BadOutput(f"{(key, value)!r:.200} produces a row of {len(fields)} fields, expected {self._width}")
         return fields
 
     def _write_chunk(self, forms: list[list[str | None]]) -> None:
@@ -206,10 +206,10 @@ class JsonWriter(NotingWriter):
             pair = {"key": key, "value": value}
             return json.dumps(pair, ensure_ascii=False, default=json_default, allow_nan=False).encode() + b"\n"
         except UnicodeEncodeError as error:
-            raise BadOutput(f"{(key, value)!r:.200} has no JSON: {NO_TEXT}") from error
+            raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {NO_TEXT}") from error
         except (TypeError, ValueError, RecursionError) as error:
-            reason = "JSON has no NaN and no infinity; give None" if "Out of range float" in str(error) else error
-            raise BadOutput(f"{(key, value)!r:.200} has no JSON: {reason}") from error
+            reason = "JSON has no NaN or infinity; use None" if "Out of range float" in str(error) else error
+            raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {reason}") from error
 
     def _write_chunk(self, forms: list[bytes]) -> None:
         self._file.write(b"".join(forms))

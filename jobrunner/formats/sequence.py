@@ -65,7 +65,7 @@ class SequenceReader:
                     try:
                         yield from self._read(file, piece)
                     except (EOFError, ValueError, struct.error) as error:
-                        raise self._bad(f"it is damaged or cut off: {error}") from error
+                        raise self._bad(f"corrupt or truncated: {error}") from error
                     finally:
                         file.detach()
             check_unchanged(planned)
@@ -135,12 +135,12 @@ class SequenceReader:
     def take(self, file: io.BufferedReader, size: int) -> bytes:
         """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
         if size < 0:
-            raise ValueError(f"a length of {size}")
+            raise ValueError(f"invalid length {size}")
         if size > self._bytes_max:
             raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {self._bytes_max}")
         data = file.read(size)
         if len(data) < size:
-            raise EOFError(f"it ends in a record of {size} bytes")
+            raise EOFError(f"unexpected end of file in a record of {size} bytes")
         return data
 
     def begins(self, segment: int) -> None:
@@ -189,7 +189,7 @@ def _blocks(
     while head := file.read(_INT.size):
         segment = file.tell() - _INT.size
         if head != _ESCAPE:
-            raise ValueError("no mark before a block")
+            raise ValueError("missing sync marker before a block")
         _check_mark(file, header)
         if segment >= end:
             return
@@ -202,7 +202,7 @@ def _blocks(
 
 def _check_mark(file: io.BufferedReader, header: SequenceHeader) -> None:
     if file.read(_MARK_BYTES) != header.mark:
-        raise ValueError("another mark than the file's own")
+        raise ValueError("sync marker does not match the header")
 
 
 def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
@@ -219,7 +219,7 @@ def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
 def read_header(file: BinaryIO) -> SequenceHeader:
     """Read the header. Raises EOFError, ValueError or struct.error unless the file is a version 6 SequenceFile."""
     if file.read(len(MAGIC)) != MAGIC:
-        raise ValueError("it does not begin as a SequenceFile of version 6 does")
+        raise ValueError("missing version 6 header")
     key, value = _last_name(file), _last_name(file)
     packed, blocks = file.read(2)
     codec = _last_name(file) if packed else ""
@@ -227,7 +227,7 @@ def read_header(file: BinaryIO) -> SequenceHeader:
         file.read(_read_vint(file))
     mark = file.read(_MARK_BYTES)
     if len(mark) < _MARK_BYTES:
-        raise EOFError("it ends in its header")
+        raise EOFError("unexpected end of file in the header")
     return SequenceHeader(key, value, bool(blocks), codec, mark, file.tell())
 
 
@@ -236,10 +236,10 @@ def refusal(head: bytes) -> str:
     try:
         header = read_header(io.BytesIO(head))
     except (EOFError, ValueError, struct.error) as error:
-        return f"no SequenceFile: {error}"
+        return f"not a SequenceFile: {error}"
     for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, _CODECS)):
         if name and name not in allowed:
-            return f"a SequenceFile with {name}, of which only {', '.join(allowed)} can be read"
+            return f"a SequenceFile with {name}; supported: {', '.join(allowed)}"
     return ""
 
 
@@ -251,7 +251,7 @@ def _read_vint(file: Any) -> int:
     """Read a Hadoop variable-length integer: one byte, or a sign and length byte followed by the value."""
     head = file.read(1)
     if not head:
-        raise EOFError("it ends in a number")
+        raise EOFError("unexpected end of file in an integer")
     first = head[0] - 256 if head[0] > 127 else head[0]
     if first >= -112:
         return int(first)

@@ -32,26 +32,26 @@ _COMPRESSED = (
 )
 _UNPACK = "unpack it"
 _FOREIGN = (  # Magic numbers of binary formats.
-    (b"PK\x03\x04", "a ZIP archive, as those of spreadsheets are too", _UNPACK),
+    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", _UNPACK),
     (b"PK\x05\x06", "a ZIP archive", _UNPACK),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", _UNPACK),
     (b"Rar!\x1a\x07", "a RAR archive", _UNPACK),
     (b"\x1f\x9d", "compressed by `compress`", _UNPACK),
     (b"\x89LZO\x00", "compressed by lzop", _UNPACK),
-    (b"\x02\x21\x4c\x18", "compressed by an old lz4", _UNPACK),
+    (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", _UNPACK),
     (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", _UNPACK),
-    (b"SEQ\x06", "a SequenceFile of Hadoop", 'input_format = "sequence" reads it'),
+    (b"SEQ\x06", "a Hadoop SequenceFile", 'input_format = "sequence" reads it'),
     (b"PAR1\x15", "a Parquet file", 'input_format = "parquet" reads it'),
     (b"ARROW1\x00\x00", "an Arrow file", "convert it to Parquet"),
     (b"Obj\x01", "an Avro file", "convert it to Parquet"),
     (b"SQLite format 3\x00", "an SQLite database", "export its tables"),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a document of an old Excel or Word", "save it as CSV"),
-    (b"\x89PNG\r\n\x1a\n", "an image", "give text"),
-    (b"\xff\xd8\xff", "an image", "give text"),
-    (b"\x7fELF", "a program", "give text"),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", "save it as CSV"),
+    (b"\x89PNG\r\n\x1a\n", "an image", "use text input"),
+    (b"\xff\xd8\xff", "an image", "use text input"),
+    (b"\x7fELF", "a program", "use text input"),
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
-_NUL_HEADED = ((b"ORC", "an ORC file", "convert it to Parquet"), (b"%PDF-", "a PDF", "give text"))
+_NUL_HEADED = ((b"ORC", "an ORC file", "convert it to Parquet"), (b"%PDF-", "a PDF", "use text input"))
 
 
 class Content(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class Content(msgspec.Struct, frozen=True):
     @property
     def whole(self) -> bool:
         """True if the file is not splittable."""
-        return bool(self.compression) or not is_cut_safely(self.encoding or "utf-8")
+        return bool(self.compression) or not is_splittable(self.encoding or "utf-8")
 
 
 _PLAIN = Content()
@@ -118,7 +118,7 @@ def _guess_utf16(head: bytes) -> str:
 
 
 @lru_cache(maxsize=64)
-def is_cut_safely(encoding: str) -> bool:
+def is_splittable(encoding: str) -> bool:
     """Return True if text in this encoding can be split at any 0x0a byte and each part decoded independently."""
     name = codecs.lookup(encoding).name
     if name == "utf-8":
@@ -136,4 +136,4 @@ def check_encoding(word: str, encoding: str) -> None:
     except LookupError:
         known = False
     if not known:
-        raise SpecError(f"{word}: found {encoding!r}, allowed: an encoding that Python knows, as latin-1 or cp1252")
+        raise SpecError(f"{word}: found {encoding!r}, allowed: a Python text encoding, such as latin-1 or cp1252")

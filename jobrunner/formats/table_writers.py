@@ -101,7 +101,7 @@ class TableWriter(PairWriter):
             import pyarrow.parquet
 
             if "timedelta" in json.dumps(types):
-                raise BadOutput("Parquet has no type for a timedelta: give its total_seconds()")
+                raise BadOutput("Parquet has no type for a timedelta: use its total_seconds()")
             try:
                 self._writer = pyarrow.parquet.ParquetWriter(self._sink, self._schema)
             except pa.ArrowException as error:
@@ -125,8 +125,8 @@ class TableWriter(PairWriter):
 
     def _refuse(self, types: Types) -> None:
         raise BadOutput(
-            f"pairs of types {_shown(types)} after pairs of types {_shown(self._types)}: a file has one type a column, "
-            "the same in all parts; give values of one type"
+            f"pairs of types {_shown(types)} after pairs of types {_shown(self._types)}: a column must have one type, "
+            "the same in all parts; yield values of one type"
         )
 
     def _fitted(self, types: Types, columns: Sequence[Any]) -> list[Any]:
@@ -185,11 +185,11 @@ def _type_of(values: list[Any], name: str, keys: list[Any]) -> ColumnType:
         kind = type_of(values)
     except (NoColumn, RecursionError) as error:
         wrong = _first_bad(values, name, keys, lambda value: type_of([value]))
-        raise BadOutput(f"{wrong} cannot be in a column: {error}") from error
+        raise BadOutput(f"{wrong} cannot be stored in a column: {error}") from error
     if kind is None:
         shown = {type(value).__name__: value for value in reversed(values)}
         found = ", ".join(f"{value!r:.80} ({kind})" for kind, value in shown.items())
-        raise BadOutput(f"column {name} cannot be made of these values, since a column has one type: {found}")
+        raise BadOutput(f"column {name} has values of incompatible types: {found}")
     return kind
 
 
@@ -204,7 +204,7 @@ def _column(values: list[Any], kind: ColumnType, name: str, keys: Any) -> Any:
     except NoColumn as error:
         wrong = _first_bad(values, name, keys, lambda value: to_column([value], kind))
         shown = kind if isinstance(kind, str) else arrow_type(kind)
-        raise BadOutput(f"{wrong} is no value of type {shown}: {error}") from error
+        raise BadOutput(f"{wrong} is not a value of type {shown}: {error}") from error
 
 
 def _first_bad(values: list[Any], name: str, keys: Any, check: Callable[[Any], object]) -> str:

@@ -172,7 +172,7 @@ def without_numpy(value: Any) -> Any:
         return from_numpy(value) if isinstance(value, NUMPY) else value
     except NoPythonValue as error:
         shown = f"{value!r:.200}"
-        raise BadOutput(f"{shown} has no text: {error}", value=shown) from error
+        raise BadOutput(f"{shown} cannot be written as text: {error}", value=shown) from error
 
 
 def _escape(match: "re.Match[str]") -> str:
@@ -201,7 +201,9 @@ def _json(value: Any) -> str:
         return json.dumps(value, ensure_ascii=False, default=json_default)
     except (TypeError, ValueError, RecursionError) as error:
         shown = f"{value!r:.200}"
-        raise BadOutput(f"{shown} of type {type(value).__name__} has no text: {error}", value=shown) from error
+        raise BadOutput(
+            f"{shown} of type {type(value).__name__} cannot be written as text: {error}", value=shown
+        ) from error
 
 
 def json_default(value: Any) -> Any:
@@ -213,4 +215,4 @@ def json_default(value: Any) -> Any:
         return "".join([_BYTES[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
         return plain_value(value)
-    raise TypeError(f"{type(value).__name__} is not JSON")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")

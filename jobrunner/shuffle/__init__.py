@@ -1,14 +1,19 @@
-"""The shuffle moves map output to the reduce tasks, on Arrow and in bounded memory.
+"""The shuffle: moves map output to the reduce tasks, using Arrow and bounded memory.
 
-    map task:     pairs ─► MapOutputWriter ─► one block file, sorted by key, a partition for each reducer
+    map task:     pairs ─► MapOutputWriter ─► one block file, sorted by key, with one partition per reducer
     reduce task:  fetch_runs ─► sorted runs ─► merge ─► reduce_partition ─► pairs
 
-Modules to read first: `writer`, `blocks`, `fetch`, `merge`, `reduce`. `keys` defines the encoding and the order of
-keys. `combiner` and `fold` reduce rows early, with the built-in reducers of `reducers`.
+    map_side/      buffering, combining, writing and serving map output; start with `writer`
+    reduce_side/   fetching and reducing a partition
+    files/         block files, sorted runs and merging
+    kernels/       vectorized partitioning, sorting, grouping and folding
+    timing         per-phase timing of an attempt
 
-What is combined, spilled and cut depends only on the data, never on time or free memory. So a map that runs again on
-the same input writes the same rows, and the digest of its output proves this.
+`jobrunner.functions` defines the key encoding and the built-in reducers.
 
-The package must not know how attempts are scheduled, which one wins, or where the output goes. `blocks`, `block_server`
-and `reducers` must not import pyarrow or numpy, because agents and clients load them.
+Combining, spilling and batching depend only on the data, never on timing or free memory. A map that is rerun on the
+same input therefore writes the same rows, which its output digest verifies.
+
+This package must not depend on scheduling, on which attempt wins, or on where the output goes. `files.blocks` and
+`map_side.block_server` must not import pyarrow or numpy, because agents load them.
 """

@@ -1,10 +1,10 @@
-"""Measures the phases of an attempt. Phases do not overlap, and together they take all of its time.
+"""Per-phase timing of an attempt. Phases are disjoint and cover the attempt's whole duration.
 
     map      read ─ map (user code and buffering) ─ combine ─ sort ─ write ─ merge (of spills)
     reduce   fetch ─ reduce (merging runs, and user code) ─ sync
 
-Phases change with batches, never with records. A process has one stopwatch, because a slot runs one attempt at a time.
-Other threads do not use it. The times are sent with the attempt's counters, and the masters add them up.
+Phases switch per batch, never per record. There is one stopwatch per process, because a slot runs one attempt at a
+time; other threads do not use it. Timings are reported with the attempt's counters, and the masters sum them.
 """
 
 import time
@@ -24,12 +24,12 @@ class Stopwatch:
         self._bytes: dict[str, int] = {}
 
     def begin(self, name: str) -> None:
-        """Forget the last attempt, and begin a new one in this phase."""
+        """Reset the stopwatch and start timing a new attempt in this phase."""
         self._spent, self._bytes = {}, {}
         self._name, self._since = name, self._clock()
 
     def switch(self, name: str) -> str:
-        """Change to this phase. Return the phase before."""
+        """Switch to this phase and return the previous one."""
         now, before = self._clock(), self._name
         self._spent[before] = self._spent.get(before, 0) + now - self._since
         self._name, self._since = name, now
@@ -41,11 +41,11 @@ class Stopwatch:
 
     @property
     def read_bytes(self) -> int:
-        """Bytes of the job's input and of other attempts' output that this attempt has read."""
+        """The bytes that this attempt has read from the job's input and from other attempts' output."""
         return self._bytes.get("read", 0) + self._bytes.get("fetch", 0)
 
     def counters(self, kind: str) -> dict[str, int]:
-        """Return `jobrunner.phase.<kind>.<phase>.us` and `.bytes`, without those that are 0."""
+        """Return the non-zero `jobrunner.phase.<kind>.<phase>.us` and `.bytes` counters."""
         self.switch(self._name)
         spent = {f"{PREFIX}{kind}.{name}.us": ns // 1000 for name, ns in self._spent.items() if ns >= 1000}
         moved = {f"{PREFIX}{kind}.{name}.bytes": count for name, count in self._bytes.items() if count}
@@ -57,7 +57,7 @@ stopwatch = Stopwatch()
 
 @contextmanager
 def phase(name: str) -> Iterator[None]:
-    """Count the time of the `with` block for this phase. The block must not yield to other phases."""
+    """Attribute the time of the `with` block to this phase. The block must not yield to other phases."""
     before = stopwatch.switch(name)
     try:
         yield
@@ -66,7 +66,7 @@ def phase(name: str) -> Iterator[None]:
 
 
 def phased(name: str, batches: Iterable[Any]) -> Iterator[Any]:
-    """Yield the same batches. Count the time to make each one for this phase."""
+    """Pass batches through, attributing the time spent producing each one to this phase."""
     source = iter(batches)
     while True:
         before = stopwatch.switch(name)

@@ -1,14 +1,16 @@
-"""Storage: read input files, write output files.
+"""Byte-level access to local files, object stores and HDFS. `formats` converts the bytes to records.
 
-    URLs ─► list_inputs ─► (planner: splits) ─► open_records ─► user code ─► writing ─► part file
-            listing.py                          formats/input_formats.py             formats/output_formats.py
+    urls                  URL parsing, canonicalization and secret masking
+    listing               input listing
+    filesystem            opening inputs, locally or through fsspec
+    http_files            reading from web servers
+    compression           streaming codecs
+    partition_columns     Hive-style columns from directory names
+    locations             data locality, using `mounts` and `libhdfs`
+    object_store, hdfs    the operations that output committers need; `s3` and `gcs` specialize the former
+    capabilities          opening an object store and probing its capabilities
 
-Input comes from local files, or through fsspec from object stores and HDFS (`filesystem.py`). Each format has a reader
-and a writer of its own. Readers give Python values, or record batches for batch functions.
+Local files bypass fsspec, which is too slow for thousands of small files.
 
-`object_store.py` and `hdfs.py` have the operations that the output committers need. `capabilities.py` opens an object
-store and tests what it supports.
-
-Local files never pass through fsspec, which is too slow for thousands of small files.
-This package must not know of jobs, attempts or commits. It never writes to the final path of an output.
+This package must not depend on jobs, attempts or commits. It never writes to the final path of an output.
 """

@@ -1,7 +1,7 @@
-"""Open the object store of a URL, and find out what it supports.
+"""Opening an object store and probing its capabilities.
 
-A library that sends a condition proves nothing, because servers ignore headers that they do not know. So `probe` tries
-each capability on a file of a unique name, and deletes what it has written.
+That a library sends a precondition proves nothing, because servers ignore unknown headers. `probe` therefore tests each
+capability on a uniquely named file, and cleans up afterward.
 """
 
 import contextlib
@@ -19,10 +19,10 @@ _OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1"
 
 
 class StoreCapabilities(msgspec.Struct, frozen=True):
-    """Capabilities of a store.
+    """The capabilities of a store.
 
-    `create`: if several clients create a file at once, one succeeds.
-    `swap`: one version of a file can be replaced or deleted.
+    `create`: of several concurrent creates of one file, exactly one succeeds.
+    `swap`: a file can be replaced or deleted conditionally on its version.
     `withdraw`: a staged file is released at most once, and never after it was withdrawn.
     """
 
@@ -32,23 +32,21 @@ class StoreCapabilities(msgspec.Struct, frozen=True):
     withdraw: bool = True
 
     def missing(self) -> list[str]:
-        """Return texts for users: what readers and writers of an output there must know. [] for a local file system."""
+        """Return user-facing caveats for outputs on this store, or [] for a local file system."""
         texts = []
         if self.kind in ("multipart", "move"):
             texts.append("part files appear one by one before _SUCCESS does: wait for it, or use jobrunner.open_output")
         if self.kind == "manifest":
-            texts.append("files are not at their part names: read the output with jobrunner.open_output")
+            texts.append("files are not renamed to their part names: read the output with jobrunner.open_output")
         if not self.create:
-            texts.append(
-                "the store ignores conditional requests: two clusters that write one output are not kept apart"
-            )
+            texts.append("the store ignores conditional requests: two clusters writing the same output can conflict")
         if not self.swap:
             texts.append("an output that exists cannot be replaced")
         return texts
 
 
 def open_store(url: str) -> tuple[ObjectStore, str]:
-    """Return the store of a URL, and the path in it. Raises SpecError if no library knows the URL."""
+    """Return the store for a URL and the path in it. Raises SpecError if no library supports the URL."""
     filesystem, path = open_filesystem(url)
     path = path.rstrip("/")
     scheme = scheme_of(url)
@@ -64,7 +62,7 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
 
 
 def probe(store: ObjectStore, path: str, *, as_manifest: bool = False) -> StoreCapabilities:
-    """Test a store with files at `path` and beside it, which nobody else uses. Raises OSError if it is not writable."""
+    """Probe a store using `path` and its siblings, which must be unused. Raises OSError if it is not writable."""
     create = _test_create(store, path)
     swap = create and _test_swap(store, path)
     store.delete(path)
@@ -75,9 +73,9 @@ def probe(store: ObjectStore, path: str, *, as_manifest: bool = False) -> StoreC
 
 
 def _test_create(store: ObjectStore, path: str) -> bool:
-    """Leaves a file at `path`, and so shows that the store is writable."""
+    """Test create-if-absent. Always leaves a file at `path`, which proves that the store is writable."""
     try:
-        store.create(path, b"first")  # The result may be False if the library has sent this twice.
+        store.create(path, b"first")  # May return False if the library retried the request.
         if not store.create(path, b"second") and store.read(path)[0] == b"first" and store.honours_create:
             return True
     except OSError as error:
@@ -110,7 +108,7 @@ def _test_swap(store: ObjectStore, path: str) -> bool:
 
 
 def _test_release(store: ObjectStore, path: str) -> bool:
-    """Test that a staged file is invisible, keeps its metadata, and does not come back by a second release."""
+    """Test that a staged file is invisible, keeps its metadata, and is not recreated by a second release."""
     source = f"{path}.staged"
     sink = store.stage(path, source, {"jr-job": "probe"})
     try:
@@ -123,7 +121,7 @@ def _test_release(store: ObjectStore, path: str) -> bool:
         with contextlib.suppress(OSError):
             store.release(sink.staged)
         return released is not None and released.metadata.get("jr-job") == "probe" and store.head(path) is None
-    except FileNotFoundError:  # Some servers answer so to a request that they do not know.
+    except FileNotFoundError:  # Some servers respond this way to unsupported requests.
         return False
     except OSError as error:
         if error.errno not in UNKNOWN_REQUEST:
@@ -135,13 +133,12 @@ def _test_release(store: ObjectStore, path: str) -> bool:
 
 
 def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bool:
-    """Publish a file from two threads at once. Return True if exactly one of them may publish, and does.
+    """Publish a file from two threads at once. Return True if exactly one wins and its content is published.
 
-    Some stores check a condition first and write later. They pass every test that sends one request after another.
-
-    The requests are those of two clusters that publish one _SUCCESS (`commit/object_store/publish.py`). If the store
-    can withdraw, the creation of the lock decides, and only its holder releases the file. Otherwise the creation of the
-    file itself decides. Two releases at once would show nothing: some stores accept both, and no publisher sends them.
+    Some stores check a condition and write non-atomically, which no sequential test can detect. The requests mirror two
+    clusters publishing the same _SUCCESS (`commit/object_store/publish.py`). If the store supports withdrawal, creating
+    the lock picks the winner, which alone releases the file. Otherwise, creating the file itself does. Racing two
+    releases would prove nothing: some stores accept both, and publishers never do that.
     """
     lock = f"{path}.lock" if can_withdraw else path
     contents = (b"first", b"second")
@@ -154,7 +151,7 @@ def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bo
         if create_or_read(store, lock, content)[0] != content:
             return False
         if can_withdraw:
-            with contextlib.suppress(FileNotFoundError):  # The library has sent the release twice.
+            with contextlib.suppress(FileNotFoundError):  # The library retried the release.
                 store.release(staged[content], if_absent=True)
         return True
 

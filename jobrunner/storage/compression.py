@@ -1,14 +1,13 @@
-"""Compressed files of lines: decompressed while they are read, compressed while they are written.
+"""Streaming compression and decompression.
 
-A compressed file can only be read from its start, so it is one piece. Written files consist of members of about a
-megabyte, which every tool reads as one file. Equal lines give equal bytes. Offsets in errors refer to decompressed
-data.
+A compressed file is not splittable. Output consists of concatenated members of about a megabyte, which standard tools
+read as one file, and is deterministic. Offsets in error messages refer to the decompressed data.
 
-Hadoop writes `.lz4` and `.snappy` in a format of its own, which no tool writes and no file declares:
+Hadoop writes `.lz4` and `.snappy` files in its own block format, which has no magic number:
 
-    block   size of its text (4 bytes) ─► one or more chunks: size (4 bytes), compressed bytes
+    block   uncompressed size (4 bytes) ─► one or more chunks: size (4 bytes), compressed bytes
 
-The command `lz4` writes frames instead. Sources: Hadoop's BlockCompressorStream and DefaultCodec.
+The `lz4` command writes frames instead. Based on Hadoop's BlockCompressorStream and DefaultCodec.
 """
 
 import bz2
@@ -28,17 +27,17 @@ from jobrunner.storage.urls import compression_of, shown_url
 
 _igzip: Any
 try:
-    from isal import igzip as _igzip  # Several times as fast as gzip.
+    from isal import igzip as _igzip  # Several times faster than gzip.
     from isal import isal_zlib as _isal
 
     _DAMAGED: Any = (EOFError, ValueError, lzma.LZMAError, zlib.error, _isal.error)
-except ImportError:  # There is no wheel for this machine.
+except ImportError:  # No wheel is available for this platform.
     _igzip, _DAMAGED = gzip, (EOFError, ValueError, lzma.LZMAError, zlib.error)
 
 MEMBER_BYTES = 1 << 20
 _READ_ALL_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
 _LENGTH = struct.Struct(">I")
-_PADDING = b"\0\r\n"  # xz allows null bytes after each stream. Some tools end whatever they write with a line end.
+_PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
 
 _OPEN: dict[str, Callable[[BinaryIO], Any]] = {
     "gzip": _igzip.open,
@@ -53,13 +52,13 @@ _OPEN: dict[str, Callable[[BinaryIO], Any]] = {
 
 
 class BadCompression(TaskError):
-    """A compressed file that is cut off or damaged. Field `url`."""
+    """A truncated or corrupt compressed file. Has the field `url`."""
 
 
 class DecompressedFile:
-    """Reads a file that is compressed as `kind`, from its start.
+    """A sequential reader for a file compressed with the codec `kind`.
 
-    Raises BadCompression, and the errors of reading the file.
+    Raises BadCompression, and propagates I/O errors.
     """
 
     def __init__(self, file: BinaryIO, url: str, kind: str) -> None:
@@ -67,8 +66,8 @@ class DecompressedFile:
         self._file = self._call(lambda: _OPEN[kind](file))
 
     def read(self, size: int = -1) -> bytes:
-        """Return at most `size` bytes, and sometimes fewer. -1: read all."""
-        if size < 0:  # Arrow's streams take no negative size.
+        """Read up to `size` bytes, or everything if `size` is negative. Short reads are possible."""
+        if size < 0:  # Arrow streams reject a negative size.
             return b"".join(iter(lambda: self.read(_READ_ALL_BYTES), b""))
         return bytes(self._call(lambda: self._file.read(size)))
 
@@ -77,15 +76,15 @@ class DecompressedFile:
             return action()
         except (*_DAMAGED, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise  # An error of the system. Libraries raise OSError without an errno for damaged data.
-            text = f"{shown_url(self._url)}: not to be unpacked, it is damaged or cut off: {error}"
+                raise  # A real I/O error. For corrupt data, libraries raise OSError without an errno.
+            text = f"{shown_url(self._url)}: cannot decompress, the file is corrupt or truncated: {error}"
             raise BadCompression(text, url=self._url) from error
 
 
 class _PaddedStreams:
-    """Reads xz or bzip2 streams that follow each other. Raises EOFError and the errors of the decompressor.
+    """A reader for concatenated xz or bzip2 streams. Raises EOFError and decompressor errors.
 
-    LZMAFile and BZ2File do not skip padding, and they take a later stream that is damaged for the end of the file.
+    LZMAFile and BZ2File do not skip padding, and they mistake a corrupt later stream for the end of the file.
     """
 
     def __init__(self, file: BinaryIO, decompressor: Callable[[], Any]) -> None:
@@ -102,14 +101,14 @@ class _PaddedStreams:
                         return b""
                 self._stream = self._decompressor()
             elif self._stream.needs_input and not (data := self._file.read(MEMBER_BYTES)):
-                raise EOFError("it ends in the middle of a stream")
+                raise EOFError("unexpected end of file in a stream")
             if text := self._stream.decompress(data, size):
                 return cast(bytes, text)
         return b""
 
 
 def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
-    """Decompress the content of a file, if its name says that it is compressed."""
+    """Yield a file's blocks, decompressed if its extension indicates compression."""
     if not compression_of(url):
         yield from blocks
         return
@@ -119,7 +118,7 @@ def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
 
 
 class _BlockFile(io.RawIOBase):
-    """Makes a file of an iterator."""
+    """A read-only file backed by an iterable of byte blocks."""
 
     def __init__(self, blocks: Iterable[bytes]) -> None:
         self._blocks = iter(blocks)
@@ -140,7 +139,7 @@ class _BlockFile(io.RawIOBase):
 
 
 class CompressingWriter:
-    """Compresses what is written to it into `file`. Close this writer first, and then the file."""
+    """A writer that compresses into `file`. Close the writer before the file."""
 
     def __init__(self, file: BinaryIO, kind: str) -> None:
         self._file = file
@@ -168,16 +167,16 @@ class CompressingWriter:
 
 
 class _HadoopBlocks:
-    """Reads a file of Hadoop's blocks. Raises EOFError and ValueError for damaged data."""
+    """A reader for Hadoop's block format. Raises EOFError or ValueError for corrupt data."""
 
     def __init__(self, file: BinaryIO, decompress: Callable[[bytes, int], bytes]) -> None:
-        """`decompress` gets compressed bytes and the largest possible size of the result."""
+        """`decompress` takes the compressed bytes and an upper bound on the size of the result."""
         self._file, self._decompress = file, decompress
-        self._missing = 0  # Bytes of the current block's text that were not read yet.
+        self._missing = 0  # Uncompressed bytes remaining in the current block.
         self._data = memoryview(b"")
 
     def read(self, size: int) -> bytes:
-        """Return at most `size` bytes, and fewer at the end of a chunk."""
+        """Read up to `size` bytes, stopping at the end of a chunk."""
         while not self._data:
             if not self._missing:
                 length = read_exactly(self._file, _LENGTH.size)
@@ -188,7 +187,7 @@ class _HadoopBlocks:
             compressed_bytes = self._decode_length(read_exactly(self._file, _LENGTH.size))
             data = read_exactly(self._file, compressed_bytes)
             if len(data) < compressed_bytes:
-                raise EOFError(f"it ends in a block of {compressed_bytes} bytes")
+                raise EOFError(f"unexpected end of file in a block of {compressed_bytes} bytes")
             self._data = memoryview(self._decompress(data, self._missing))
             self._missing -= len(self._data)
         some, self._data = self._data[:size], self._data[size:]
@@ -197,15 +196,15 @@ class _HadoopBlocks:
     @staticmethod
     def _decode_length(data: bytes) -> int:
         if len(data) < _LENGTH.size:
-            raise EOFError("it ends in the length of a block")
+            raise EOFError("unexpected end of file in a block length")
         length = int(_LENGTH.unpack(data)[0])
         if length >= 1 << 31:
-            raise ValueError(f"no block has {length} bytes")
+            raise ValueError(f"invalid block length {length}")
         return length
 
 
 class _ZlibStreams:
-    """Reads zlib streams that follow each other. Raises EOFError, zlib.error."""
+    """A reader for concatenated zlib streams. Raises EOFError, zlib.error."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -213,7 +212,7 @@ class _ZlibStreams:
         self._data = b""
 
     def read(self, size: int) -> bytes:
-        """Return at most `size` bytes, and sometimes fewer."""
+        """Read up to `size` bytes. Short reads are possible."""
         while True:
             self._data = self._data or self._file.read(MEMBER_BYTES)
             if self._stream.eof:
@@ -221,7 +220,7 @@ class _ZlibStreams:
                     return b""
                 self._stream = zlib.decompressobj()
             elif not self._data and not (rest := self._stream.flush(size)):
-                raise EOFError("it ends in the middle of a stream")
+                raise EOFError("unexpected end of file in a stream")
             elif not self._data:
                 return rest
             text = self._stream.decompress(self._data, size)
@@ -231,9 +230,9 @@ class _ZlibStreams:
 
 
 def _decompress_snappy(data: bytes, size_max: int) -> bytes:
-    """Raises ValueError, OSError."""
+    """Decompress a raw Snappy chunk. Raises ValueError, OSError."""
     size = shift = 0
-    for byte in data[:5]:  # The size of the result, in groups of 7 bits, the lowest first.
+    for byte in data[:5]:  # The uncompressed size, as a little-endian varint.
         size |= (byte & 0x7F) << shift
         shift += 7
         if byte < 0x80:
@@ -245,8 +244,8 @@ def _decompress_snappy(data: bytes, size_max: int) -> bytes:
 
 
 def _decompress_lz4(data: bytes, size_max: int) -> bytes:
-    """Raises ValueError."""
-    import lz4.block  # Arrow's codec does not return the size of its result.
+    """Decompress a raw LZ4 block. Raises ValueError."""
+    import lz4.block  # Arrow's codec does not report the decompressed size.
 
     try:
         text: bytes = lz4.block.decompress(data, uncompressed_size=size_max)

@@ -1,7 +1,7 @@
-"""Open inputs by their URL, local or through fsspec. Only this module opens inputs and makes fsspec filesystems.
+"""Opening inputs by URL, locally or through fsspec, with readahead. No other module creates fsspec filesystems.
 
-fsspec and the libraries of stores are imported only for URLs that need them, because their imports are slow. `preload`
-lets the fork server of a job import them once for all its slots.
+fsspec and the storage client libraries are slow to import, so they are loaded lazily. `preload` lets a job's fork
+server import them once for all its slots.
 """
 
 import errno
@@ -33,28 +33,28 @@ _LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "pyarrow.fs", "abfs": "adlfs"
 
 
 def is_file_server(url: str) -> bool:
-    """Return True for FTP and SFTP. Their filesystems have one connection, which threads must not share."""
+    """Return True for FTP and SFTP, whose filesystems have a single connection that threads must not share."""
     return scheme_of(url) in FILE_SERVERS
 
 
 def use_config_dir(directory: str) -> None:
-    """Read credentials and options of stores from fsspec's files in `directory`, or from the usual places if it is "".
+    """Load store credentials and options from the fsspec files in `directory`; "" keeps the default locations.
 
-    Child processes inherit this. Filesystems that are already open keep their options.
+    Child processes inherit the setting. Filesystems that are already open keep their options.
     """
     if not directory:
         return
     path = os.environ["FSSPEC_CONFIG_DIR"] = os.path.abspath(os.path.expanduser(directory))
     config = sys.modules.get("fsspec.config")
-    if config is not None:  # fsspec reads its files when it is imported, so read them again.
+    if config is not None:  # fsspec loads its configuration on import, so reload it.
         config.conf.clear()
         config.set_conf_files(path, config.conf)
         config.set_conf_env(config.conf)
 
 
 def open_filesystem(url: str) -> tuple[Any, str]:
-    """Return the fsspec filesystem of a URL, and the path in it. Listings are not cached. Raises SpecError, OSError."""
-    from fsspec.core import url_to_fs  # This import is slow.
+    """Return the fsspec filesystem for a URL, without listing cache, and the path in it. Raises SpecError, OSError."""
+    from fsspec.core import url_to_fs  # Slow to import.
 
     for name in _SILENCED_LOGGERS:
         if not logging.getLogger(name).handlers:
@@ -74,9 +74,10 @@ def open_filesystem(url: str) -> tuple[Any, str]:
 
 
 def _open_sftp(url: str) -> tuple[Any, str]:
-    """Return a filesystem whose connection is alive: fsspec keeps connections, and servers end those that are idle.
+    """Return a filesystem with a live connection; fsspec caches connections, and servers close idle ones.
 
-    It gets no option and no path, because it hands all options to its SSH client, also what follows a # or ?.
+    fsspec is given neither options nor a path, because it forwards all options to its SSH client, including anything
+    after a # or ?.
     """
     from fsspec.core import url_to_fs
 
@@ -84,16 +85,16 @@ def _open_sftp(url: str) -> tuple[Any, str]:
     filesystem, _ = url_to_fs(f"{server}/")
     try:
         filesystem.ftp.normalize(".")
-    except Exception:  # paramiko has errors of its own.
+    except Exception:  # paramiko has its own exception types.
         filesystem.clear_instance_cache()
         filesystem, _ = url_to_fs(f"{server}/")
     return filesystem, url.removeprefix(server) or "/"
 
 
 def without_grpc(filesystem: Any) -> Any:
-    """Return a filesystem of gcsfs's plain class if the endpoint is http://.
+    """Return a plain GCSFileSystem if the endpoint is http://.
 
-    The default class asks for the kind of a bucket over gRPC and TLS. There it waits a minute for no answer.
+    The default class queries the bucket type over gRPC with TLS, which times out after a minute on such endpoints.
     """
     from gcsfs.core import GCSFileSystem
 
@@ -103,9 +104,9 @@ def without_grpc(filesystem: Any) -> Any:
 
 
 def preload(urls: Iterable[str]) -> None:
-    """Import the libraries for the stores of these URLs. Starts no thread and opens nothing.
+    """Import the client libraries for these URLs without starting threads or opening connections.
 
-    Ignores missing libraries: `open_filesystem` will report them.
+    Missing libraries are ignored here; `open_filesystem` reports them.
     """
     for scheme in {scheme_of(url) for url in urls} - {"file"}:
         for module in ("fsspec.core", _LIBRARIES.get(scheme, "fsspec")):
@@ -116,7 +117,7 @@ def preload(urls: Iterable[str]) -> None:
 
 
 def open_input(url: str) -> BinaryIO:
-    """Open a file for reading. Raises OSError, and SpecError if no library knows the URL."""
+    """Open a file for reading. Raises OSError, or SpecError if no library supports the URL."""
     if is_local(url):
         return open(local_path(url), "rb", buffering=0)
 
@@ -132,7 +133,7 @@ def has_ranges(url: str) -> bool:
     """Return False for a file on a web server that ignores range requests."""
     try:
         return not is_http(url) or bool(file_info(*open_filesystem(url))["has_ranges"])
-    except OSError:  # Reading the file whole works with any server.
+    except OSError:  # Reading the whole file works with any server.
         return False
 
 
@@ -144,23 +145,23 @@ def read_head(url: str, size: int) -> bytes:
     filesystem, path = open_filesystem(url)
     try:
         return read_range(filesystem, path, start=0, end=size)[:size]
-    except Exception as error:  # Each store has errors of its own.
+    except Exception as error:  # Each library has its own exception types.
         raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path) from error
 
 
 def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
-    """Return bytes [start, end) of a file in a store. Raises the errors of the store's library."""
+    """Return bytes [start, end) of a remote file. Propagates the client library's errors."""
     if is_http(path):
         from jobrunner.storage import http_files
 
         return http_files.read_range(filesystem, path, start=start, end=end)
-    # For start=0, fsspec's wrapper of pyarrow opens a stream that cannot seek, and then seeks.
+    # With start=0, fsspec's pyarrow wrapper opens a non-seekable stream and then seeks on it.
     options = {"seekable": True} if getattr(filesystem, "protocol", "") == "hdfs" else {}
     return bytes(filesystem.cat_file(path, start=start, end=end, **options))
 
 
 def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:
-    """Copy a file to a temporary file, which can be read from any position. `size` may be UNSIZED. Raises OSError."""
+    """Download a file into a seekable temporary file. `size` may be UNSIZED. Raises OSError."""
     import shutil
     import tempfile
 
@@ -200,13 +201,13 @@ def stat_local(status: os.stat_result, url: str) -> InputFile:
 
 
 def stat_info(info: dict[str, Any], url: str) -> InputFile:
-    """Return size and version from the result of fsspec's `info`, `find` or `glob`. Each store has its own keys."""
+    """Extract the size and version from the result of fsspec's `info`, `find` or `glob`. Keys vary by store."""
     etag = info.get("ETag") or info.get("etag") or info.get("md5Hash") or info.get("modify") or ""
     moment = next((info[name] for name in _MTIMES if info.get(name) is not None), None)
-    if moment is None and "modificationTime" in info:  # WebHDFS counts milliseconds.
+    if moment is None and "modificationTime" in info:  # WebHDFS reports milliseconds.
         moment = info["modificationTime"] / 1000
     mtime_ns = _mtime_ns(moment)
-    if "LastModified" in info and mtime_ns > 0:  # A listing of S3 may tell milliseconds, but HEAD tells whole seconds.
+    if "LastModified" in info and mtime_ns > 0:  # S3 listings may report milliseconds, but HEAD only seconds.
         mtime_ns -= mtime_ns % 1_000_000_000
     size = info.get("size")
     return InputFile(url, UNSIZED if size is None else int(size), mtime_ns, str(etag).strip('"'))
@@ -225,7 +226,7 @@ def file_info(filesystem: Any, path: str) -> dict[str, Any]:
         return cast("dict[str, Any]", filesystem.info(path))
     except OSError:
         raise
-    except Exception as error:  # Each library has its own errors. A later try may succeed.
+    except Exception as error:  # Each library has its own exception types. A retry may succeed.
         raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path) from error
 
 
@@ -237,7 +238,7 @@ def _how_to_install(scheme: str, error: ImportError) -> str:
 
 
 def _mtime_ns(moment: object) -> int:
-    """Convert a store's time of the last change to nanoseconds. Return -1 for an unknown format."""
+    """Convert a store's modification time to nanoseconds. Return -1 for an unknown format."""
     if isinstance(moment, str):
         try:
             moment = datetime.fromisoformat(moment)
@@ -249,7 +250,7 @@ def _mtime_ns(moment: object) -> int:
 
 
 def read_exactly(file: BinaryIO, size: int) -> bytes:
-    """Read `size` bytes, or the rest of the file if it is smaller. One read of a store may return fewer bytes."""
+    """Read `size` bytes, or up to EOF, continuing after short reads."""
     block = file.read(size) or b""
     if len(block) in (0, size):
         return block
@@ -260,24 +261,24 @@ def read_exactly(file: BinaryIO, size: int) -> bytes:
     return b"".join(parts)
 
 
-# --- readahead -------------------------------------------------------------------------------------------------------
-# Read a file of a store in ranges of bytes. A thread fetches the next range meanwhile.
+# --- readahead ---
+# Remote files are read in byte ranges while a thread prefetches the next range.
 #
 #     read() ◄── current range ◄── next range, fetched by a thread
 #
-# So reading a piece of a large file transfers at most two ranges too much. After a short range, the next one begins
-# where it ended. An empty range before the end of the file is an error.
+# Reading part of a large file therefore transfers at most two extra ranges. After a short range, the next one starts
+# where it ended. An empty range before EOF is an error.
 
 RANGE_BYTES = 4 << 20
 
 
 class RangedFile(io.RawIOBase):
-    """A binary file for one thread. Converts all errors of the store's library to OSError."""
+    """A seekable remote file. Not thread-safe. Converts all client library errors to OSError."""
 
     def __init__(
         self, filesystem: Any, path: str, size: int, *, range_bytes: int = RANGE_BYTES, file_server: str = ""
     ) -> None:
-        """`file_server` is the file's URL on FTP or SFTP. No thread reads ahead there, and connections may end."""
+        """`file_server` is the file's URL if it is on FTP or SFTP, which disables readahead and enables reconnects."""
         self._file_server = file_server
         self._filesystem, self._path, self._size, self._range_bytes = filesystem, path, size, range_bytes
         self._position = 0
@@ -305,8 +306,7 @@ class RangedFile(io.RawIOBase):
         return len(data)
 
     def read(self, size: int = -1) -> bytes:
-        """Return at most `size` bytes, fewer at the end of a range, and b"" only at the end of the file. -1: read
-        all."""
+        """Read up to `size` bytes (all if negative), stopping at the end of a range. Return b"" only at EOF."""
         if size < 0:
             return self.readall()
         if size == 0 or self._position >= self._size:
@@ -330,7 +330,7 @@ class RangedFile(io.RawIOBase):
         super().close()
 
     def _fetch(self, start: int) -> None:
-        """Make the range at `start` the current one. If the file is read in order, begin to fetch the next one."""
+        """Load the range at `start`. If access is sequential, start prefetching the next one."""
         follows = start == self._start + len(self._data) and bool(self._data)
         ahead, self._ahead = self._ahead, None
         self._data = ahead[1].result() if ahead is not None and ahead[0] == start else self._range(start)
@@ -351,5 +351,5 @@ class RangedFile(io.RawIOBase):
             return read_range(self._filesystem, self._path, start=start, end=end)
         except OSError:
             raise
-        except Exception as error:  # Each library has its own errors.
+        except Exception as error:  # Each library has its own exception types.
             raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), self._path) from error

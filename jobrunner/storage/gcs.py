@@ -1,8 +1,8 @@
-"""Google Cloud Storage, through gcsfs: a staged file is an object at a path of its own, and a release moves it.
+"""Google Cloud Storage through gcsfs: a staged file is an object at a temporary path, and a release moves it.
 
-`moveTo` is one atomic request within a bucket. Afterwards the source is gone, so a late move finds nothing.
-This does not use `mv` of gcsfs, which sends no condition and may copy and delete instead.
-The version of an object is its generation: each write creates a new one.
+`moveTo` is a single atomic request within a bucket. It removes the source, so a delayed duplicate finds nothing to
+move. gcsfs's `mv` is not used, because it sends no precondition and may copy and delete instead. An object's version is
+its generation, which changes with every write.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from jobrunner.storage.object_store import FsspecSink, GenericStore, Head, Kind,
 
 _NO_SUCH = frozenset({404})
 _REFUSED = frozenset({304, 412})
-_UNKNOWN = frozenset({400, 405, 501})  # Emulators send these for requests that they do not know.
+_UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported requests.
 
 
 class GcsStore(GenericStore):
@@ -36,7 +36,7 @@ class GcsStore(GenericStore):
             if isinstance(error, FileNotFoundError) or status in _NO_SUCH:
                 raise FileNotFoundError(errno.ENOENT, "no such object", path) from error
             if isinstance(error, FileExistsError) or status in _REFUSED:
-                raise FileExistsError(errno.EEXIST, "refused by its condition", path) from error
+                raise FileExistsError(errno.EEXIST, "precondition failed", path) from error
             if status in _UNKNOWN:
                 raise OSError(errno.EINVAL, str(error), path) from error
             raise to_os_error(error, path) from error
@@ -78,7 +78,7 @@ class GcsStore(GenericStore):
             pass
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
-        """Create an empty object. `fill` only replaces it, so that nothing can be written after it was deleted."""
+        """Create an empty placeholder. `fill` only replaces it, so deleting it prevents any later write."""
         self.create(source, b"")
         return source
 
@@ -102,7 +102,7 @@ class GcsStore(GenericStore):
         return True
 
     def _upload(self, path: str, data: bytes, **condition: str) -> None:
-        """Upload name and data as two parts of one request. fake-gcs-server ignores conditions in other uploads."""
+        """Upload with a multipart request, because fake-gcs-server ignores preconditions on other upload types."""
         bucket, key, _ = self.filesystem.split_path(path)
         url = f"{self.filesystem._location}/upload/storage/v1/b/{quote(bucket, safe='')}/o"
         mark = uuid.uuid4().hex

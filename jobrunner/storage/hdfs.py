@@ -1,10 +1,10 @@
-"""HDFS and WebHDFS, which rename a directory by one request.
+"""HDFS and WebHDFS, which rename a directory atomically.
 
-    hdfs://     libhdfs, through pyarrow      a rename to an existing directory moves into it
-    webhdfs://  HTTP to a NameNode or HttpFS  `renameoptions=NONE` asks it to refuse that, but HttpFS ignores the option
+    hdfs://     libhdfs, through pyarrow      renaming onto an existing directory moves the source into it
+    webhdfs://  HTTP to a NameNode or HttpFS  `renameoptions=NONE` forbids that, but HttpFS ignores the option
 
-The answer to a rename cannot be trusted: WebHDFS reports failure with status 200, a proxy may lose the answer to a
-rename that succeeded, and some servers report success without doing anything. So `rename_and_check` looks at the
+The response to a rename cannot be trusted: WebHDFS reports failure with status 200, a proxy may drop the response to a
+successful rename, and some servers report success without doing anything. `rename_and_check` therefore verifies the
 result.
 """
 
@@ -20,8 +20,8 @@ from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.object_store import to_os_error
 from jobrunner.storage.urls import scheme_of
 
-# Stores that rename a directory by one atomic request. Never add a store where fsspec copies and deletes (S3, adlfs):
-# no probe can show that a rename is atomic.
+# Stores with atomic directory rename. Never add one where fsspec copies and deletes (S3, adlfs): no probe can prove
+# that a rename is atomic.
 RENAME_SCHEMES = frozenset({"hdfs", "webhdfs"})
 
 
@@ -31,7 +31,7 @@ class FileStatus(msgspec.Struct, frozen=True):
 
 
 class RenameResult(Enum):
-    """The effect of a rename, whatever the server has answered."""
+    """The observed effect of a rename, regardless of the server's response."""
 
     DONE = "done"
     OCCUPIED = "the target exists, and nothing has changed"
@@ -50,23 +50,23 @@ class Tree(Protocol):
 
     def read(self, path: str) -> bytes: ...
     def write(self, path: str) -> Any:
-        """Create a file for writing. It is whole when it is closed."""
+        """Create a file for writing. It is complete once closed."""
         ...
 
     def make(self, path: str) -> None:
-        """Make a directory and the missing ones above it. Does nothing if it exists."""
+        """Create a directory and any missing parents. Does nothing if it exists."""
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """Send the request. Neither an error nor success says what happened: see `rename_and_check`."""
+        """Send a rename request. Neither an error nor success is conclusive; see `rename_and_check`."""
         ...
 
     def delete(self, path: str) -> None:
-        """Delete a file, or a directory with its content. Does nothing if it does not exist."""
+        """Delete a file or, recursively, a directory. Does nothing if it does not exist."""
         ...
 
     def delete_empty(self, path: str) -> bool:
-        """Delete a directory by a request that fails if it is not empty. Return False if there is no such request."""
+        """Delete a directory non-recursively, failing if it is not empty. Return False if that is unsupported."""
         ...
 
 
@@ -135,7 +135,7 @@ class FsspecTree:
             raise to_os_error(error, path) from error
 
     def delete_empty(self, path: str) -> bool:
-        if not self._is_web:  # pyarrow can only delete a directory with its content.
+        if not self._is_web:  # pyarrow can only delete directories recursively.
             return False
         try:
             self._filesystem._call("DELETE", method="delete", path=path, recursive="false")
@@ -145,7 +145,7 @@ class FsspecTree:
 
 
 def open_tree(url: str) -> tuple[Tree, str]:
-    """Return the tree of a URL, and the path in it. The scheme must be in RENAME_SCHEMES. Raises SpecError, OSError."""
+    """Return the tree for a URL and the path in it. The scheme must be in RENAME_SCHEMES. Raises SpecError, OSError."""
     try:
         filesystem, path = open_filesystem(url)
     except OSError as error:
@@ -154,10 +154,10 @@ def open_tree(url: str) -> tuple[Tree, str]:
 
 
 def rename_and_check(tree: Tree, source: str, target: str) -> RenameResult:
-    """Rename a path and return the effect. Raises the server's error if nothing has changed, so that a retry may help.
+    """Rename a path and return the effect. Re-raises the server's error if nothing changed, to allow a retry.
 
-    A directory must not be empty, because its content identifies it. If the source has moved into a directory at the
-    target, this moves it back, unless somebody else has done so.
+    A directory must not be empty, because its contents identify it. If the source ended up inside a directory at the
+    target, it is moved back, unless another process has already done so.
     """
     entry = tree.info(source)
     if entry is None:
@@ -166,22 +166,22 @@ def rename_and_check(tree: Tree, source: str, target: str) -> RenameResult:
         inside = tree.list(source) if entry.is_directory else []
     except (FileNotFoundError, NotADirectoryError):
         return RenameResult.GONE
-    answered: OSError | None = None
+    rename_error: OSError | None = None
     try:
         tree.rename(source, target)
     except OSError as error:
-        answered = error
+        rename_error = error
     if tree.info(source) is None:
         return _check_target(tree, source, target, inside)
     if tree.info(target) is not None:
         return RenameResult.OCCUPIED
-    if answered is not None:
-        raise answered
+    if rename_error is not None:
+        raise rename_error
     return RenameResult.NOTHING
 
 
 def _check_target(tree: Tree, source: str, target: str, inside: list[str]) -> RenameResult:
-    """Return the effect of a rename after which the source is gone. `inside` is the content of the source directory."""
+    """Return the effect of a rename whose source no longer exists. `inside` lists the source's entries."""
     entry = tree.info(target)
     if entry is None:
         return RenameResult.GONE
@@ -205,9 +205,9 @@ def _holds(tree: Tree, directory: str, names: list[str]) -> bool:
 
 
 def probe_renames(tree: Tree, directory: str) -> RenameResult:
-    """Return the effect of a rename to a directory that is not empty, in an existing `directory`.
+    """Return the effect of renaming onto a non-empty directory, tested inside the existing `directory`.
 
-    OCCUPIED and INSIDE are safe for publishing. Any other result is not. Raises OSError if `directory` is not writable.
+    Only OCCUPIED and INSIDE are safe for publishing. Raises OSError if `directory` is not writable.
     """
     top = f"{directory}/.jr-probe-{uuid.uuid4().hex}"
     try:

@@ -1,7 +1,7 @@
-"""Read files from web servers, with the session and the options of fsspec's HTTP filesystem.
+"""Reading files from web servers, using the session and options of fsspec's HTTP filesystem.
 
-fsspec's own reads do not notice a server that ignores `Range` and sends the file from its start. Its `info` reports
-every failure as a missing file. All functions here raise OSError, also for a response that is cut short.
+fsspec's own reads do not detect a server that ignores `Range` and sends the whole file, and its `info` reports every
+failure as a missing file. All functions here raise OSError, including for truncated responses.
 """
 
 import errno
@@ -13,16 +13,16 @@ from jobrunner.storage.urls import shown_url
 
 T = TypeVar("T")
 _CONNECT_TIMEOUT_S = 30
-_READ_TIMEOUT_S = 300  # For the next bytes. A whole download may take any time.
+_READ_TIMEOUT_S = 300  # Per read; a download as a whole has no timeout.
 _CONTENT_RANGE = re.compile(r"bytes (?:(?P<start>\d+)-\d+|\*)/(?P<size>\d+)")
 _ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 410: errno.ENOENT}
 _PARTIAL, _BEYOND_END = 206, 416
 
 
 def info(filesystem: Any, url: str) -> dict[str, Any]:
-    """Return what fsspec's `info` returns, and `has_ranges`, `is_index` and `may_be_index`.
+    """Return the fields of fsspec's `info`, plus `has_ranges`, `is_index` and `may_be_index`.
 
-    Asks for the first byte, because only that shows if ranges work, and because signed URLs do not allow HEAD.
+    Requests the first byte, because only that shows whether ranges work, and because signed URLs do not allow HEAD.
     """
 
     async def describe(response: Any) -> dict[str, Any]:
@@ -39,7 +39,7 @@ def info(filesystem: Any, url: str) -> dict[str, Any]:
             "name": url,
             "type": "file",
             "size": size,
-            # A server without ranges may generate the file, with a new version for each request.
+            # Without range support the file may be generated, with a new version for each request.
             "ETag": has_ranges and (response.headers.get("ETag") or response.headers.get("Last-Modified")),
             "has_ranges": has_ranges,
             "is_index": is_html and path.endswith("/"),
@@ -50,7 +50,7 @@ def info(filesystem: Any, url: str) -> dict[str, Any]:
 
 
 def read_range(filesystem: Any, url: str, *, start: int, end: int) -> bytes:
-    """Return bytes [start, end) of a file, or fewer at its end."""
+    """Return bytes [start, end) of a file, or fewer at EOF."""
 
     async def read(response: Any) -> bytes:
         if response.status == _BEYOND_END:
@@ -67,7 +67,7 @@ def read_range(filesystem: Any, url: str, *, start: int, end: int) -> bytes:
 
 
 def download(filesystem: Any, url: str, file: IO[bytes]) -> None:
-    """Write the whole content at a URL to a file."""
+    """Download a URL into a file."""
 
     async def copy(response: Any) -> None:
         async for data in response.content.iter_any():
@@ -87,7 +87,7 @@ def _get(filesystem: Any, url: str, handle: Callable[[Any], Awaitable[T]], heade
 
     async def request() -> T:
         session = await filesystem.set_session()
-        # Sizes and ranges count encoded bytes. Readers recognise gzip and zstd, and notice if a stream is cut off.
+        # Sizes and ranges refer to encoded bytes. Readers detect gzip and zstd, including truncated streams.
         async with session.get(filesystem.encode_url(url), **{**options, "auto_decompress": False}) as response:
             if response.status >= 400 and not (response.status == _BEYOND_END and headers):
                 code = _ERRNOS.get(response.status, errno.EIO)

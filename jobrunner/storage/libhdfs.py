@@ -1,6 +1,6 @@
-"""Asks libhdfs for the hosts of a file's blocks. pyarrow loads this library, but does not offer that call.
+"""Block locations from libhdfs, through ctypes. pyarrow loads the library but does not expose this call.
 
-Source of all types: hdfs.h of Hadoop.
+All types follow Hadoop's hdfs.h.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +20,7 @@ class _HdfsFileInfo(Structure):
                 ("block_bytes", c_int64))  # fmt: skip
 
 
-_FUNCTIONS: dict[str, tuple[Any, ...]] = {  # The result, then the arguments.
+_FUNCTIONS: dict[str, tuple[Any, ...]] = {  # Return type, then argument types.
     "hdfsNewBuilder": (c_void_p,),
     "hdfsBuilderSetForceNewInstance": (None, c_void_p),
     "hdfsBuilderSetNameNode": (None, c_void_p, c_char_p),
@@ -39,16 +39,16 @@ _FUNCTIONS: dict[str, tuple[Any, ...]] = {  # The result, then the arguments.
 
 @contextmanager
 def connect_libhdfs(options: Mapping[str, Any]) -> Iterator[Callable[[str], list[Extent]]]:
-    """Give out a function that returns the blocks of a path. Both raise OSError.
+    """Connect and yield a function that returns the blocks of a path. Connecting and calling both raise OSError.
 
-    `options` are those of an open HadoopFileSystem of fsspec.
+    `options` are the storage options of an open fsspec HadoopFileSystem.
     """
     library = _loaded_library()
-    # The builder does not copy texts. So these variables keep them until it has connected.
+    # The builder does not copy strings, so these variables keep them alive until it has connected.
     host, user, ticket = (str(options.get(key) or "").encode() or None for key in ("host", "user", "kerb_ticket"))
     extra = [(key.encode(), value.encode()) for key, value in (options.get("extra_conf") or {}).items()]
     builder = library.hdfsNewBuilder()
-    library.hdfsBuilderSetForceNewInstance(builder)  # Otherwise the disconnect would close a connection of others.
+    library.hdfsBuilderSetForceNewInstance(builder)  # Otherwise disconnecting would close a shared connection.
     library.hdfsBuilderSetNameNode(builder, host or b"default")
     library.hdfsBuilderSetNameNodePort(builder, int(options.get("port") or 0))
     library.hdfsBuilderSetUserName(builder, user)
@@ -65,7 +65,7 @@ def connect_libhdfs(options: Mapping[str, Any]) -> Iterator[Callable[[str], list
 
 
 def _loaded_library() -> CDLL:
-    """Return the very library that pyarrow has found, which has started Java already."""
+    """Return the same library that pyarrow loaded, which has already started the JVM."""
     path = system.loaded_library("libhdfs")
     if path is None:
         raise OSError("libhdfs is not loaded")
@@ -77,16 +77,16 @@ def _loaded_library() -> CDLL:
 
 
 def _blocks(library: CDLL, connection: int, path: str) -> list[Extent]:
-    """Return the blocks of a file. libhdfs tells no offsets, so all blocks but the last are taken to be full."""
+    """Return the blocks of a file. libhdfs reports no offsets, so all blocks but the last are assumed full."""
     info = library.hdfsGetPathInfo(connection, path.encode())
     if not info:
-        raise OSError(f"libhdfs does not find {path}")
+        raise OSError(f"libhdfs cannot find {path}")
     size, step = info.contents.bytes, info.contents.block_bytes
     library.hdfsFreeFileInfo(info, 1)
     blocks = library.hdfsGetHosts(connection, path.encode(), 0, size)
     if not blocks:
-        raise OSError(f"libhdfs tells no hosts of {path}")
-    try:  # Each array ends with a null pointer.
+        raise OSError(f"libhdfs returned no hosts for {path}")
+    try:  # The arrays are null-terminated.
         return [
             Extent(start, min(size, start + step), tuple(DataHost(name.decode()) for name in takewhile(bool, names)))
             for start, names in zip(range(0, size, step), takewhile(bool, blocks), strict=False)

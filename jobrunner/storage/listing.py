@@ -1,14 +1,14 @@
-"""List the input files of a job, with their sizes and versions.
+"""Listing of a job's input files, with their sizes and versions.
 
-    file       the file itself, whatever its name
-    directory  all files below it, sorted by path, except names that begin with `_` or `.`
-    glob       all matches, except such names, unless the pattern spells the first character
+    file       the file itself, regardless of its name
+    directory  all files below it, sorted by path, except hidden names (starting with `_` or `.`)
+    glob       all matches except hidden names, unless the pattern has the first character literally
 
 As in Spark, a name such as `_day=1` is a partition and is not hidden.
 
-The files are in the order of the inputs. A file that is named twice is listed once. One SpecError reports all inputs
-that are missing or cannot be read. The listing also has the directories in and around the input, with their hidden
-names, which tell if the files are a complete data set.
+Files are listed in input order, without duplicates. A single SpecError reports all missing or unreadable inputs. The
+listing also includes the directories in and above the input, with their hidden entries, which show whether the files
+form a complete dataset.
 """
 
 import glob
@@ -43,18 +43,18 @@ from jobrunner.storage.urls import (
 _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 _PROBLEMS_SHOWN = 20
-_REQUESTS_MAX = 16  # At once, for one listing.
-_ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec lists paths of these stores without their server.
+_REQUESTS_MAX = 16  # Concurrent requests per listing.
+_ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
 
 
 class InputDirectory(msgspec.Struct, frozen=True):
-    """A directory that was searched for input, or that lies above one."""
+    """A directory that was searched for input, or an ancestor of one."""
 
     url: str
-    names: Sequence[str] | None = None  # All entries, also hidden ones. None if they were not listed.
-    pattern: str = ""  # Matches the names that the input asks for. "" if it asks for none directly.
-    has_input: bool = True  # False if a glob has matched nothing in or below this directory.
-    named: frozenset[str] = frozenset()  # Files in it that were named one by one. Only for local directories.
+    names: Sequence[str] | None = None  # All entries, including hidden ones. None if the directory was not listed.
+    pattern: str = ""  # Glob for the entries that the input selects; "" if it selects none directly.
+    has_input: bool = True  # False if a glob matched nothing in or below this directory.
+    named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
     source: int = 0
 
 
@@ -64,16 +64,15 @@ class Listing(msgspec.Struct, frozen=True):
 
 
 class _Notes(msgspec.Struct):
-    """Collects what a listing finds besides files."""
+    """Listing results other than files."""
 
     problems: list[str] = []
     directories: list[InputDirectory] = []
-    named: dict[str, set[str]] = {}  # Names of files, by directory.
+    named: dict[str, set[str]] = {}  # Explicitly named files, by directory.
 
 
 def list_sources(sources: Sequence[Sequence[str]]) -> Listing:
-    """List the files of several inputs with their own formats. A file of two inputs is listed twice. Raises
-    SpecError."""
+    """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError."""
     if len(sources) == 1:
         return list_inputs(sources[0])
     files: list[InputFile] = []
@@ -91,8 +90,7 @@ def list_sources(sources: Sequence[Sequence[str]]) -> Listing:
 
 
 def list_inputs(inputs: Sequence[str]) -> Listing:
-    """List the files of one input. Runs in the client before the job starts. Raises SpecError for all bad URLs at
-    once."""
+    """List the files of one source, in the client. Raises a single SpecError for all invalid URLs."""
     notes = _Notes()
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
@@ -112,7 +110,7 @@ def list_inputs(inputs: Sequence[str]) -> Listing:
 
 
 def list_names(url: str) -> list[str]:
-    """Return all names in a directory, or none if it is missing or may not be listed. Raises OSError."""
+    """Return all names in a directory, or [] if it is missing or access is denied. Raises OSError."""
     try:
         if is_local(url):
             return os.listdir(url or "/")
@@ -121,12 +119,12 @@ def list_names(url: str) -> list[str]:
         return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return []
-    except Exception as error:  # Each library has its own errors.
+    except Exception as error:  # Each library has its own exception types.
         raise OSError(shown_url(f"{type(error).__name__}: {error}")) from error
 
 
 def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
-    """Return each file once. Links from different partitions to one file, as in a cache, are different input."""
+    """Deduplicate files. Links to one file from different partitions, as in a cache, count as distinct inputs."""
     kept: list[InputFile] = []
     first: dict[str, int] = {}
     seen: set[tuple[str, frozenset[object]]] = set()
@@ -145,7 +143,7 @@ def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
 
 
 def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
-    """Return at most `count` files of an input, and the problems met. Hidden files alone count as no files."""
+    """Return up to `count` files of an input, and any problems. Having only hidden files is not a problem here."""
     notes = _Notes()
     if is_local(text):
         files = list(islice(_local(text, notes), count))
@@ -170,7 +168,7 @@ def is_hidden(name: str) -> bool:
 def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
     path = local_path(text)
     if not path:
-        notes.problems.append("'' is no path")
+        notes.problems.append("'' is not a valid path")
         return
     if os.path.lexists(path) or not glob.has_magic(path):
         directory, name = os.path.split(path)
@@ -191,7 +189,7 @@ def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
 def _searched(
     pattern: str, matches: Sequence[str], expand: Callable[[str], Iterable[str]], url_of: Callable[[str], str]
 ) -> list[InputDirectory]:
-    """Return the directories that a glob has searched. `expand` returns the directories that match a pattern."""
+    """Return the directories that a glob searched. `expand` returns the directories that match a pattern."""
     parent, name = os.path.split(pattern.rstrip("/"))
     top = parent
     while glob.has_magic(top):
@@ -200,14 +198,14 @@ def _searched(
     for path in (match.rstrip("/") for match in matches):
         while len(path) > len(top) and not is_hidden(
             os.path.basename(path)
-        ):  # Hidden names are not their parent's data.
+        ):  # Hidden entries are not part of their parent's data.
             path = os.path.dirname(path)
             if path in above:
                 break
             above.add(path)
-    # A directory in which nothing matches may be one that has lost its files.
+    # Include directories without matches, since their files may have been lost.
     last = {parent} if parent == top else {path.rstrip("/") for path in expand(parent) if _wanted(path, pattern)}
-    if parent != top and parent.endswith("**") and os.path.dirname(parent) == top:  # Also matches no directory at all.
+    if parent != top and parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
         last.add(top)
     return [
         InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in above)
@@ -216,7 +214,7 @@ def _searched(
 
 
 def _wanted(match: str, pattern: str) -> bool:
-    """True if no wildcard has matched a hidden name."""
+    """Return True unless a wildcard matched a hidden name."""
     if "/_" not in f"/{match}" and "/." not in f"/{match}":
         return True
     spelt = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
@@ -227,7 +225,7 @@ def _wanted(match: str, pattern: str) -> bool:
 
 
 def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
-    """Yield a file that the user has named, or all files below a directory."""
+    """Yield an explicitly named file, or all files below a directory."""
     real, problems = os.path.realpath(path), notes.problems
     link = real if path == real else os.path.abspath(path)
     try:
@@ -248,17 +246,17 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
 
 
 def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None:
-    """Report a directory in which all files are hidden. Otherwise the output would be empty, and nobody would know why.
+    """Report a directory that contains only hidden files, which would otherwise silently produce empty output.
 
     A directory with a manifest is allowed: it is the empty output of another job.
     """
     if names and _SUCCESS not in names:
-        hint = "which are not input; name the files themselves"
-        problems.append(f"{text}: {_ALL_HIDDEN} (as {min(names)}), {hint}")
+        hint = "which are skipped; list the files explicitly"
+        problems.append(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
 
 
 def _file(real: str, link: str, status: os.stat_result, problems: list[str]) -> Iterator[InputFile]:
-    """Yield the file at `real`, which was found as `link`, or report why it cannot be read."""
+    """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
     if link == real or path_columns(link).items() <= path_columns(real).items():
         link = ""
     if not is_text(real + link):
@@ -274,7 +272,7 @@ def _file(real: str, link: str, status: os.stat_result, problems: list[str]) -> 
 
 
 def _has_bytes(path: str) -> bool:
-    """True if a file has content although its size is 0, as in /proc and on some mounts."""
+    """Return True if a file has content despite a reported size of 0, as in /proc and on some mounts."""
     try:
         with open(path, "rb", buffering=0) as file:
             return bool(file.read(1))
@@ -283,9 +281,9 @@ def _has_bytes(path: str) -> bool:
 
 
 def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes) -> Iterator[InputFile]:
-    """Yield the files below a directory that was found as `link`, sorted by path.
+    """Yield the files below a directory reached through `link`, sorted by path.
 
-    `above` are the directories around it, to detect cyclic links.
+    `above` identifies its ancestors, to detect symlink cycles.
     """
     problems = notes.problems
     try:
@@ -296,7 +294,7 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
         return
     notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
     wanted = [entry for entry in entries if not is_hidden(entry.name)]
-    # A directory sorts by its name with a slash. So the files of the whole tree are sorted by path.
+    # Sorting directories with a trailing slash keeps the whole tree in path order.
     ordered = sorted((entry.name + ("/" if _is_dir(entry) else ""), entry) for entry in wanted)
     for _, entry in ordered:
         try:
@@ -321,7 +319,7 @@ def _is_dir(entry: "os.DirEntry[str]") -> bool:
 
 
 def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Notes]:
-    """Return the files of an input on a store, sorted by path, and the notes. `enough`: see `_list_below`."""
+    """Return the files of a remote input, sorted by path, and the notes. For `enough`, see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
     notes = _Notes()
@@ -350,7 +348,8 @@ def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Not
         return [], _Notes([error.message.removeprefix("input: ")])
     except FileNotFoundError:
         return [], _Notes([f"{shown}: No such file or directory"])
-    except Exception as error:  # Each library has its own errors. All of them mean that this input cannot be read.
+    # Each library has its own exception types; all of them mean that the input is unreadable.
+    except Exception as error:
         return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
     if not files:
@@ -360,23 +359,23 @@ def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Not
 
 
 def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
-    """Return an equal pattern whose text before the first wildcard is no directory: in/log[s]* for in/logs*.
+    """Return an equivalent pattern whose literal prefix is not a directory: in/log[s]* for in/logs*.
 
-    s3fs lists the keys that begin with this text. If a page ends inside such a directory, some servers leave out all
-    keys after the directory: findings/seaweedfs_listings_lose_keys.sh.
+    s3fs lists keys by that prefix. If a page ends inside a directory of that name, some servers omit all keys after the
+    directory; see findings/seaweedfs_listings_lose_keys.sh.
     """
     prefix = re.split(r"[*?\[]", pattern)[0]
     rest = pattern.removeprefix(prefix)
     try:
-        while "/" in prefix and prefix[-1] not in "/!" and filesystem.isdir(prefix):  # In brackets, ! means "not".
+        while "/" in prefix and prefix[-1] not in "/!" and filesystem.isdir(prefix):  # In brackets, ! would negate.
             prefix, rest = prefix[:-1], f"[{prefix[-1]}]{rest}"
-    except PermissionError:  # The user's rights may cover the prefix, but no shorter one.
+    except PermissionError:  # The user's permissions may cover this prefix but not a shorter one.
         return pattern
     return prefix + rest
 
 
 def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
-    """Do what `ls` of other stores does. These servers list only directories, and tell the size of a link itself."""
+    """Emulate `ls` on FTP and SFTP servers, which list only directories and do not follow links."""
     entries, hidden = [filesystem.info(path or "/")], []
     if entries[0]["type"] == "directory":
         listed = filesystem.ls(path or "/", detail=True)
@@ -384,14 +383,14 @@ def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
         visible = (one for one in listed if not is_hidden(one["name"].rpartition("/")[2]))
         entries = [filesystem.info(one["name"]) if one["type"] == "link" else one for one in visible]
     for one in entries:
-        # For a link on FTP, fsspec gives 0 bytes or the length of the target's name, and reads no more than that.
+        # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.
         if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
-            raise OSError(f"the server does not tell the size of {one['name']}: if it is a link, name its target")
+            raise OSError(f"the server does not report the size of {one['name']}: if it is a link, name its target")
     return entries + hidden
 
 
 def _list_on_web_server(filesystem: Any, url: str) -> list[dict[str, Any]]:
-    """Do what `ls` of other stores does. fsspec takes every URL for an index page, and lists the links in it."""
+    """Emulate `ls` on a web server. fsspec would treat every URL as an index page and list its links."""
     info = file_info(filesystem, url)
     links = filesystem.ls(url, detail=True) if info["may_be_index"] else []
     if not links and not info["is_index"]:
@@ -403,10 +402,10 @@ def _list_on_web_server(filesystem: Any, url: str) -> list[dict[str, Any]]:
 def _list_below(
     filesystem: Any, roots: Sequence[str], enough: int, url: str
 ) -> tuple[dict[str, dict[str, Any]], dict[str, list[str]]]:
-    """Return the roots that are files, and the files below the others, except hidden ones. Lists each level at once.
+    """Return the non-hidden files at or below the roots, and all names in each directory.
 
-    Also returns all names in each directory. The listing may stop when it has `enough` files.
-    Raises FileNotFoundError if a root is not there.
+    Directories at the same depth are listed concurrently. The listing may stop once it has `enough` files. Raises
+    FileNotFoundError if a root does not exist.
     """
     files: dict[str, dict[str, Any]] = {}
     directories: dict[str, list[str]] = {}

@@ -1,11 +1,11 @@
-"""Finds the hosts on whose disks input files lie. Runs in the client, when a job is planned.
+"""Data locality: the hosts that store each input file. Runs in the client during job planning.
 
-    a path on a disk of this host    this host
+    a path on a local disk           this host
     a path on NFS or SMB             the server
     hdfs://, webhdfs://              the DataNodes of each block
     anything else                    no host
 
-Locations only make a job faster. So a store that does not tell them is no error.
+Locations are only an optimization, so it is not an error if a store does not report them.
 """
 
 import logging
@@ -24,12 +24,12 @@ from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
 logger = logging.getLogger(__name__)
 
 _SERVED = frozenset({"nfs", "nfs4", "cifs", "smb3"})
-_ASKED_MAX = 10_000  # Files of one HDFS, the largest. Each one costs the NameNode a request.
-_REQUESTS_MAX = 16  # At once.
+_FILES_MAX = 10_000  # Only this many of the largest files per HDFS are located; each costs a NameNode request.
+_REQUESTS_MAX = 16  # Concurrent requests.
 
 
 def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
-    """Return the extents of the files whose hosts are known, by the index of the file."""
+    """Return the extents of the files whose hosts are known, keyed by file index."""
     own = DataHost(socket.gethostname(), is_private=True)
     hosts = {point: _host_behind(mount, own) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
@@ -55,19 +55,19 @@ def _host_behind(mount: Mount, own: DataHost) -> DataHost | None:
 
 
 def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int, list[Extent]]]:
-    """Yield the blocks of files of one HDFS, until a request fails."""
-    asked = nlargest(_ASKED_MAX, files, key=lambda index: files[index].bytes)
+    """Yield the blocks of files on one HDFS cluster, stopping at the first failed request."""
+    largest = nlargest(_FILES_MAX, files, key=lambda index: files[index].bytes)
     try:
         with _connect(root) as blocks_of, ThreadPoolExecutor(_REQUESTS_MAX) as pool:
-            paths = (files[index].url.removeprefix(root) for index in asked)
-            yield from zip(asked, pool.map(blocks_of, paths), strict=True)
-    except Exception as error:  # Each library has its own errors.
-        logger.warning("%s", shown_url(f"input {root}: no locations of blocks, so maps run on any host: {error}"))
+            paths = (files[index].url.removeprefix(root) for index in largest)
+            yield from zip(largest, pool.map(blocks_of, paths), strict=True)
+    except Exception as error:  # Each library has its own exception types.
+        logger.warning("%s", shown_url(f"input {root}: block locations unavailable, so maps run on any host: {error}"))
 
 
 @contextmanager
 def _connect(root: str) -> Iterator[Callable[[str], list[Extent]]]:
-    """Give out a function that returns the blocks of a path."""
+    """Connect and yield a function that returns the blocks of a path."""
     filesystem, _ = open_filesystem(f"{root}/")
     if scheme_of(root) == "webhdfs":
         yield lambda path: _web_blocks(filesystem, path)
@@ -79,7 +79,7 @@ def _connect(root: str) -> Iterator[Callable[[str], list[Extent]]]:
 
 
 def _web_blocks(filesystem: Any, path: str) -> list[Extent]:
-    """Ask by GET_BLOCK_LOCATIONS, because older NameNodes do not know GETFILEBLOCKLOCATIONS."""
+    """Return a file's blocks using GET_BLOCK_LOCATIONS, since older NameNodes lack GETFILEBLOCKLOCATIONS."""
     extents = []
     for block in filesystem._call("GET_BLOCK_LOCATIONS", path=path).json()["LocatedBlocks"]["locatedBlocks"]:
         hosts = tuple(DataHost(node["hostName"], node["ipAddr"]) for node in block["locations"])

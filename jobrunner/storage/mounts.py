@@ -1,4 +1,4 @@
-"""Reads this host's mount table."""
+"""Access to this host's mount table."""
 
 import os
 import re
@@ -26,7 +26,7 @@ class Mount(NamedTuple):
 
 
 def read_mounts() -> Mapping[str, Mount]:
-    """Return the mounts by mount point, without a trailing slash. A later mount hides an earlier one at its point."""
+    """Return the mounts keyed by mount point (no trailing slash). Later mounts shadow earlier ones."""
     try:
         return _parse(MOUNTS.read_bytes())
     except OSError:
@@ -40,14 +40,14 @@ def _parse(table: bytes) -> Mapping[str, Mount]:
 
 
 def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
-    """Return the value for the mount point that an absolute path is below."""
+    """Return the value for the innermost mount point that contains an absolute path."""
     while path and path not in by_point:
         path = path.rpartition("/")[0]
     return by_point.get(path)
 
 
 def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
-    """Return False only if an absolute path leads through this host's own disks alone. Touches no other mount."""
+    """Return False only if an absolute path traverses nothing but local disks. Never touches other mounts."""
     for prefix in accumulate(path.split("/"), "{}/{}".format):
         if (prefix in mounts and mounts[prefix].kind not in OWN_DISKS) or os.path.islink(prefix):
             return True
@@ -55,7 +55,7 @@ def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
 
 
 def is_on_overlay(url: str) -> bool:
-    """Return whether a URL is on an overlay, which shows the files of a lower directory but never writes to it."""
+    """Return whether a URL is on an overlay file system, whose writes never reach the lower directory."""
     mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts()) if is_local(url) else None
     return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
 

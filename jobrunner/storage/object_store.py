@@ -1,15 +1,16 @@
-"""Object stores: the operations that publishing an output needs, and an implementation for any fsspec filesystem.
+"""The object store interface for publishing outputs, and a generic implementation for any fsspec filesystem.
 
-    store.stage(target, source) ──► write ──► Staged ──► release(staged): the file has its path    (or withdraw)
+    store.stage(target, source) ──► write ──► Staged ──► release(staged): visible at its path    (or withdraw)
 
-`kind` says what a staged file is. Anybody may repeat a release at any time, because the first one uses up the source:
+`kind` determines how files are staged. A release is safe to repeat at any time, because the first one consumes the
+source:
 
-    multipart  an unfinished upload to the final path; a release completes it (S3)
-    move       an object at a path of its own; a release moves it (GCS)
-    manifest   an object that keeps the path where it was written; the manifest says that it counts (all other stores)
+    multipart  an incomplete upload to the final path; a release completes it (S3)
+    move       an object at a temporary path; a release moves it (GCS)
+    manifest   an object that stays where it was written; the manifest makes it part of the output (all other stores)
 
-Paths are those that fsspec uses ("bucket/key"). A version is the store's etag or generation, or "" if it has none.
-All errors of a store's library become OSError. Its errno says whether a later try may succeed.
+Paths are fsspec paths ("bucket/key"). A version is the store's etag or generation, or "" if it has none. All client
+library errors are converted to OSError, whose errno indicates whether a retry may succeed.
 """
 
 import contextlib
@@ -24,16 +25,16 @@ from jobrunner.system import REMOTE_IO_ERROR
 
 Kind = Literal["multipart", "move", "manifest"]
 
-# On these stores, fsspec creates a file by one conditional request. On others it checks first and writes later.
+# On these stores, fsspec creates a file with one conditional request. Elsewhere it checks first and then writes.
 _ATOMIC_CREATE = frozenset({"abfs", "memory"})
 _WRITE_BYTES = 8 << 20
 _ROUNDS_MAX = 20
-# Errors from servers that do not know a request, or a condition in it.
+# Errors from servers that do not support a request or its precondition.
 UNKNOWN_REQUEST = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 
 
 class Head(msgspec.Struct, frozen=True):
-    """Status of an object. `metadata` was passed to `stage`; it is {} if the store keeps none."""
+    """The status of an object. `metadata` is what was passed to `stage`, or {} if the store does not keep it."""
 
     bytes: int
     version: str
@@ -41,38 +42,38 @@ class Head(msgspec.Struct, frozen=True):
 
 
 class Staged(msgspec.Struct, frozen=True):
-    """A complete and durable file that is not released yet. Anybody can release it with this value."""
+    """A handle to a complete, durable file that has not been released yet. Any process can use it to release."""
 
-    target: str  # Its final path.
-    source: str  # Id of the upload, or path of the object.
+    target: str  # The final path.
+    source: str  # The upload id or the object's path.
     pieces: list[str] = []  # Etags of the upload's parts.
 
 
 def create_or_read(store: "ObjectStore", path: str, data: bytes) -> tuple[bytes, str]:
-    """Create a file unless it exists. Return its content, and its version if this call has not created it.
+    """Create a file unless it exists. Return its content, and its version if it already existed.
 
-    If several callers with different data do this at once, one gets its own data back, and the others get the same.
+    If several callers race with different data, all of them get the winner's data.
     """
     for _ in range(_ROUNDS_MAX):
         if store.create(path, data):
             return data, ""
-        with contextlib.suppress(FileNotFoundError):  # The file was deleted since, or another creation is not complete.
+        with contextlib.suppress(FileNotFoundError):  # Deleted in the meantime, or a concurrent create is incomplete.
             return store.read(path)
     raise OSError(errno.EAGAIN, "the file keeps changing", path)
 
 
 class Sink(Protocol):
-    """A file that is being written."""
+    """A staged file that is open for writing."""
 
     @property
     def staged(self) -> Staged: ...
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None:
-        """Make the whole file durable. No write may follow."""
+        """Make the whole file durable. No writes are allowed afterward."""
         ...
 
     def close(self) -> None:
-        """Discard the file unless it was synced. Safe to repeat."""
+        """Discard the file unless it was synced. Idempotent."""
         ...
 
 
@@ -86,31 +87,30 @@ class ObjectStore(Protocol):
 
     @property
     def can_withdraw(self) -> bool:
-        """True if `withdraw` works on a reservation: filling or releasing it later does nothing."""
+        """True if withdrawing a reservation makes any later fill or release ineffective."""
         ...
 
     def read(self, path: str) -> tuple[bytes, str]:
-        """Return content and version. Raises FileNotFoundError."""
+        """Return the content and version. Raises FileNotFoundError."""
         ...
 
     def head(self, path: str) -> Head | None: ...
     def put(self, path: str, data: bytes) -> None: ...
     def create(self, path: str, data: bytes) -> bool:
-        """Return False if the file exists, perhaps because the library sent this request twice. See
-        `create_or_read`."""
+        """Create a file. Return False if it exists, possibly because the library retried; see `create_or_read`."""
         ...
 
     def replace(self, path: str, data: bytes, version: str) -> bool:
-        """Return False if the file has another version."""
+        """Replace the given version of a file. Return False if the current version differs."""
         ...
 
     def delete(self, path: str) -> None:
-        """Delete any version. Does nothing if the file does not exist."""
+        """Delete a file regardless of its version. Does nothing if it does not exist."""
         ...
 
     def delete_version(self, path: str, version: str) -> bool: ...
     def list_files(self, prefix: str) -> list[str]:
-        """Return the sorted paths of all files below a directory, which is given without a slash at its end."""
+        """Return the sorted paths of all files below a directory, given without a trailing slash."""
         ...
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
@@ -118,28 +118,28 @@ class ObjectStore(Protocol):
         ...
 
     def fill(self, target: str, reserved: str, data: bytes) -> Staged:
-        """Write the content of a reserved file. Safe to repeat. Raises FileNotFoundError if it was withdrawn."""
+        """Write the content of a reserved file. Idempotent. Raises FileNotFoundError if it was withdrawn."""
         ...
 
     def uploads(self, prefix: str) -> list[Staged]:
-        """Return all unfinished uploads to paths below a directory, or [] if the store has no uploads."""
+        """Return all incomplete uploads below a directory, or [] if the store has no multipart uploads."""
         ...
 
     def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink: ...
     def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
-        """Give a file its final path. Return False if `if_absent` is set and another file is there.
+        """Make a file visible at its final path. Return False if `if_absent` is set and the path is taken.
 
-        Raises FileNotFoundError if the source is used up or withdrawn.
+        Raises FileNotFoundError if the source was already consumed or withdrawn.
         """
         ...
 
     def withdraw(self, staged: Staged) -> None:
-        """Prevent all later releases. Does nothing if the file was released or withdrawn before."""
+        """Prevent any later release. Does nothing if the file was already released or withdrawn."""
         ...
 
 
 def to_os_error(error: BaseException, path: str) -> Exception:
-    """Convert any error of a store's library to an OSError. Its errno says whether a later try may succeed."""
+    """Convert a client library's error to an OSError whose errno indicates whether a retry may succeed."""
     if isinstance(error, JobrunnerError):
         return error
     text = " ".join(shown_url(str(error)).split()) or type(error).__name__
@@ -155,7 +155,7 @@ def to_os_error(error: BaseException, path: str) -> Exception:
 
 
 class FsspecSink:
-    """Writes a file through fsspec. It appears at `staged.source` when it is closed."""
+    """A sink that writes through fsspec. The file appears at `staged.source` when it is closed."""
 
     def __init__(self, filesystem: Any, staged: Staged, options: dict[str, Any] | None = None) -> None:
         self.staged = staged
@@ -181,7 +181,7 @@ class FsspecSink:
         self._data.clear()
         file, self._file = self._file, None
         if file is not None:
-            try:  # Some filesystems can only close an incomplete file. Then it appears, and clean-up deletes it.
+            try:  # Some filesystems cannot discard a partial file. It then appears, and cleanup deletes it.
                 file.discard() if hasattr(file, "discard") else file.close()
             except Exception as error:
                 raise to_os_error(error, self.staged.source) from error
@@ -197,7 +197,7 @@ class FsspecSink:
 
 
 class GenericStore:
-    """Any fsspec filesystem. Files keep the paths where they were written."""
+    """A store on any fsspec filesystem. Files stay where they were written."""
 
     kind: Kind = "manifest"
     can_withdraw = False
@@ -265,7 +265,7 @@ class GenericStore:
             return []
         except Exception as error:
             raise to_os_error(error, prefix) from error
-        # Some filesystems add a slash before names that were given without one.
+        # Some filesystems add a leading slash to the names that they return.
         below = prefix.strip("/")
         return sorted(f"{prefix}{name.strip('/').removeprefix(below)}" for name in names if name.strip("/") != below)
 
@@ -292,9 +292,9 @@ class GenericStore:
 
 
 class ManifestStore:
-    """Uses another store as one of kind `manifest`: staged files keep the paths where they were written.
+    """An adapter that presents another store as kind `manifest`: staged files stay where they were written.
 
-    Target and source of such a file are equal. A reserved file (_SUCCESS) is released as on the other store.
+    Their target and source are equal. Releasing a reserved file (_SUCCESS) is delegated to the underlying store.
     """
 
     kind: Kind = "manifest"
@@ -329,7 +329,7 @@ class ManifestStore:
 
 
 class _ManifestSink:
-    """Releases the file as soon as it is synced."""
+    """A sink that releases its file as soon as it is synced."""
 
     def __init__(self, store: ObjectStore, staged: Staged, sink: Sink) -> None:
         self.staged = staged

@@ -1,6 +1,6 @@
-"""Columns from names of directories, as Hive and Spark write them: `orders/day=2026-12-20/part-0.parquet`.
+"""Partition columns from directory names, as written by Hive and Spark: `orders/day=2026-12-20/part-0.parquet`.
 
-Their values are text, unless `Csv.types` names them. A column of the same name in the file comes first.
+Values are strings unless `Csv.types` declares a type. A column of the same name in the file takes precedence.
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -15,25 +15,25 @@ _NULL = "__HIVE_DEFAULT_PARTITION__"
 
 @lru_cache(maxsize=256)
 def path_columns(url: str) -> dict[str, str | None]:
-    """Return names and values in a path, from the outermost directory to the innermost."""
+    """Return the partition columns in a path, outermost directory first."""
     if "=" not in url:
         return {}
-    from urllib.parse import unquote  # Spark escapes some characters, as in %3A.
+    from urllib.parse import unquote  # Spark percent-encodes some characters, such as %3A.
 
     pairs = [part.partition("=") for part in url.split("/")[:-1] if "=" in part[1:]]
     return {unquote(name): None if value == _NULL else unquote(value) for name, _, value in pairs}
 
 
 def file_columns(file: InputFile) -> dict[str, str | None]:
-    """Return the columns in the path of a file. Those in the path of a link override those of its target."""
+    """Return a file's partition columns. Those in a link's path override those of its target."""
     return path_columns(file.url) | path_columns(file.link) if file.link else path_columns(file.url)
 
 
 class WithPathColumns:
-    """Adds the columns of paths to a source of dicts or record batches."""
+    """A wrapper that adds partition columns to a source of dicts or record batches."""
 
     def __init__(self, source: Any, wanted: Sequence[str], types: Mapping[str, str]) -> None:
-        """`wanted` limits the columns, unless it is empty. `types` names the columns that are numbers."""
+        """`wanted` selects the columns (all if empty). `types` declares the numeric ones."""
         self._source, self._wanted, self._types = source, wanted, types
         self.position = source.position
 
@@ -56,7 +56,7 @@ class WithPathColumns:
             yield batch
 
     def _columns(self, own: Container[str]) -> dict[str, Any]:
-        """Return the columns to add to the file's `own`."""
+        """Return the partition columns to add, excluding the file's `own` columns."""
         return {
             name: self._typed(name, value) if name in self._types else value
             for name, value in file_columns(self._source.file).items()
@@ -69,5 +69,5 @@ class WithPathColumns:
         try:
             return pa.scalar(text or None, "string").cast(self._types[name]).as_py()
         except ValueError as error:
-            why = f"column {name} in its path: {text!r} is no {self._types[name]}"
+            why = f"column {name} in its path: {text!r} is not a valid {self._types[name]}"
             raise BadInput(f"{self.url}: {why}", url=self.url, offset=0) from error

@@ -1,10 +1,10 @@
-"""S3, through s3fs: a staged file is an unfinished multipart upload, and a release completes it.
+"""S3 through s3fs: a staged file is an incomplete multipart upload, and a release completes it.
 
-Completing or aborting an upload uses up its id, so a late completion does nothing. But a completion that was sent
-before an abort may still succeed after the abort has returned. If s3fs sends a conditional request twice, the second
-answer may be "refused" (412) although the first request succeeded. So callers must read the file to see which request
-was first. This uses the session, credentials, retries and event loop of s3fs, but not its listings, `mv` and
-transactions.
+Completing or aborting an upload consumes its id, so a late completion has no effect. However, a completion sent before
+an abort may still succeed after the abort has returned. If s3fs retries a conditional request, the retry may fail with
+412 although the first request succeeded, so callers must read the file to learn which writer won.
+
+This module uses the session, credentials, retries and event loop of s3fs, but not its listings, `mv` or transactions.
 """
 
 import asyncio
@@ -17,10 +17,10 @@ from typing import Any, cast
 from jobrunner.storage.object_store import UNKNOWN_REQUEST, Head, Kind, Sink, Staged, to_os_error
 
 _PART_BYTES = 8 << 20
-_PARTS_IN_FLIGHT = 3  # For one file. Each part is in memory.
-_PARTS_A_SIZE = 1_000  # The size of parts grows after so many, because an upload may have 10,000 parts.
+_PARTS_IN_FLIGHT = 3  # Per file. Each part is held in memory.
+_PARTS_A_SIZE = 1_000  # The part size grows after this many parts, because an upload is limited to 10,000.
 _ABSENT = frozenset({404})
-_REFUSED = frozenset({409, 412})  # 409: another conditional request for the same path was first.
+_REFUSED = frozenset({409, 412})  # 409: a concurrent conditional request for the same path won.
 
 
 class S3Store:
@@ -29,10 +29,10 @@ class S3Store:
 
     def __init__(self, filesystem: Any) -> None:
         self._filesystem = filesystem
-        self.honours_create = True  # False after the server has answered that it knows no conditions.
+        self.honours_create = True  # Becomes False once the server rejects conditional requests as unsupported.
 
     def start(self, method: str, path: str, **arguments: Any) -> "Future[Any]":
-        """Send one request for an object. The event loop of s3fs sets the result."""
+        """Start a request for an object on the s3fs event loop and return its future."""
         bucket, key, _ = self._filesystem.split_path(path)
         call = self._filesystem._call_s3(method, Bucket=bucket, Key=key, **arguments)
         return asyncio.run_coroutine_threadsafe(call, self._filesystem.loop)
@@ -44,15 +44,15 @@ class S3Store:
             if status_of(error) in _ABSENT:
                 raise FileNotFoundError(errno.ENOENT, "no such object or upload", path) from error
             if status_of(error) in _REFUSED:
-                raise FileExistsError(errno.EEXIST, "refused by its condition", path) from error
+                raise FileExistsError(errno.EEXIST, "precondition failed", path) from error
             raise to_os_error(error, path) from error
 
     def read(self, path: str) -> tuple[bytes, str]:
         async def whole() -> tuple[bytes, str]:
             bucket, key, _ = self._filesystem.split_path(path)
-            answer = await self._filesystem._call_s3("get_object", Bucket=bucket, Key=key)
-            async with answer["Body"] as body:
-                return await body.read(), answer["ETag"]
+            response = await self._filesystem._call_s3("get_object", Bucket=bucket, Key=key)
+            async with response["Body"] as body:
+                return await body.read(), response["ETag"]
 
         try:
             return asyncio.run_coroutine_threadsafe(whole(), self._filesystem.loop).result()
@@ -61,10 +61,10 @@ class S3Store:
 
     def head(self, path: str) -> Head | None:
         try:
-            answer = self.call("head_object", path)
+            response = self.call("head_object", path)
         except FileNotFoundError:
             return None
-        return Head(answer["ContentLength"], answer["ETag"], answer.get("Metadata") or {})
+        return Head(response["ContentLength"], response["ETag"], response.get("Metadata") or {})
 
     def put(self, path: str, data: bytes) -> None:
         self.call("put_object", path, Body=data)
@@ -139,9 +139,9 @@ class S3Store:
             except Exception as error:
                 raise to_os_error(error, prefix) from error
             uploads += [Staged(f"{bucket}/{one['Key']}", one["UploadId"]) for one in page.get("Uploads") or ()]
-            if not page.get("IsTruncated"):  # The filter protects other uploads if a server ignores the prefix.
+            if not page.get("IsTruncated"):  # Filtering protects unrelated uploads if the server ignores the prefix.
                 return [upload for upload in uploads if upload.target.startswith(f"{bucket}/{key}/")]
-            # SeaweedFS sends no key.
+            # SeaweedFS omits NextKeyMarker.
             markers = {"KeyMarker": page.get("NextKeyMarker", ""), "UploadIdMarker": page["NextUploadIdMarker"]}
             if markers == more:
                 raise OSError(errno.EPROTO, "the server repeats a page of its uploads", prefix)
@@ -155,7 +155,7 @@ class S3Store:
             raise to_os_error(error, f"{bucket}/{prefix}") from error
 
     def _if_absent(self, path: str, conditional: Callable[[], bool], plain: Callable[[], bool]) -> bool:
-        """Write only if the file does not exist. If the server refuses conditions, check first and write later."""
+        """Write only if the file does not exist. Falls back to check-then-write if conditions are unsupported."""
         if self.honours_create:
             try:
                 return conditional()
@@ -170,13 +170,13 @@ class S3Store:
             self.call(method, path, **arguments)
         except FileExistsError:
             return False
-        except FileNotFoundError:  # A missing file has another version than the expected one.
+        except FileNotFoundError:  # A missing file counts as a version mismatch.
             return False
         return True
 
 
 class Upload:
-    """An unfinished upload. Parts are sent while the next ones are written."""
+    """An incomplete multipart upload. Parts are sent in the background while writing continues."""
 
     def __init__(self, store: S3Store, target: str, upload: str) -> None:
         self._store = store
@@ -223,7 +223,7 @@ class Upload:
 
 
 def status_of(error: BaseException) -> int:
-    """Return the HTTP status of a refused request, or 0 if there was no answer."""
+    """Return the HTTP status of a failed request, or 0 if there was no response."""
     cause: BaseException | None = error
     while cause is not None:
         response = getattr(cause, "response", None)

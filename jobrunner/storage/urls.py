@@ -1,7 +1,7 @@
-"""Functions on the text of URLs: is it local, its canonical form, and a form without secrets.
+"""URL helpers: classification, canonicalization and secret masking.
 
-No log, manifest, status or error may contain a password, signature or key. `refuse_password` refuses passwords when a
-job is submitted, and `shown_url` hides all other secrets.
+No log, manifest, status or error may contain a password, signature or key. `refuse_password` rejects passwords at job
+submission, and `shown_url` masks all other secrets.
 """
 
 import os
@@ -10,13 +10,13 @@ from urllib.parse import unquote
 
 from jobrunner.errors import SpecError
 
-# Several schemes of one store. The path lock of an output needs one canonical URL.
+# Alternative schemes for the same store. An output's path lock needs a single canonical URL.
 _ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
 _LOCAL = ("file://", "local://")
 _ONE_SLASH = ("hdfs:/", "viewfs:/")  # At least one slash.
 _SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
-_OF_DEFAULT_CLUSTER = ("hdfs", "viewfs")  # hdfs:/dir is a path in the default cluster of Hadoop's configuration.
+_OF_DEFAULT_CLUSTER = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
 _STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
 _COMPRESSED = {
     ".gz": "gzip", ".bgz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".lz4": "lz4", ".snappy": "snappy",
@@ -27,9 +27,9 @@ _SECRET = re.compile(r"(?i)\b(?P<name>[\w.-]*(?:sig|token|secret|password|creden
 
 
 def plain_url(text: str, what: str = "URL") -> str:
-    """Read a URL as Hadoop users mean it: return the path of a file:// URL, and add missing slashes to hdfs:/dir.
+    """Normalize a Hadoop-style URL: convert file:// URLs to paths, and add the missing slashes to hdfs:/dir.
 
-    Raises SpecError for an ambiguous URL, and for a wrong one that would otherwise be taken for a local path.
+    Raises SpecError for an ambiguous URL, or a malformed one that would otherwise be mistaken for a local path.
     """
     match = None if text.startswith("/") else _SCHEME.match(text)
     if match is None or os.path.lexists(f"{match['name']}:") or os.path.lexists(text):
@@ -54,7 +54,7 @@ def _path_of_file_url(text: str, slashes: str, rest: str, what: str) -> str:
         raise SpecError(f"{what}: found {text}, allowed: a path, or file:///path on this machine")
     if _ESCAPE.search(rest):
         raise SpecError(
-            f"{what}: found {text}, where {_ESCAPE.findall(rest)[0]} may be itself, as in Hadoop, or a character, as "
+            f"{what}: found {text}, where {_ESCAPE.findall(rest)[0]} may be literal, as in Hadoop, or an escape, as "
             f"in a browser; allowed: the path alone, as /{unquote(rest)} or /{rest}"
         )
     return f"/{rest}"
@@ -69,12 +69,12 @@ def is_http(url: str) -> bool:
 
 
 def compression_of(url: str) -> str:
-    """Return the compression that a file's name shows, or ""."""
+    """Return the compression indicated by a file's extension, or ""."""
     return _COMPRESSED.get(url[url.rfind(".") :].lower(), "")
 
 
 def is_text(path: str) -> bool:
-    """True if a path is UTF-8, so that a message can hold it."""
+    """Return True if a path is valid UTF-8, and can therefore be sent in a message."""
     try:
         path.encode()
     except UnicodeEncodeError:
@@ -104,7 +104,7 @@ def server_of(url: str) -> str:
 
 
 def canonical_url(text: str) -> str:
-    """Return the one canonical form of a URL. A local URL becomes an absolute path with links resolved.
+    """Return the canonical form of a URL. A local URL becomes an absolute path with symlinks resolved.
 
     The file need not exist.
     """
@@ -115,7 +115,7 @@ def canonical_url(text: str) -> str:
 
 
 def shown_url(text: str) -> str:
-    """Replace passwords, signatures and keys in a text with URLs by `***`."""
+    """Mask the passwords, signatures and keys of any URLs in a string with `***`."""
     if "://" not in text:
         return text
     text = _PASSWORD.sub(r"\g<before>:***@", text)
@@ -123,10 +123,10 @@ def shown_url(text: str) -> str:
 
 
 def refuse_password(url: str, what: str) -> None:
-    """Raise SpecError for a URL with a password, which the masters' log would keep forever."""
+    """Raise SpecError for a URL that contains a password, which would persist in the masters' log."""
     if _PASSWORD.match(url):
         raise SpecError(
-            f"{what}: {shown_url(url)} carries a password, which would be kept with the job; give it to the workers by "
+            f"{what}: {shown_url(url)} contains a password, which would be stored with the job; pass it to workers via "
             "the environment, a profile or storage.config_dir",
             url=shown_url(url),
         )

@@ -56,7 +56,7 @@ def test_fixed_records_are_read_once(tmp_path_factory: pytest.TempPathFactory, c
 def test_a_file_that_is_no_whole_number_of_records_is_refused(tmp_path: Path) -> None:
     """A torn file would shift every record behind the tear."""
     (tmp_path / "x").write_bytes(b"1234567")
-    with pytest.raises(BadInput, match="no whole number of records of 5 bytes"):
+    with pytest.raises(BadInput, match="not a multiple of the record length 5"):
         read(tmp_path / "x", Records(5))
 
 
@@ -162,7 +162,10 @@ def test_json_lines_that_a_job_wrote_are_read_by_the_next(tmp_path: Path) -> Non
 @pytest.mark.parametrize("value", [math.nan, -math.inf, [{"a": math.inf}], "\udcff"])
 def test_what_json_has_no_text_for_is_refused(value: Any) -> None:
     """Of NaN and half a character some readers make a failure, others nothing at all, and do not say so."""
-    with pytest.raises(BadOutput, match=r"\('mean', .*has no JSON: (JSON has no NaN|it holds bytes .*input\.encoding)"):
+    with pytest.raises(
+        BadOutput,
+        match=r"\('mean', .*cannot be written as JSON: (JSON has no NaN|it contains undecodable .*input\.encoding)",
+    ):
         written(JsonLines(), [("mean", value)])
 
 
@@ -184,7 +187,7 @@ def test_a_damaged_row_group_is_placed(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[100:120] = b"\xff" * 20
     path.write_bytes(data)
-    with pytest.raises(BadInput, match=r"x\.parquet: not to be read as Parquet at byte 4: "):
+    with pytest.raises(BadInput, match=r"x\.parquet: invalid Parquet data at byte 4: "):
         read(path, Parquet())
 
 
@@ -217,7 +220,7 @@ def test_values_of_another_type_are_refused_however_late_they_come(
 ) -> None:
     """Behind the first row group they would be made to fit: text read as a number, a dict without its new field."""
     monkeypatch.setattr(table_writers, "_ROWS", 4_096)
-    with pytest.raises(BadOutput, match="a file has one type a column"):
+    with pytest.raises(BadOutput, match="a column must have one type"):
         written(Parquet(), [("k", first)] * 4_096 + [("k", later)])
 
 
@@ -406,5 +409,5 @@ def test_a_header_may_be_as_wide_as_it_likes(tmp_path: Path) -> None:
 def test_a_number_that_is_none_is_placed(tmp_path: Path) -> None:
     """Arrow names a column, and neither the row nor the file."""
     (tmp_path / "x").write_text("a,b\n1,2\n3,\u0436\n")
-    with pytest.raises(BadInput, match=r"x: the line at byte 8: column b: 'ж' is no int64"):
+    with pytest.raises(BadInput, match=r"x: the line at byte 8: column b: 'ж' is not a valid int64"):
         read(tmp_path / "x", Csv(types={"b": "int64"}))

@@ -49,7 +49,7 @@ def batches_of(records: Sequence[Any]) -> Iterator[Any]:
     if kinds == {bytes}:
         return iter([pa.record_batch([pa.array(records)], ["record"])])
     other = next(record for record in records if type(record) is not dict)
-    raise NoColumns(f"{other!r:.200} has no columns: a function that is not marked @batch takes it")
+    raise NoColumns(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
 
 
 def columns_batches(columns: Mapping[str, Sequence[Any]], rows: int) -> Iterator[Any]:
@@ -129,13 +129,13 @@ def type_of(value: Any) -> Any:
         return _list_of(_merged(list(map(type_of, value)), value))
     if kind is dict and set(map(type, value)) <= {str}:
         return pa.struct([(name, type_of(item)) for name, item in value.items()])
-    raise NoColumns(f"no type of Arrow holds {value!r:.200} ({kind.__name__}) as it is")
+    raise NoColumns(f"no Arrow type can represent {value!r:.200} ({kind.__name__}) exactly")
 
 
 def _merged(kinds: list[Any], value: Any) -> Any:
     merged = reduce(lambda one, other: one and _merge(one, other), kinds, _NULL)
     if merged is None:
-        raise NoColumns(f"no type of Arrow holds all that is in {value!r:.200}")
+        raise NoColumns(f"no Arrow type can represent all items of {value!r:.200}")
     return merged
 
 
@@ -154,7 +154,7 @@ def _moment(zone: Any) -> Any:
         return pa.timestamp("us", zone.key)
     offset = zone.utcoffset(None) if isinstance(zone, timezone) else None
     if offset is None or offset % timedelta(minutes=1):
-        raise NoColumns(f"no type of Arrow has the time zone {zone!r}")
+        raise NoColumns(f"no Arrow type supports the time zone {zone!r}")
     minutes = abs(offset) // timedelta(minutes=1)
     return pa.timestamp("us", f"{'-' if offset < timedelta(0) else '+'}{minutes // 60:02}:{minutes % 60:02}")
 

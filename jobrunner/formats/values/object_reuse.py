@@ -62,7 +62,7 @@ def check_lists(pairs: list[Any]) -> None:
     """Raise RefilledList if the same list occurs as several pairs. Cheap in the common case of tuples."""
     if pairs and type(pairs[-1]) is list and len(set(map(id, pairs))) < len(pairs):
         raise RefilledList(
-            "one list was given as several pairs, and has lost what it was: yield a tuple, or a new list"
+            "the same list was yielded as several pairs, so earlier contents were lost: yield a tuple, or a new list"
         )
 
 

@@ -23,7 +23,7 @@ from jobrunner.arrow import NUMPY, NoPythonValue, from_numpy, number_column
 from jobrunner.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (
-    "it holds bytes that were no text in the input, which only text and CSV can give back; name the encoding of the "
+    "it contains undecodable input bytes, which only text and CSV output can preserve; set the encoding of the "
     "input (input.encoding), or replace them (input.errors = replace)"
 )
 
@@ -114,7 +114,7 @@ def _to_column(values: Sequence[Any], kind: ColumnType) -> Any:
 def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
     """Return the column type of values that are all instances of `kind`, or None."""
     if kind is time and any(value is not None and value.tzinfo for value in values):
-        raise NoColumn("a time of day with a zone has no column type; give a datetime")
+        raise NoColumn("a time of day with a time zone has no column type; use a datetime")
     if kind in _KINDS:
         return _KINDS[kind]
     if kind is int:
@@ -144,13 +144,13 @@ def _whole(kind: list[Any]) -> ColumnType | None:
 def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
     names = set(chain.from_iterable(values))
     if set(map(type, names)) - {str}:
-        raise NoColumn("a dict's keys are text where it is a column")
+        raise NoColumn("dict keys in a column must be strings")
     try:
         "".join(names).encode()
     except UnicodeError as error:
         raise NoColumn(NO_TEXT) from error
     if len(names) > _NAMES_MAX:
-        raise NoColumn(f"dicts with more than {_NAMES_MAX} different keys; give a list of pairs instead")
+        raise NoColumn(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
     fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
     return None if None in fields.values() else fields
 
@@ -202,7 +202,7 @@ def plain_value(value: Any) -> Any:
         if isinstance(value, kind):
             return plain(value)
     if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
-        raise NoColumn(f"a {type(value).__name__} has labels; give its .to_dict() or .tolist()")
+        raise NoColumn(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")
     convert = getattr(value, "tolist", None) or getattr(value, "item", None)
     try:
         if callable(convert):
@@ -211,7 +211,7 @@ def plain_value(value: Any) -> Any:
                 return converted
     except NoPythonValue as error:
         raise NoColumn(str(error)) from error
-    raise NoColumn(f"{value!r:.200} of type {type(value).__name__} is no column's")
+    raise NoColumn(f"{value!r:.200} of type {type(value).__name__} has no column type")
 
 
 def _vector_items(values: Sequence[Any]) -> str | None:

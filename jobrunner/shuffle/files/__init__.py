@@ -1,1 +1,1 @@
-"""Shuffle data at rest: block files, sorted runs, and their merge."""
+"""Shuffle data at rest: block files, sorted runs and merging."""

@@ -1,15 +1,14 @@
-"""The block file: the output of one map attempt, on the local disk of its worker.
+"""Block files, which hold a map attempt's output on its worker's local disk, and the protocol for fetching them.
 
     magic (8) │ partition 0: Arrow IPC stream │ partition 1 ... │ index: msgpack │ trailer
     trailer: index offset u64, index length u32, crc32 of index u32, magic (8), little-endian
 
-Rows of a partition are sorted by key. Equal keys keep the order in which map gave them. An empty partition has length
-0.
+Each partition is stably sorted by key. An empty partition has length 0.
 
-A file is written under a temporary name and then renamed, so a file with the right name is complete. It is not synced,
-so a power cut can damage it. Index and partitions have checksums, and the map runs again if a file is damaged.
+A file is written under a temporary name and then renamed, so a file with its final name is complete. It is not synced,
+so a power failure can corrupt it. The index and partitions have checksums, and the map is rerun if one does not match.
 
-The name is JOB/STAGE/<partition>-<attempt>-<token>.jrb below the worker's blocks directory. This module never reads
+The path is JOB/STAGE/<partition>-<attempt>-<token>.jrb under the worker's blocks directory. This module never decodes
 rows, so agents can use it without pyarrow.
 """
 
@@ -33,14 +32,14 @@ from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.protocol.worker import BlockOffer
 
 SUFFIX = ".jrb"
-CHUNK_BYTES = 1 << 18  # Files are read in pieces of this size.
+CHUNK_BYTES = 1 << 18  # Read size.
 
 _MAGIC = b"JRBLOCK1"
 _TRAILER = struct.Struct("<QII8s")
 
 
 class BlockIndex(msgspec.Struct, frozen=True, array_like=True):
-    """Index of a block file. Lists have one entry for each partition."""
+    """The index of a block file. Each list has one entry per partition."""
 
     attempt: AttemptId
     token: Token
@@ -49,8 +48,8 @@ class BlockIndex(msgspec.Struct, frozen=True, array_like=True):
     lengths: list[int]
     rows: list[int]
     checksums: list[int]  # crc32 of the partition's bytes.
-    counters: dict[str, int] = {}  # Of the map, in case the worker ends before it reports them.
-    input_digest: int = 0  # Of a merge task: digest of the map outputs that it read.
+    counters: dict[str, int] = {}  # The map's counters, in case the worker exits before reporting them.
+    input_digest: int = 0  # For a merge task: the digest of the map outputs that it read.
     peaks: list[int] = []  # Size of the partition's largest batch, which a reader holds in memory.
 
 
@@ -68,10 +67,10 @@ def block_path(root: Path, attempt: AttemptId, token: Token) -> Path:
 
 
 class PartitionFile:
-    """Writes a file of partitions, and notes the length, rows and checksum of each.
+    """A writer of partitioned files that records the length, row count and checksum of each partition.
 
-    Write a partition between `begin` and `end`. pyarrow can write to this object as to a binary file. Leaving the
-    `with` block without `finish` or `publish` deletes the file.
+    Write each partition between `begin` and `end`. pyarrow can use this object as a binary file. Leaving the `with`
+    block without calling `finish` or `publish` deletes the file.
     """
 
     def __init__(self, path: Path) -> None:
@@ -112,7 +111,7 @@ class PartitionFile:
         self.rows.append(rows)
         self.checksums.append(self._checksum)
 
-    # pyarrow needs these two.
+    # pyarrow requires `closed` and `flush`.
     closed = False
 
     def flush(self) -> None:
@@ -133,7 +132,7 @@ class PartitionFile:
         counters: dict[str, int] | None = None,
         input_digest: int = 0,
     ) -> int:
-        """Add the index, rename the file to `path` and return its size in bytes."""
+        """Append the index, rename the file to `path` and return its size in bytes."""
         columns = self.offsets, self.lengths, self.rows, self.checksums
         index = BlockIndex(attempt, token, digest, *columns, counters or {}, input_digest, self.peaks)
         data = msgspec.msgpack.encode(index)
@@ -148,7 +147,7 @@ class PartitionFile:
 
 
 def read_index(path: Path) -> BlockIndex:
-    """Read the index of a block file. Raises CorruptData naming the file, FileNotFoundError."""
+    """Read the index of a block file. Raises CorruptData (naming the file) or FileNotFoundError."""
     with open(path, "rb") as file:
         return _index_of(file, path)
 
@@ -156,7 +155,7 @@ def read_index(path: Path) -> BlockIndex:
 def _index_of(file: BinaryIO, path: Path) -> BlockIndex:
     size = file.seek(0, os.SEEK_END)
     if size < len(_MAGIC) + _TRAILER.size:
-        raise CorruptData(f"{path}: {size} bytes are no block file", path=str(path))
+        raise CorruptData(f"{path}: {size} bytes is too short for a block file", path=str(path))
     file.seek(size - _TRAILER.size)
     offset, length, checksum, magic = _TRAILER.unpack(file.read(_TRAILER.size))
     if magic != _MAGIC or offset + length + _TRAILER.size != size:
@@ -177,7 +176,7 @@ def batch_peak(index: BlockIndex, partition: int) -> int:
 
 
 def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
-    """Yield a range of a file in pieces. Raises CorruptData if the file ends early."""
+    """Yield a file range in chunks. Raises CorruptData if the file is truncated."""
     if not length:
         return
     with open(path, "rb", buffering=0) as file:
@@ -191,33 +190,34 @@ def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
 
 
 def check_partition(path: Path, index: BlockIndex, partition: int) -> None:
-    """Compare the checksum of a partition without keeping its bytes. Raises CorruptData."""
+    """Verify a partition's checksum without retaining its data. Raises CorruptData."""
     checksum, left = 0, index.lengths[partition]
-    piece = memoryview(bytearray(min(left, CHUNK_BYTES)))  # Reused, so that it stays in the processor's cache.
+    chunk = memoryview(bytearray(min(left, CHUNK_BYTES)))  # Reused, so that it stays in the CPU cache.
     with open(path, "rb", buffering=0) as file:
         file.seek(index.offsets[partition])
-        while left and (count := file.readinto(piece[:left])):
-            checksum = crc32(piece[:count], checksum)
+        while left and (count := file.readinto(chunk[:left])):
+            checksum = crc32(chunk[:count], checksum)
             left -= count
     if left or checksum != index.checksums[partition]:
         raise CorruptData(f"{path}: partition {partition} is damaged", path=str(path), partition=partition)
 
 
 def read_partition_bytes(path: Path, partition: int, index: BlockIndex | None = None) -> bytes:
-    """Read and check a partition: an Arrow IPC stream, or nothing. Raises CorruptData, FileNotFoundError."""
+    """Read and verify a partition, which is an Arrow IPC stream or empty. Raises CorruptData, FileNotFoundError."""
     index = index or read_index(path)
     with open(path, "rb") as file:
         file.seek(index.offsets[partition])
-        data = file.read(index.lengths[partition])  # In one read: joining pieces would copy them.
+        data = file.read(index.lengths[partition])  # A single read avoids the copy of joining chunks.
     if crc32(data) != index.checksums[partition]:
         raise CorruptData(f"{path}: partition {partition} is damaged", path=str(path), partition=partition)
     return data
 
 
 def scan_blocks(root: Path) -> list[BlockOffer]:
-    """Return all complete block files under `root`, sorted by attempt. Delete all other files.
+    """Return all complete block files under `root`, sorted by attempt, and delete all other files.
 
-    The agent calls this at its start, before any attempt. Only indexes are checked; a reducer finds damaged partitions.
+    The agent calls this at startup, before any attempt runs. Only indexes are verified; reducers detect corrupt
+    partitions.
     """
     offers = []
     for directory, _, names in os.walk(root):
@@ -232,7 +232,7 @@ def scan_blocks(root: Path) -> list[BlockOffer]:
 
 
 def delete_blocks(root: Path, blocks: Iterable[BlockOffer]) -> None:
-    """Delete the files of these blocks, as far as the disk allows it."""
+    """Delete the files of these blocks, ignoring disk errors."""
     for block in blocks:
         with contextlib.suppress(OSError):
             block_path(root, block.attempt, block.token).unlink(missing_ok=True)
@@ -251,20 +251,20 @@ def _offer(root: Path, path: Path) -> BlockOffer | None:
     )  # fmt: skip
 
 
-# --- block protocol --------------------------------------------------------------------------------------------------
-# The request `POST /blocks`, by which a reducer fetches map output from another worker's agent.
+# --- block protocol ---
+# A reducer fetches map output from another worker's agent with `POST /blocks`.
 #
-#     request:  msgpack of BlocksRequest
-#     answer:   for each map, in the order of the request: a header, then `length` bytes of the partition
+#     request:   BlocksRequest as msgpack
+#     response:  for each map, in request order: a header, then `length` bytes of the partition
 #
-# If an answer ends early, the reducer keeps the whole partitions and asks again for the rest.
+# If a response is truncated, the reducer keeps the complete partitions and requests the rest again.
 
 PATH = "/blocks"
-MAPS_MAX = 2_000  # Keeps a request far below the size limit of servers.
+MAPS_MAX = 2_000  # Keeps requests well below the server's size limit.
 
 
 class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Asks for the partition `reducer` of these map outputs."""
+    """A request for partition `reducer` of the given map outputs."""
 
     job: str
     stage: str
@@ -278,5 +278,5 @@ class Status(IntEnum):
     CORRUPT = 2
 
 
-# Map partition, status, length, crc32 of the bytes, digest of the whole output, bytes of the largest batch.
+# Map partition, status, length, crc32 of the data, digest of the whole output, size of the largest batch.
 HEADER = struct.Struct("<IBQIQQ")

@@ -1,7 +1,7 @@
-"""Merges sorted runs into one sorted stream, and folds rows with equal keys, in bounded memory.
+"""Bounded-memory merging of sorted runs, optionally folding rows with equal keys.
 
-Rows are ordered by key, then by the position of their run in `runs`, then by their position in the run. So rows with
-equal keys keep the order of maps, whatever the sizes of batches.
+Rows are ordered by key, then by the position of their run in `runs`, then by their position in the run. Rows with equal
+keys therefore stay in map order regardless of batch sizes.
 
 Source: Knuth, The Art of Computer Programming, volume 3, section 5.4.1 (merging blocks).
 """
@@ -21,9 +21,9 @@ from jobrunner.spec.plan_values import ShufflePlan
 
 
 def merge_batches(runs: Sequence[Run]) -> Iterator[Any]:
-    """Merge sorted runs into one sorted stream of batches, none empty. Value types of batches may differ.
+    """Merge sorted runs into one sorted stream of non-empty batches, whose value types may differ.
 
-    Memory: two batches a run. All runs are open at the same time; use `merge_all` for many.
+    Holds two batches per run in memory and opens all runs at once; use `merge_all` for many runs.
     """
     if len(runs) == 1:
         yield from runs[0].batches()
@@ -41,7 +41,7 @@ def merge_batches(runs: Sequence[Run]) -> Iterator[Any]:
 
 
 class _Head:
-    """A run, its current batch (None at the end) with the first row not yet merged, and its next batch."""
+    """A cursor over a run: the current batch (None at the end), its first unmerged row, and the next batch."""
 
     def __init__(self, run: Run) -> None:
         self.source = run.batches()
@@ -59,9 +59,7 @@ class _Head:
     def before(self, bound: bytes, word: Any, *, equal: bool) -> int:
         """Count the remaining rows less than `bound`, or less than or equal to it if `equal`.
 
-        `word` is the first word of `bound`.
-
-        Words decide for most rows. Only rows with the same word as `bound` become Python objects.
+        `word` is the first word of `bound`. Only rows with the same first word are converted to Python objects.
         """
         start = self._row + int(self._words[self._row :].searchsorted(word))
         if start == len(self._words) or self._words[start] != word:
@@ -79,7 +77,7 @@ class _Head:
         return self.take(len(self._words) - self._row)
 
     def refill(self) -> bool:
-        """Go to the next batch if this one is used up. Return False at the end of the run."""
+        """Advance to the next batch if this one is exhausted. Return False at the end of the run."""
         if self._row == len(self._words):
             self.batch, self.ahead = self.ahead, next(self.source, None)
             self._open()
@@ -87,7 +85,7 @@ class _Head:
 
 
 class _Keys:
-    """A key column as a sequence for bisect. Only rows that bisect looks at become Python objects."""
+    """A key column as a sequence for bisect. Only the rows that bisect accesses become Python objects."""
 
     def __init__(self, column: Any) -> None:
         self.column = column
@@ -101,11 +99,11 @@ class _Keys:
 
 
 def _take_safe(heads: list[_Head]) -> list[Any]:
-    """Take from each run the rows that come before all rows not yet read.
+    """Take from each run the rows that are known to precede all unread rows.
 
-    The bound is the smallest last key of the current batches, among runs with another batch. Rows equal to the bound
-    are taken from this run and from runs before it. In later runs they must wait, because this run may have more of
-    them.
+    The bound is the smallest last key of the current batches, among runs that have another batch. Rows equal to the
+    bound are taken from that run and earlier ones. In later runs they must wait, because the bounding run may have
+    more.
     """
     unfinished = [(head.last, number) for number, head in enumerate(heads) if head.ahead is not None]
     if not unfinished:
@@ -123,12 +121,10 @@ def _take_safe(heads: list[_Head]) -> list[Any]:
 def merge_all(
     runs: Sequence[Run], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
 ) -> Iterator[Any]:
-    """Merge any number of runs.
+    """Merge any number of runs, writing intermediate passes to `scratch`.
 
-    At most merge_runs_max runs are merged at a time. Results go to `scratch` until one merge is enough.
-
-    Fewer runs are merged at a time if their batches are large: one batch of each must fit into `merge_bytes`. With
-    `fold`, rows with equal keys are folded, so keys of the result are distinct.
+    The fan-in is at most merge_runs_max, and lower if batches are large: one batch of each run must fit in
+    `merge_bytes`. With `fold`, rows with equal keys are folded, so the resulting keys are distinct.
     """
     level = 0
     while len(groups := list(_groups(runs, limits))) > 1:
@@ -144,9 +140,9 @@ def merge_all(
 
 
 def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]:
-    """Yield groups of neighbouring runs to merge at a time.
+    """Yield groups of adjacent runs to merge together.
 
-    They depend only on the runs, so that a merge can be repeated.
+    The grouping depends only on the runs, so merges are reproducible.
     """
     start, size = 0, 0
     for end, run in enumerate(runs):
@@ -171,7 +167,7 @@ def _remove_pass(scratch: Path, level: int) -> None:
 
 
 def fold_batches(batches: Iterable[Any], reducer: BuiltinReducer) -> Iterator[Any]:
-    """Fold a sorted stream, so that its keys are distinct. Value types of batches may differ. Raises BadValue."""
+    """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
     held: Any = None  # Partial result of the last key, which may continue in the next batch.
     for batch in batches:
         rows = fold_sorted(batch if held is None else concat_rows([held, batch]), reducer)

@@ -1,7 +1,7 @@
-"""Runs: sorted rows of one reducer, in memory, in fetched bytes or in a file.
+"""Runs: sorted rows for one reducer, held in memory, in a fetched buffer or in a file.
 
-A run opens its file when a merge begins to read it, and closes it at the end. So thousands of runs do not need
-thousands of open files. Stored runs are Arrow IPC streams. A new stream begins where the type of values changes.
+A run keeps its file open only while a merge is reading it, so thousands of runs do not need thousands of file
+descriptors. Stored runs are Arrow IPC streams, with a new stream wherever the value type changes.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,26 +23,26 @@ _SAMPLE_BYTES = 1 << 14
 
 
 class Run(Protocol):
-    """Sorted rows of one reducer. They can be read more than once."""
+    """A re-iterable sequence of sorted rows for one reducer."""
 
     @property
     def peak(self) -> int:
-        """Size of the largest batch in bytes. 0 means unknown, and then the usual size is assumed."""
+        """The size of the largest batch in bytes. 0 means unknown, in which case the default size is assumed."""
         ...
 
     def batches(self) -> Iterator[Any]:
-        """Yield record batches (key, value), none empty. Raises CorruptData."""
+        """Yield non-empty (key, value) record batches. Raises CorruptData."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class RowsRun:
-    """Rows in memory. `order` has their sorted row numbers."""
+    """In-memory rows, with `order` holding their sorted indices."""
 
     rows: Any = field(repr=False)
     order: Any = field(repr=False)
     limits: ShufflePlan
-    peak: int = 0  # The rows are in memory already.
+    peak: int = 0  # The rows are already in memory.
 
     def batches(self) -> Iterator[Any]:
         return even_batches(sorted_chunks(self.rows, self.order, bytes_max=self.limits.batch_bytes), self.limits)
@@ -50,7 +50,7 @@ class RowsRun:
 
 @dataclass(frozen=True, slots=True)
 class BytesRun:
-    """An IPC stream in memory. `source` names it in errors."""
+    """An in-memory IPC stream. `source` identifies it in error messages."""
 
     data: bytes | memoryview = field(repr=False)
     source: str
@@ -61,7 +61,7 @@ class BytesRun:
 
 
 class FileRun(msgspec.Struct, frozen=True):
-    """An IPC stream in a range of a file, mapped into memory while it is read. Its checksum was compared before."""
+    """An IPC stream in a file range, memory-mapped while it is read. Its checksum has already been verified."""
 
     path: Path
     offset: int
@@ -91,8 +91,8 @@ def _read_batches(buffer: Any, name: str) -> Iterator[Any]:
 def write_partition(file: PartitionFile, batches: Iterable[Any], limits: ShufflePlan) -> int:
     """Write sorted batches as the next partition of `file`. Return the number of rows.
 
-    Small batches are joined and large ones are cut, so that a reader needs little memory for a batch. Batches that
-    compression hardly shrinks are not compressed.
+    Small batches are coalesced and large ones split, to bound a reader's memory use. Batches that compress poorly are
+    stored uncompressed.
     """
     file.begin()
     writer, schema, codec, count, peak = None, None, None, 0, 0
@@ -113,7 +113,7 @@ def write_partition(file: PartitionFile, batches: Iterable[Any], limits: Shuffle
 
 
 def _shrinks(batch: Any, limits: ShufflePlan) -> bool:
-    """Tell from a sample whether compression saves at least a fifth. Less is not worth its time."""
+    """Estimate from a sample whether compression saves at least 20%, the minimum that is worth the CPU time."""
     if batch.nbytes < _SAMPLED_BYTES:
         return True
     size = packed = 0
@@ -128,14 +128,14 @@ def _shrinks(batch: Any, limits: ShufflePlan) -> bool:
 
 
 def even_batches(batches: Iterable[Any], limits: ShufflePlan) -> Iterator[Any]:
-    """Yield the same rows in batches of batch_rows_max rows, or fewer if rows are large or their type changes."""
+    """Rebatch rows into batches of batch_rows_max, or fewer if rows are large or their type changes."""
     rows_max, bytes_max = limits.batch_rows_max, limits.batch_bytes
     held: list[Any] = []
     count = size = 0
     for batch in batches:
         more = rows_bytes(batch)
         overfull = count + len(batch) > rows_max or size + more > bytes_max
-        half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # Then filling the batch up is not worth a copy.
+        half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # If so, topping up is not worth a copy.
         if held and (held[-1].schema != batch.schema or (overfull and half_full)):
             yield from cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
             held, count, size = [], 0, 0

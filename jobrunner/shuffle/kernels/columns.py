@@ -1,11 +1,12 @@
-"""Rows as Arrow record batches with two columns: `key` (binary, encoded by functions/keys.py) and `value`.
+"""Shuffle rows: Arrow record batches with the columns `key` (binary, encoded by functions/keys.py) and `value`.
 
     int64, float64          all values are 64-bit ints, or all are floats
     struct(total, count)    partial results of Mean(), tuples in Python; total is int64 or float64
-    binary                  values encoded like keys: text, bytes and Nones from tables, and sorted values
-    large_binary            pickled values: all others
+    binary                  values encoded like keys: strings, bytes and nulls from tables, and sorted values
+    large_binary            pickled values, for everything else
 
-The type of a value column depends only on its values.
+The type of a value column depends only on its values. This module also decodes rows to plain columns, and builds and
+splits composite keys.
 """
 
 import pickle
@@ -32,12 +33,12 @@ def rows_schema(value_type: Any) -> Any:
 
 
 def make_rows(keys: Any, values: Any) -> Any:
-    """Make a pa.RecordBatch of two columns of equal length."""
+    """Build a pa.RecordBatch from key and value columns of equal length."""
     return pa.RecordBatch.from_arrays([keys, values], schema=rows_schema(values.type))
 
 
 def value_column(values: Sequence[Any]) -> Any:
-    """Return the values as a column of the narrowest type that gives each value back exactly."""
+    """Return the values as a column of the narrowest type that round-trips them exactly."""
     kinds = set(map(type, values))
     if kinds <= {int}:
         try:
@@ -50,7 +51,7 @@ def value_column(values: Sequence[Any]) -> Any:
 
 
 def pickle_all(values: Sequence[Any]) -> list[bytes]:
-    """Raises BadValue naming the first value that cannot be pickled."""
+    """Pickle each value. Raises BadValue naming the first one that cannot be pickled."""
     try:
         return [pickle.dumps(value, 5) for value in values]
     except _UNPICKLABLE:
@@ -58,7 +59,7 @@ def pickle_all(values: Sequence[Any]) -> list[bytes]:
 
 
 def pickle_one(value: Any) -> bytes:
-    """Raises BadValue if the value cannot be pickled."""
+    """Pickle a value. Raises BadValue on failure."""
     try:
         try:
             return pickle.dumps(value, 5)
@@ -89,7 +90,7 @@ def pickled_values(values: Any) -> Any:
 
 
 def mean_column(totals: Any, counts: Any = None) -> Any:
-    """Make partial results of Mean() from sums and numbers of values. Without `counts`, each sum is of one value."""
+    """Build partial results of Mean() from sums and counts. `counts` defaults to all ones."""
     if counts is None:
         counts = number_column(np.ones(len(totals), np.int64))
     return pa.StructArray.from_arrays([totals, counts], names=["total", "count"])
@@ -110,7 +111,7 @@ def values_list(values: Any) -> list[Any]:
 
 
 def one_type(types: Sequence[Any]) -> Any:
-    """Return the value type that can hold rows of all these types; int64 if there are none."""
+    """Return the value type that can hold all the given types, or int64 if there are none."""
     distinct = set(types)
     if not distinct:
         return pa.int64()
@@ -118,7 +119,7 @@ def one_type(types: Sequence[Any]) -> Any:
 
 
 def concat_rows(batches: Sequence[Any]) -> Any:
-    """Join at least one batch to one pa.RecordBatch, in order. Values are pickled if their types differ."""
+    """Concatenate one or more batches into a pa.RecordBatch. Values are pickled if their types differ."""
     if len(batches) == 1:
         return batches[0]
     if one_type([batch.schema.field("value").type for batch in batches]) == PICKLED:
@@ -128,12 +129,12 @@ def concat_rows(batches: Sequence[Any]) -> Any:
 
 
 def rows_bytes(rows: Any) -> int:
-    """Return the size of keys and values, plus 8 bytes a row for offsets. It depends only on the rows."""
+    """Return the size of keys and values, plus 8 bytes per row for offsets. Independent of the buffer layout."""
     return _size(rows.column("key")) + _size(rows.column("value")) + 8 * len(rows) if len(rows) else 0
 
 
 def largest_row(rows: Any) -> tuple[int, int]:
-    """Return the number of the largest row, and its size as in `rows_bytes`."""
+    """Return the index of the largest row and its size, measured as in `rows_bytes`."""
     sizes = np.diff(_ends(rows.column("key")) + _ends(rows.column("value")), prepend=0) + 8
     row = int(sizes.argmax())
     return row, int(sizes[row])
@@ -158,13 +159,13 @@ def cut_rows(rows: Any, *, rows_max: int, bytes_max: int) -> Iterator[Any]:
 
 
 def column_offsets(column: Any) -> Any:
-    """Return the offsets of all rows of a binary column in its data buffer, and the end of the last row (int64)."""
+    """Return the data buffer offsets of a binary column as int64, including the end of the last row."""
     kind = np.int64 if pa.types.is_large_binary(column.type) else np.int32
     return np.frombuffer(column.buffers()[1], kind)[column.offset : column.offset + len(column) + 1].astype(np.int64)
 
 
 def cells_of(column: Any) -> Any:
-    """Return a pa.binary() column as a matrix of bytes, if all rows have the same length, not 0. Otherwise None."""
+    """View a pa.binary() column as a byte matrix. Return None unless all rows have the same non-zero length."""
     count = len(column)
     if not pa.types.is_binary(column.type) or count == 0:
         return None
@@ -172,7 +173,7 @@ def cells_of(column: Any) -> Any:
     offsets = np.frombuffer(ends, np.int32, count + 1, 4 * column.offset)
     start, size = offsets.item(0), offsets.item(count) - offsets.item(0)
     width = size // count
-    # The first row tells for most columns, without a look at all offsets.
+    # The first row rules out most columns without scanning all offsets.
     if width == 0 or offsets.item(1) - start != width or not (offsets[1:] - offsets[:-1] == width).all():
         return None
     return np.frombuffer(data, np.uint8, size, start).reshape(count, width)
@@ -195,14 +196,14 @@ def _fixed_bytes(column: Any) -> int:
 
 
 def _ends(column: Any) -> Any:
-    """Return for each row the size of the column up to its end."""
+    """Return the cumulative size of the column at the end of each row."""
     if not _is_binary(column):
         return np.arange(1, len(column) + 1, dtype=np.int64) * _fixed_bytes(column)
     offsets = column_offsets(column)
     return offsets[1:] - offsets[0]
 
 
-# --- decoded columns, for writers that take columns instead of Python values ------------------------------------------
+# --- decoded columns, for writers that accept columns ---
 
 
 _NONE, _STR, _BYTES = 0x01, 0x06, 0x07
@@ -211,7 +212,7 @@ _NONE, _STR, _BYTES = 0x01, 0x06, 0x07
 def plain_columns(rows: Any) -> tuple[Any, Any] | None:
     """Return keys and values as pa.string(), pa.binary(), pa.int64(), pa.float64() or pa.null() columns.
 
-    Return None if a column has mixed types or another type. Its values must then become Python values.
+    Return None if a column has mixed or other types; the caller must then convert to Python values.
     """
     keys, values = _plain(rows.column("key")), rows.column("value")
     if values.type == ENCODED:
@@ -222,9 +223,9 @@ def plain_columns(rows: Any) -> tuple[Any, Any] | None:
 
 
 def plain_cells(rows: Any) -> tuple[Any, Any] | None:
-    """Return keys and values as matrices of bytes, views of the columns.
+    """Return keys and values as zero-copy byte matrices.
 
-    All keys must be bytes of one length, or None, and so must all values. Otherwise return None.
+    Return None unless each column is either all bytes of equal length or all None.
     """
     if rows.column("value").type != ENCODED:
         return None
@@ -241,7 +242,7 @@ def _cells(column: Any) -> Any:
 
 
 def _plain(column: Any) -> Any:
-    """Decode a column that has only text, only bytes or only Nones. Return None for other columns."""
+    """Decode a column that is all strings, all bytes or all None. Return None for other columns."""
     if not len(column):
         return None
     offsets = column_offsets(column)
@@ -256,33 +257,33 @@ def _plain(column: Any) -> Any:
         return body
     try:
         return body.cast(pa.string())
-    except pa.ArrowInvalid:  # Lone surrogates are not UTF-8 to Arrow.
+    except pa.ArrowInvalid:  # Arrow rejects lone surrogates as invalid UTF-8.
         return None
 
 
 def _without_tag(column: Any) -> Any:
     """Return the column without the first byte of each row."""
     cells = cells_of(column)
-    if cells is not None and cells.shape[1] > 1:  # Faster for rows of one length.
+    if cells is not None and cells.shape[1] > 1:  # Fast path for fixed-width rows.
         return fixed_width(np.ascontiguousarray(cells[:, 1:]))
     return without_tags(column)
 
 
-# --- composite -------------------------------------------------------------------------------------------------------
-# Composite keys: key and value in one encoding, so that sorting by it also sorts the values of each key.
+# --- composite keys ---
+# A composite key encodes key and value together, so that sorting by it also sorts each key's values.
 #
 #     composite key = encoded key, each 00 replaced by 00 ff │ 00 │ encoded value
 #
-# Sorting, spilling and merging need no other code for this. Only partitioning and grouping look at the key alone.
+# Sorting, spilling and merging need no special handling; only partitioning and grouping use the key alone.
 # `sort_values` and Distinct() use composite keys. The value column of such rows is 0.
 
 _END = b"\x00"
 
 
 def encode_values(keys: Sequence[Any], values: Sequence[Any], *, why: str) -> Any:
-    """Encode values like keys (pa.BinaryArray).
+    """Encode values with the key encoding, as a pa.BinaryArray.
 
-    Raises BadValue naming key and value, and the option `why` that needs this.
+    Raises BadValue naming the key, the value and `why`, the option that requires this encoding.
     """
     try:
         return encode_keys(values)
@@ -298,7 +299,7 @@ def encode_values(keys: Sequence[Any], values: Sequence[Any], *, why: str) -> An
 
 
 def compose(keys: Any, values: Any) -> Any:
-    """Join encoded keys and encoded values to a column of composite keys."""
+    """Combine encoded keys and encoded values into a column of composite keys."""
     if len(keys) == 0:
         return keys
     nested = pc.replace_substring(keys, _END, b"\x00\xff")
@@ -313,7 +314,7 @@ def split_composite(column: Any) -> tuple[Any, Any]:
     offsets = column_offsets(column)
     raw = np.frombuffer(column.buffers()[2], np.uint8)[: offsets[-1]]
     zeros = np.flatnonzero(raw == 0)
-    # A zero byte of the key is followed by ff. The zero that ends the key is followed by a tag, which is less than ff.
+    # A zero byte within the key is followed by ff. The terminating zero is followed by a tag, which is less than ff.
     zeros = zeros[raw[np.minimum(zeros + 1, len(raw) - 1)] != 0xFF]
     cuts = np.empty(3 * count + 1, np.int32)
     cuts[0::3] = offsets
@@ -326,6 +327,6 @@ def split_composite(column: Any) -> tuple[Any, Any]:
 
 
 def split_batches(batches: Iterable[Any]) -> Iterator[Any]:
-    """Turn rows with composite keys into rows of keys and encoded values (a `pa.binary()` column)."""
+    """Convert rows with composite keys to rows of keys and encoded values (a `pa.binary()` column)."""
     for batch in batches:
         yield make_rows(*split_composite(batch.column("key")))

@@ -1,7 +1,7 @@
-"""Built-in reducers on columns: folds rows with equal keys to one row.
+"""Vectorized built-in reducers, which fold rows with equal keys into one row.
 
-Sums never wrap: int64 is used only if max(abs) * rows is below 2^63, otherwise Python adds the ints. Floats are added
-in the order of rows, so the sum is the same on every machine.
+Sums never overflow: int64 is used only if max(abs) * rows is below 2^63, and Python ints otherwise. Floats are added in
+row order, so the sum is the same on every machine.
 """
 
 from typing import Any
@@ -28,7 +28,7 @@ _UFUNCS: dict[type[BuiltinReducer], Any] = {
 
 
 def fold_rows(rows: Any, reducer: BuiltinReducer) -> Any:
-    """Fold partial results to one row a key, in any order. Raises BadValue naming key and value."""
+    """Fold partial results into one row per key, in no particular order. Raises BadValue naming key and value."""
     if len(rows) == 0:
         return rows
     if isinstance(reducer, First):
@@ -47,7 +47,7 @@ def fold_rows(rows: Any, reducer: BuiltinReducer) -> Any:
 
 
 def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
-    """Like `fold_rows` for rows sorted by key. The result is sorted too."""
+    """Fold rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
     if isinstance(reducer, First):
         return _fold_firsts(rows)
     if len(rows) < 2 or not vectorises(rows.column("value"), reducer):
@@ -55,7 +55,7 @@ def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
     if is_mean(rows.column("value")):
         return sort_rows(_fold_means(rows))
     if pa.types.is_float64(rows.column("value").type) and isinstance(reducer, Sum):
-        # numpy does not add in row order. Arrow does, but loses the order of keys.
+        # numpy does not add in row order. Arrow does, but does not preserve key order.
         return sort_rows(fold_rows(rows, reducer))
     firsts = group_starts(rows.column("key"))
     if len(firsts) == len(rows):
@@ -70,7 +70,7 @@ def _fold_firsts(rows: Any) -> Any:
 
 
 def _fold_means(rows: Any) -> Any:
-    """Fold partial results of Mean() that are in columns. Keys are in any order."""
+    """Fold columnar partial results of Mean(). Keys may be in any order."""
     totals, counts = rows.column("value").field(0), rows.column("value").field(1)
     table = pa.table({"key": rows.column("key"), "total": totals, "count": counts})
     grouped = aggregate(table, [("total", "sum"), ("count", "sum")])
@@ -79,7 +79,7 @@ def _fold_means(rows: Any) -> Any:
 
 
 def gather_rows(rows: Any, reducer: TopK) -> Any:
-    """Turn mapped values into partial results, one row a key, sorted by key. Raises BadValue naming the key."""
+    """Convert map values to partial results, one row per key, sorted by key. Raises BadValue naming the key."""
     rows = sort_rows(rows)
     if len(rows) == 0:
         return rows
@@ -96,21 +96,21 @@ def gather_rows(rows: Any, reducer: TopK) -> Any:
 
 
 def count_groups(rows: Any) -> Any:
-    """Return a row (key, number of rows) for each key of sorted rows, sorted."""
+    """Return a sorted (key, row count) row for each key of sorted rows."""
     firsts = group_starts(rows.column("key"))
     counts = np.diff(np.append(firsts, len(rows)))
     return make_rows(rows.column("key").take(number_column(firsts)), number_column(counts.astype(np.int64)))
 
 
 def group_starts(keys: Any) -> Any:
-    """Return the first row of each group of equal keys (int64 array), in a sorted column that is not empty."""
+    """Return the index of the first row of each key (int64 array) in a sorted, non-empty column."""
     count = len(keys)
     changes = numbers_of(pc.not_equal(keys.slice(1), keys.slice(0, count - 1)))
     return np.concatenate(([0], np.flatnonzero(changes) + 1))
 
 
 def vectorises(values: Any, reducer: BuiltinReducer) -> bool:
-    """Return True if column functions give exactly the results of Python for these partial results."""
+    """Return True if vectorized kernels produce exactly the same results as Python for these partial results."""
     if isinstance(reducer, First):
         return True
     if is_mean(values):
@@ -118,7 +118,7 @@ def vectorises(values: Any, reducer: BuiltinReducer) -> bool:
     if pa.types.is_float64(values.type):
         if isinstance(reducer, Sum):
             return True
-        # Between NaNs, or 0.0 and -0.0, Arrow's choice depends on its version and the processor. Python's does not.
+        # For NaNs and signed zeros, Arrow's result depends on its version and the CPU. Python's does not.
         floats = numbers_of(values)
         doubtful = np.isnan(floats) | ((floats == 0) & np.signbit(floats))
         return isinstance(reducer, Min | Max) and not bool(doubtful.any())
@@ -128,7 +128,7 @@ def vectorises(values: Any, reducer: BuiltinReducer) -> bool:
 
 
 def constant(values: Any) -> int | None:
-    """Return the number that all values of an int64 column have, or None."""
+    """Return the value of a constant int64 column, or None for any other column."""
     if not pa.types.is_int64(values.type):
         return None
     numbers = numbers_of(values)
@@ -136,7 +136,7 @@ def constant(values: Any) -> int | None:
 
 
 def _sums_fit(values: Any) -> bool:
-    """Return True if no sum of these numbers can wrap. Sums of floats never wrap."""
+    """Return True if no sum of these numbers can overflow. Always True for floats."""
     if pa.types.is_float64(values.type):
         return True
     numbers = numbers_of(values)

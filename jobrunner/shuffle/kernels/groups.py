@@ -1,7 +1,7 @@
-"""Groups a sorted stream of rows by key, for reduce and combine functions.
+"""Grouping of a sorted row stream by key, for reduce and combine functions.
 
-A function gets an iterator over the values of a key, and can read it once. A second loop, or one after the function has
-returned, raises an error instead of finding nothing.
+A function receives a single-use iterator over a key's values. Iterating a second time, or after the function has
+returned, raises an error instead of silently yielding nothing.
 """
 
 import pickle
@@ -17,11 +17,11 @@ from jobrunner.shuffle.kernels.fold import group_starts
 
 
 class ReadTwice(TaskError):
-    """User code read an iterator again or too late."""
+    """User code iterated over an exhausted or expired iterator."""
 
 
 class ReadOnce:
-    """An iterator for user code. It refuses a second loop after all items were read.
+    """An iterator for user code that raises ReadTwice if a new loop starts after it is exhausted.
 
     `iter()` returns a plain iterator without this check.
     """
@@ -39,8 +39,8 @@ class ReadOnce:
     def __iter__(self) -> Iterator[Any]:
         if self._ended:
             raise ReadTwice(
-                f"the {self._name()} were read to their end before: to go through them again, keep them in a list "
-                "first; to go on where another loop has stopped, take iter() of them first"
+                f"the {self._name()} were already consumed: to iterate over them again, convert them to a list "
+                "first; to continue where another loop stopped, call iter() on them first"
             )
         return self._items
 
@@ -51,7 +51,7 @@ class ReadOnce:
         raise TypeError(repr(self))
 
     def __repr__(self) -> str:
-        return f"<the {self._name()} are an iterator: give a list of them>"
+        return f"<the {self._name()} are an iterator: convert them to a list>"
 
     def _name(self) -> str:
         return "records"
@@ -60,20 +60,19 @@ class ReadOnce:
 class Values(ReadOnce):
     """The values of one key."""
 
-    __slots__ = ("_key", "_late", "_piece")
+    __slots__ = ("_chunk", "_key", "_late")
 
     def __init__(self, key: Any, groups: "_Groups", part: list[Any], *, last: bool) -> None:
         self._ended = self._late = False
         self._key = key
-        self._piece = part  # The list that is being read.
-        self._items = chain.from_iterable(self._pieces(groups, part, last=last))
+        self._chunk = part  # The list currently being iterated.
+        self._items = chain.from_iterable(self._chunks(groups, part, last=last))
 
-    def _pieces(self, groups: "_Groups", part: list[Any] | None, *, last: bool) -> Iterator[Iterable[Any]]:
+    def _chunks(self, groups: "_Groups", part: list[Any] | None, *, last: bool) -> Iterator[Iterable[Any]]:
         """Yield the values in lists.
 
-        Python code runs only between lists, where `groups.look` chooses the length of the next one.
-
-        `last` means that this is the last group of the batch, so it may continue in the next batch.
+        Python code runs only between lists, where `groups.look` chooses the length of the next one. `last` is True for
+        the last group of a batch, which may continue in the next batch.
         """
         size, look = 1, groups.look
         while part is not None:
@@ -81,8 +80,8 @@ class Values(ReadOnce):
             while start < count:
                 if self._late:
                     raise self._too_late()
-                self._piece = piece = part[start : start + size] if count > 1 else part
-                yield piece if groups.load_value is None else map(groups.load_value, piece)
+                self._chunk = chunk = part[start : start + size] if count > 1 else part
+                yield chunk if groups.load_value is None else map(groups.load_value, chunk)
                 start += size
                 size = look(size)
             if self._late:
@@ -96,27 +95,27 @@ class Values(ReadOnce):
         return super().__iter__()
 
     def end(self) -> None:
-        """End the turn of this key. Reading values afterwards raises ReadTwice."""
+        """Invalidate the iterator. Any later read raises ReadTwice."""
         self._late = True
-        self._piece.clear()
+        self._chunk.clear()
 
     def _too_late(self) -> ReadTwice:
-        return ReadTwice(f"the {self._name()} are read after their turn: keep a list of them, not the iterator")
+        return ReadTwice(f"the {self._name()} were read after their group ended: keep a list of them, not the iterator")
 
     def _name(self) -> str:
         return f"values of key {self._key!r:.200}"
 
 
 def doubled(size: int) -> int:
-    """Double the number of values. The default of `look`."""
+    """Return twice the size. This is the default for `look`."""
     return size * 2
 
 
 def grouped(batches: Iterable[Any], look: Callable[[int], int] = doubled) -> Iterator[tuple[Any, Values]]:
     """Yield (key, values) for each key of a sorted stream.
 
-    `values` can be read until the next group is asked for. Values that are left then are skipped. `look` is called with
-    the number of values just taken, and returns how many to take next.
+    `values` is valid until the next group is requested; unread values are then skipped. `look` is called with the
+    number of values just consumed, and returns how many to consume next.
     """
     cursor = _Groups(iter(batches), look)
     while cursor.advance():
@@ -124,19 +123,19 @@ def grouped(batches: Iterable[Any], look: Callable[[int], int] = doubled) -> Ite
 
 
 class _Groups:
-    """Position in a sorted stream: the current batch as Python lists, and its groups."""
+    """A cursor over a sorted stream: the current batch as Python lists, and its groups."""
 
     def __init__(self, batches: Iterator[Any], look: Callable[[int], int]) -> None:
         self._batches = batches
         self.look = look
-        self._starts: list[int] = []  # First row of each group, then the number of rows.
+        self._starts: list[int] = []  # First row of each group, followed by the row count.
         self._keys: list[Any] = []
         self._last = b""  # Encoded key of the last group in the batch.
         self._next = 0  # Index of the next group in the batch.
         self._current: Values | None = None
 
     def _load(self) -> bool:
-        """Read the next batch. Return False at the end."""
+        """Load the next batch. Return False at the end of the stream."""
         batch = next(self._batches, None)
         if batch is None:
             return False
@@ -156,7 +155,7 @@ class _Groups:
         return self._values[self._starts[group] : self._starts[group + 1]]
 
     def advance(self) -> bool:
-        """Go to the next group. Return False at the end of the stream."""
+        """Advance to the next group. Return False at the end of the stream."""
         if self._current is not None:
             self._current.end()
             self._current = None
@@ -174,7 +173,7 @@ class _Groups:
         return key, self._current
 
     def more(self) -> list[Any] | None:
-        """Return the part of the last group that is in the next batch, or None."""
+        """Return the continuation of the last group in the next batch, or None."""
         if self._next < len(self._keys):
             return None
         before = self._last

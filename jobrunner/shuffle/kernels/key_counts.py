@@ -1,16 +1,16 @@
-"""Counts how often each key occurs.
+"""Counting the occurrences of each key.
 
-Short texts are counted as integers, because sorting integers is faster than grouping texts.
+Short strings are counted as integers, because sorting integers is faster than grouping strings.
 
-    texts ─┬─► up to 8 bytes: one integer ───► sort, count runs of equal ones ─┬─► rows (key, count)
-           ├─► up to 16 bytes: two integers ─► group ──────────────────────────┤
-           └─► longer: as they are ──────────► group ──────────────────────────┘
+    strings ─┬─► up to 8 bytes: one integer ───► sort, count runs ─┬─► rows (key, count)
+             ├─► up to 16 bytes: two integers ─► group ────────────┤
+             └─► longer: unchanged ────────────► group ────────────┘
 
-The integer of a text is its bytes, padded with zeros. This is exact only for texts without zero bytes, so others are
-counted as they are. The integer 0 stands for texts that are empty or too long.
+A string's integer consists of its zero-padded bytes. That is unambiguous only for strings without zero bytes, so all
+others are grouped unchanged. The integer 0 marks strings that are empty or too long.
 
-`TextCounter` counts more texts than fit into memory, and gives rows now and then. When it does depends only on the
-texts.
+`TextCounter` handles more strings than fit in memory by periodically emitting rows, at points that depend only on the
+data.
 """
 
 from collections.abc import Sequence
@@ -23,10 +23,10 @@ import pyarrow.compute as pc
 from jobrunner.arrow import aggregate, binary_column, binary_scalar, number_column, numbers_of
 from jobrunner.shuffle.kernels.columns import concat_rows, make_rows
 
-SHORT = 8  # Longest text, in bytes, that fits into one integer.
-DOUBLE = 16  # Longest text that fits into two.
+SHORT = 8  # Longest string, in bytes, that fits in one integer.
+DOUBLE = 16  # Longest string that fits in two.
 
-_CHUNK_ROWS = 1 << 14  # Texts are converted in pieces that stay in the processor's cache.
+_CHUNK_ROWS = 1 << 14  # Strings are converted in chunks that fit in the CPU cache.
 _ONES = np.uint64(0x0101010101010101)
 _ODD = np.uint64(0x9E3779B97F4A7C15)
 _ODD_INVERSE = np.uint64(pow(0x9E3779B97F4A7C15, -1, 1 << 64))
@@ -34,22 +34,19 @@ _HALF = np.uint64(32)
 
 
 def group_keys(keys: Any) -> Any:
-    """Return rows (key, count) of a column of any type, an array or a chunked one, in any order."""
+    """Return unordered (key, count) rows for an array or chunked array of any type."""
     grouped = aggregate(pa.table({"key": keys}), [("", "count_all")])
     return make_rows(as_array(grouped.column("key")), as_array(grouped.column("count_all")))
 
 
 def common_first_byte(column: Any) -> bytes:
-    """Return the first byte that all texts of a pa.BinaryArray have in common, or b"" if there is none.
-
-    Needs at least one text.
-    """
+    """Return the first byte shared by all strings of a non-empty pa.BinaryArray, or b"" if there is none."""
     raw, offsets = text_bytes(column)
     return bytes(raw[:1]) if np.diff(offsets).all() and (raw[offsets[:-1]] == raw[0]).all() else b""
 
 
 def text_bytes(column: Any) -> tuple[Any, Any]:
-    """Return the bytes of a pa.BinaryArray that is not empty, and the offsets of its texts in them."""
+    """Return the data of a non-empty pa.BinaryArray, and the offsets of its strings in that data."""
     offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
     start, end = int(offsets[0]), int(offsets[-1])
     raw = np.frombuffer(column.buffers()[2], np.uint8)[start:end] if end > start else np.zeros(0, np.uint8)
@@ -57,40 +54,40 @@ def text_bytes(column: Any) -> tuple[Any, Any]:
 
 
 def load_strings(raw: Any, offsets: Any, out: Any, skip: int) -> tuple[Any, Any]:
-    """Read texts without zero bytes as integers, without their first `skip` bytes.
+    """Convert strings without zero bytes to integers, ignoring their first `skip` bytes.
 
-    Writes short texts to `out`, and 0 for the others. Returns texts of two integers, as `load_doubles` does, and the
-    indexes of longer ones.
+    Writes short strings to `out`, and 0 for the others. Returns the two-integer strings as `load_doubles` does, and the
+    indices of longer ones.
     """
     loads = every_eight_bytes(np.concatenate((raw, np.zeros(SHORT, np.uint8))))
-    pieces = []
+    chunks = []
     for first in range(0, len(out), _CHUNK_ROWS):
         cuts = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
         starts = cuts[:-1] + skip
-        pieces.append(first + load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS]))
-    longer = np.concatenate(pieces)
+        chunks.append(first + load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS]))
+    longer = np.concatenate(chunks)
     starts = offsets[longer].astype(np.int64) + skip
     doubles, long = load_doubles(loads, starts, offsets[longer + 1] - starts)
     return doubles, longer[long]
 
 
 def every_eight_bytes(codes: Any) -> Any:
-    """Return a view of an array of bytes with one integer for each position: the eight bytes that begin there."""
+    """Return a view of a byte array whose element i is the 64-bit integer that starts at byte i."""
     return np.lib.stride_tricks.as_strided(codes[:SHORT].view("<u8"), shape=(len(codes) - SHORT + 1,), strides=(1,))
 
 
 def load_short(loads: Any, starts: Any, lengths: Any, out: Any) -> Any:
-    """Write texts at these positions to `out` as integers, 0 if they are too long. Return the indexes of those."""
+    """Write the given strings to `out` as integers, or 0 if too long. Return the indices of the long ones."""
     unused = SHORT - lengths
-    unused *= 8  # Bits of the loaded eight bytes that are behind the end of the text.
-    np.left_shift(loads[starts], unused.view(np.uint64), out=out)  # numpy gives 0 for shifts by 64 or more.
+    unused *= 8  # Number of loaded bits past the end of the string.
+    np.left_shift(loads[starts], unused.view(np.uint64), out=out)  # numpy returns 0 for shifts of 64 or more.
     return np.flatnonzero(unused < 0)
 
 
 def load_doubles(loads: Any, starts: Any, lengths: Any) -> tuple[Any, Any]:
-    """Read texts longer than `SHORT` at these positions as two integers each.
+    """Convert strings longer than `SHORT` to two integers each.
 
-    Returns a table with columns first, last and count (all 1), and the indexes of texts that are longer than `DOUBLE`.
+    Returns a table with the columns first, last and count (all 1), and the indices of strings longer than `DOUBLE`.
     """
     unused = 8 * (DOUBLE - lengths)
     long = np.flatnonzero(unused < 0)
@@ -102,10 +99,9 @@ def load_doubles(loads: Any, starts: Any, lengths: Any) -> tuple[Any, Any]:
 
 
 def _scramble(words: Any) -> Any:
-    """Map integers to others, one to one.
+    """Apply a bijective mixing function to integers.
 
-    Arrow's hash table becomes very slow for texts that count up, such as "key 1000017", because it puts their integers
-    into few places.
+    Without it, sequential strings such as "key 1000017" collide heavily in Arrow's hash table.
     """
     words = words * _ODD
     words ^= words >> _HALF
@@ -118,19 +114,19 @@ def _unscramble(scrambled: Any) -> Any:
 
 
 def sum_doubles(doubles: Sequence[Any]) -> Any:
-    """Join tables with columns first, last and count to one in which each text occurs once."""
+    """Merge tables with the columns first, last and count, summing the counts of equal strings."""
     grouped = aggregate(pa.concat_tables(doubles), [("count", "sum")], ["first", "last"])
     return grouped.rename_columns(["first", "last", "count"])
 
 
 def double_rows(doubles: Any, head: bytes) -> Any:
-    """Turn such a table into rows (text, count), with `head` before each text."""
+    """Convert a table from `sum_doubles` to (string, count) rows, prefixing each string with `head`."""
     words = [_unscramble(numbers_of(as_array(doubles.column(name)))) for name in ("first", "last")]
     return make_rows(decode_strings(words, head), as_array(doubles.column("count")))
 
 
 def count_runs(words: Any) -> tuple[Any, Any]:
-    """Return the distinct words except 0, sorted, and how often each occurs. Sorts `words` in place."""
+    """Return the sorted distinct non-zero words and their counts. Sorts `words` in place."""
     words.sort()
     starts = np.flatnonzero(words[1:] != words[:-1]) + 1
     starts = np.concatenate(([0], starts)) if words[0] else starts
@@ -138,7 +134,7 @@ def count_runs(words: Any) -> tuple[Any, Any]:
 
 
 def sum_runs(runs: Sequence[tuple[Any, Any]]) -> tuple[Any, Any]:
-    """Join pairs (words, counts) to one pair with distinct, sorted words."""
+    """Merge (words, counts) pairs into one pair with sorted, distinct words."""
     words = np.concatenate([pair[0] for pair in runs])
     counts = np.concatenate([pair[1] for pair in runs])
     if not len(words):
@@ -150,9 +146,9 @@ def sum_runs(runs: Sequence[tuple[Any, Any]]) -> tuple[Any, Any]:
 
 
 def decode_strings(words: Sequence[Any], head: bytes) -> Any:
-    """Turn integers back into texts, with `head` before each one (pa.binary()).
+    """Convert integers back to a pa.binary() column, prefixing each string with `head`.
 
-    `words` has one array for each integer of a text.
+    `words` has one array per eight bytes of the strings.
     """
     count = len(words[0])
     cells = np.empty((count, len(head) + SHORT * len(words)), np.uint8)
@@ -161,7 +157,7 @@ def decode_strings(words: Sequence[Any], head: bytes) -> Any:
     for at, integers in enumerate(words):
         letters = integers.astype("<u8", copy=False).view(np.uint8)
         cells[:, len(head) + SHORT * at :][:, :SHORT] = letters.reshape(-1, SHORT)
-        cuts[1:] += ((letters != 0).view(np.uint64) * _ONES >> np.uint64(56)).astype(np.int32)  # Adds up eight flags.
+        cuts[1:] += ((letters != 0).view(np.uint64) * _ONES >> np.uint64(56)).astype(np.int32)  # Sums eight flags.
     cuts[1:] += len(head)
     np.cumsum(cuts, out=cuts)
     letters = cells.reshape(-1)
@@ -171,14 +167,14 @@ def decode_strings(words: Sequence[Any], head: bytes) -> Any:
 
 
 def add_prefix(column: Any, head: bytes) -> Any:
-    """Put `head` before each text of a pa.BinaryArray."""
+    """Prefix each string of a pa.BinaryArray with `head`."""
     if not head:
         return column
     return pc.binary_join_element_wise(binary_scalar(head), column, binary_scalar(b""))
 
 
 def remove_first_byte(column: Any) -> Any:
-    """Remove the first byte of each text of a pa.BinaryArray. No text may be empty."""
+    """Remove the first byte of each string of a pa.BinaryArray. No string may be empty."""
     raw, offsets = text_bytes(column)
     kept = np.ones(len(raw), bool)
     kept[offsets[:-1]] = False
@@ -187,16 +183,16 @@ def remove_first_byte(column: Any) -> Any:
 
 
 def as_array(column: Any) -> Any:
-    """Return a column of a table as one array."""
+    """Return a table column as a single array."""
     return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
 
-_LONG_BYTES_MAX = 1 << 23  # Longer texts are grouped once there are so many bytes.
-_FEW_ROWS = 8_000  # For fewer keys, Arrow's hash table is faster than integers.
+_LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach this size.
+_FEW_ROWS = 8_000  # Up to this size, Arrow's hash table is faster than converting to integers.
 
 
 def count_rows(keys: Any) -> Any:
-    """Return rows (key, count) of an encoded key column, in any order."""
+    """Return unordered (key, count) rows for an encoded key column."""
     if len(keys) <= _FEW_ROWS:
         return make_rows(*pc.value_counts(keys).flatten())
     counter, head = TextCounter(len(keys)), common_first_byte(keys)
@@ -204,52 +200,52 @@ def count_rows(keys: Any) -> Any:
 
 
 class TextCounter:
-    """Counts texts in bounded memory: up to `short_max` short texts, and proportional numbers of others.
+    """A bounded-memory string counter: up to `short_max` short strings, and proportional amounts of longer ones.
 
-    Call `add` with columns of texts, and `take` once `full` returns True.
+    Call `add` with string columns, and `take` once `full` returns True.
     """
 
     def __init__(self, short_max: int) -> None:
         self._short_max = short_max
-        self._integers: Any = None  # Short texts, not yet counted; 0 for others.
-        self._filled = 0  # Used part of this array.
-        self._slices: list[Any] = []  # Longer texts, not yet counted.
+        self._integers: Any = None  # Pending short strings; 0 marks other strings.
+        self._filled = 0  # Number of entries used in `_integers`.
+        self._slices: list[Any] = []  # Pending long strings.
         self._slices_bytes = 0
-        self._pairs: list[Any] = []  # Texts of two integers, not yet counted.
+        self._pairs: list[Any] = []  # Pending two-integer strings.
         self._pairs_bytes = 0
-        self._short: list[tuple[Any, Any]] = []  # Counted: distinct texts as integers, and counts.
+        self._short: list[tuple[Any, Any]] = []  # Counted: distinct strings as integers, and their counts.
         self._doubles: list[Any] = []  # Counted: tables from `sum_doubles`.
-        self._long: list[Any] = []  # Counted: rows (text, count) of longer texts.
-        self._are_disjoint = True  # No text is in two of these three lists.
-        self._rows = 0  # Length of the three lists together.
+        self._long: list[Any] = []  # Counted: (string, count) rows of long strings.
+        self._are_disjoint = True  # No string occurs in more than one of these three lists.
+        self._rows = 0  # Total rows in the three lists.
         self._empty = 0
 
     def add(self, texts: Any) -> None:
-        """Count a pa.BinaryArray without nulls that is not empty."""
+        """Count a non-empty pa.BinaryArray without nulls."""
         if not self.add_short(texts):
             self._are_disjoint = False
             self.add_long(texts)
-            self._group()  # User code may own the memory of `texts` and write to it again.
+            self._group()  # User code may own the memory of `texts` and reuse it.
 
     def add_short(self, texts: Any, skip: int = 0) -> bool:
-        """Count texts if most of them fit into integers, without their first byte if `skip` is 1.
+        """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.
 
-        Otherwise count none and return False.
+        Otherwise, count nothing and return False.
         """
         raw, offsets = text_bytes(texts)
         sizes = np.diff(offsets)
         if np.count_nonzero(sizes > skip + DOUBLE) * 2 > len(sizes) or not raw.all():
             return False
         self._empty += int(np.count_nonzero(sizes == skip))
-        doubles, long = load_strings(raw, offsets, self.room(len(sizes)), skip)
+        doubles, long = load_strings(raw, offsets, self.reserve(len(sizes)), skip)
         self.add_doubles(doubles)
         if len(long):
             others = texts.take(number_column(long))
             self.add_long(remove_first_byte(others) if skip else others)
         return True
 
-    def room(self, count: int) -> Any:
-        """Return an array for `count` short texts as integers. The caller fills it; 0 is not counted."""
+    def reserve(self, count: int) -> Any:
+        """Reserve an array for `count` short strings as integers. The caller fills it; zeros are not counted."""
         if self._integers is None:
             self._integers = np.empty(self._short_max, np.uint64)
         if self._filled + count > len(self._integers):
@@ -260,7 +256,7 @@ class TextCounter:
         return self._integers[self._filled - count : self._filled]
 
     def add_doubles(self, doubles: Any) -> None:
-        """Count texts of two integers, as `load_doubles` returns them."""
+        """Count two-integer strings, as returned by `load_doubles`."""
         if len(doubles):
             self._pairs.append(doubles)
             self._pairs_bytes += doubles.nbytes
@@ -268,7 +264,7 @@ class TextCounter:
             self._group_doubles()
 
     def add_long(self, texts: Any) -> None:
-        """Count a pa.BinaryArray of texts that do not fit into integers."""
+        """Count a pa.BinaryArray of strings that do not fit in integers."""
         if len(texts):
             self._slices.append(texts)
             self._slices_bytes += texts.nbytes
@@ -276,17 +272,14 @@ class TextCounter:
             self._group()
 
     def full(self) -> bool:
-        """Return True if there are so many distinct texts that the caller should take them."""
+        """Return True if there are so many distinct strings that the caller should call `take`."""
         if self._rows < self._short_max // 2:
             return False
         self._fold()
         return self._rows > self._short_max // 4
 
     def take(self, head: bytes = b"") -> Any:
-        """Return rows (text, count) of all texts since the last call, with `head` before each text.
-
-        Each text occurs once. Rows are in any order.
-        """
+        """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `head`."""
         self._sort()
         self._group_doubles()
         self._group()
@@ -302,21 +295,21 @@ class TextCounter:
         return joined if are_disjoint else _summed([joined])
 
     def _sort(self) -> None:
-        """Count the short texts that wait."""
+        """Count the pending short strings."""
         if self._filled:
             self._short.append(count_runs(self._integers[: self._filled]))
             self._rows += len(self._short[-1][0])
             self._filled = 0
 
     def _group_doubles(self) -> None:
-        """Count the texts of two integers that wait."""
+        """Count the pending two-integer strings."""
         if self._pairs:
             self._doubles.append(sum_doubles(self._pairs))
             self._rows += len(self._doubles[-1])
             self._pairs, self._pairs_bytes = [], 0
 
     def _group(self) -> None:
-        """Count the longer texts that wait."""
+        """Count the pending long strings."""
         if self._slices:
             self._long.append(group_keys(pa.chunked_array(self._slices)))
             self._rows += len(self._long[-1])
@@ -333,6 +326,6 @@ class TextCounter:
 
 
 def _summed(rows: Sequence[Any]) -> Any:
-    """Join rows of counts to one batch in which each text occurs once."""
+    """Merge batches of counts, summing the counts of equal strings."""
     grouped = aggregate(pa.Table.from_batches(rows), [("value", "sum")])
     return make_rows(as_array(grouped.column("key")), as_array(grouped.column("value_sum")))

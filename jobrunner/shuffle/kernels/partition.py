@@ -1,11 +1,11 @@
-"""Assigns keys to reducers by hash, and computes the digest of map output.
+"""Hash partitioning, map output digests and heavy hitter detection.
 
-jrhash1 is a 64-bit hash of an encoded key: partition = (hash >> 32) * reducers >> 32. It must never change, so that all
-machines and versions agree. Tests compare it with fixed values. A better hash would get another HASH_VERSION.
+jrhash1 is a 64-bit hash of an encoded key: partition = (hash >> 32) * reducers >> 32. It must never change, because all
+machines and versions have to agree; tests pin its values. A different hash would need a new HASH_VERSION.
 
-The digest of map output is the sum modulo 2^64 of a hash of each row. It does not depend on the order of rows, so it
-tells whether a map that ran again gave the same rows. All output passes through it, so this hash is cheaper: each word
-of a row is multiplied by a constant for its position, and the sum is mixed once.
+The digest of a map output is the sum of its row hashes modulo 2^64. It is independent of row order, so it shows whether
+a rerun map produced the same rows. All output is digested, so this hash is cheaper: each word of a row is multiplied by
+a per-position constant, and the sum is mixed once.
 
 Source: Lemire, Kaser, Strongly universal string hashing is fast, 2014 (multilinear hashing).
 """
@@ -33,17 +33,17 @@ Words = np.ndarray[Any, np.dtype[np.uint64]]
 _M1, _M2, _G = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB), np.uint64(0x9E3779B97F4A7C15)
 _MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
 _NAN = np.uint64(0x7FF8000000000000)
-_LONG = 256  # Longer rows are hashed one by one. Otherwise one long row would cost a pass over all for each 8 bytes.
+_LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of one would cost a vectorized pass.
 
 
 def _mix(x: Words) -> Words:
-    """The finalizer of splitmix64 (Steele, Lea, Flood, OOPSLA 2014)."""
+    """Apply the splitmix64 finalizer (Steele, Lea, Flood, OOPSLA 2014)."""
     x = (x ^ (x >> np.uint64(30))) * _M1
     x = (x ^ (x >> np.uint64(27))) * _M2
     return x ^ (x >> np.uint64(31))
 
 
-# Odd constants without a pattern, one for each word of a row.
+# Pseudorandom odd constants, one per word of a row.
 _FACTORS: Words = _mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
 
 
@@ -67,15 +67,15 @@ def hash_column(column: Any) -> Words:
 
 
 def row_words(column: Any) -> tuple[Any, Any, Any, Words]:
-    """Return a column's rows in a form that numpy can read eight bytes at a time.
+    """Prepare a column so that numpy can read its rows eight bytes at a time.
 
-    Returns the start and the length of each row, the bytes of all rows, and for each position the integer of the 8
-    bytes that begin there.
+    Returns the start and length of each row, the padded data, and a view whose element i is the 64-bit integer that
+    starts at byte i.
     """
     offsets = column_offsets(column)
     lengths, start = offsets[1:] - offsets[:-1], int(offsets[0])
     size = int(offsets[-1]) - start
-    padded = np.zeros(size + 8, np.uint8)  # So that 8 bytes can be read at the last row too.
+    padded = np.zeros(size + 8, np.uint8)  # The padding allows an 8-byte read in the last row.
     if size:
         padded[:size] = np.frombuffer(column.buffers()[2], dtype=np.uint8)[start : start + size]
     words = np.lib.stride_tricks.as_strided(padded[:8].view("<u8"), shape=(size + 1,), strides=(1,))
@@ -112,7 +112,7 @@ class PartitionFunction:
         return np.array(numbers, np.uint32)
 
     def close(self) -> None:
-        """Run close() of the user's function. Call it once, after the last key."""
+        """Call close() on the user's function. Call this once, after the last key."""
         self._take_nothing("close()", self._function.closing())
 
     def _number(self, result: Any, key: Any) -> int:
@@ -123,20 +123,20 @@ class PartitionFunction:
 
     def _take_nothing(self, what: str, pairs: Iterable[Any]) -> None:
         for pair in pairs:
-            reason = "no reducer gets it: map, combine and reduce can give pairs"
-            raise TaskError(f"partition function {self._function.name}: {what} gave {pair!r:.200}: {reason}")
+            reason = "only map, combine and reduce functions can yield pairs"
+            raise TaskError(f"partition function {self._function.name}: {what} yielded {pair!r:.200}: {reason}")
 
 
 def rows_digest(keys: Any, values: Any) -> int:
-    """Return the sum modulo 2^64 of hash(key, value) over all rows. `values` has any value type of columns.py."""
+    """Return the sum modulo 2^64 of hash(key, value) over all rows. `values` may have any type from columns.py."""
     return int(np.add.reduce(_mix(_mix(_row_sums(keys)) ^ _hash_values(values)), dtype=np.uint64))
 
 
 def _row_sums(column: Any) -> Words:
-    """Return the digest's hash of each row of a binary or large_binary array without nulls.
+    """Return the digest hash of each row of a binary or large_binary array without nulls.
 
-    A row is read as the words at 0, 8, 16 ..., and its last 8 bytes if some are left. Rows shorter than 8 bytes are
-    padded with zeros.
+    A row is read as the words at offsets 0, 8, 16, ..., plus its last 8 bytes if there is a remainder. Rows shorter
+    than 8 bytes are zero-padded.
     """
     if len(column) == 0:
         return np.empty(0, np.uint64)
@@ -160,7 +160,7 @@ def _row_sums(column: Any) -> Words:
 
 
 def _sums_of_one_width(column: Any, start: int, width: int) -> Words:
-    """`_row_sums` for rows of one length. Reads a column of words at a time, without copying rows."""
+    """Compute `_row_sums` for fixed-width rows, one column of words at a time and without copying rows."""
     count, data = len(column), column.buffers()[2]
     sums: Words = np.full(count, np.uint64((width + 1) * int(_G) & (1 << 64) - 1))
     words, spare = np.empty(count, np.uint64), np.empty(count, np.uint64)
@@ -171,7 +171,7 @@ def _sums_of_one_width(column: Any, start: int, width: int) -> Words:
 
 
 def _weigh(words: Words, offset: int, spare: Words | None = None) -> Words:
-    """Multiply words that begin at byte `offset` of their rows by a constant for this position.
+    """Multiply the words at byte `offset` of their rows by the constant for that position.
 
     Overwrites `words` and `spare`.
     """
@@ -190,34 +190,31 @@ def _hash_values(values: Any) -> Words:
     bits: Words = np.frombuffer(values.buffers()[1], np.uint64)[values.offset : values.offset + len(values)]
     if pa.types.is_int64(values.type):
         return _mix(bits + _G)
-    nans = np.isnan(bits.view(np.float64))  # Python may give any NaN as a sum, so all count as one.
+    nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
     return _mix((np.where(nans, _NAN, bits) if nans.any() else bits) + _M1)
 
 
-# --- heavy hitters ---------------------------------------------------------------------------------------------------
-# Finds the keys with the most rows, from a sample.
+# --- heavy hitters ---
+# The most frequent keys are estimated by sampling, and `status` reports them when a partition is skewed.
 #
-# `status` names them if one reducer has much more to do than the others.
-#
-# A sample takes up to some thousand rows of each full buffer. The rows are spread evenly, but not in equal steps,
-# because the data may repeat in such steps. The sample depends only on the data, so a map that runs again finds the
-# same keys.
+# Each full buffer contributes up to a few thousand rows. They are spread evenly but with jitter, because the data may
+# be periodic. Sampling is deterministic, so a rerun map finds the same keys.
 
 _WHOLE_ROWS, _SAMPLE_MAX = 512, 4096
 _KEPT_MAX = 1024
-_HELD_ROWS, _HELD_BYTES = 32_768, 1 << 20  # Samples are counted together once there are so many.
-_SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to tell from a sample.
+_HELD_ROWS, _HELD_BYTES = 32_768, 1 << 20  # Pending samples are aggregated once they reach either limit.
+_SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
 _SHOWN_CHARS = 64
 
 
 class HeavyHitters:
-    """Estimates the number of rows of the most frequent keys of one map attempt."""
+    """Estimated row counts for the most frequent keys of one map attempt."""
 
     def __init__(self) -> None:
         self._rows = 0
         self._sampled = 0
-        self._keys: list[Any] = []  # Encoded keys: the most frequent ones so far, then samples.
-        self._weights: list[Any] = []  # For each key, the number of rows that it stands for.
+        self._keys: list[Any] = []  # Encoded keys: the most frequent so far, followed by pending samples.
+        self._weights: list[Any] = []  # The number of rows that each key represents.
         self._held_rows = self._held_bytes = 0
 
     def add(self, keys: Any, encode: Callable[[Any], Any] = lambda column: column) -> None:
@@ -235,7 +232,7 @@ class HeavyHitters:
             self._count()
 
     def heaviest(self) -> tuple[KeyWeight, ...]:
-        """Return at most KEYS_MAX keys, the most frequent first. Leaves out keys too rare to tell from a sample."""
+        """Return up to KEYS_MAX keys, most frequent first, omitting those too rare to estimate."""
         self._count()
         least = 0 if self._sampled == self._rows else self._rows / _SHARE_MIN
         kept = zip(self._keys[0].to_pylist(), self._weights[0].tolist(), strict=True) if self._keys else ()
@@ -249,7 +246,7 @@ class HeavyHitters:
         self._held_bytes += keys.nbytes
 
     def _count(self) -> None:
-        """Join equal keys, and keep only the most frequent ones."""
+        """Aggregate equal keys and keep only the most frequent."""
         if not self._keys:
             return
         held = pa.concat_arrays(self._keys).dictionary_encode()
@@ -262,7 +259,7 @@ class HeavyHitters:
 
 
 def _sample_rows(rows: int, size: int) -> Any:
-    """Choose `size` of `rows` rows: one in each of `size` equal steps, at a varying position in the step."""
+    """Choose `size` of `rows` row indices: one from each of `size` equal intervals, with deterministic jitter."""
     steps = np.arange(size, dtype=np.int64)
     return steps * rows // size + (steps * 2_654_435_761 >> 7) % (rows // size)
 

@@ -1,10 +1,10 @@
-"""Sorts rows by encoded key. Comparing whole keys would be several times slower than this.
+"""Stable sort of rows by encoded key, several times faster than comparing whole keys.
 
-    1. Skip the bytes that all keys begin with.
-    2. Take the next bytes of each key as one integer, a word, and sort the words with the row numbers.
-    3. Rows whose words are equal are ties. Repeat step 2 for them, with the bytes that follow.
+    1. Skip the prefix common to all keys.
+    2. Read the next bytes of each key as one integer (a word), and sort the words together with the row numbers.
+    3. Rows with equal words are ties. Repeat step 2 for them on the following bytes.
 
-Rows with equal keys keep their order. If many keys repeat, only the distinct keys are sorted.
+If many keys repeat, only the distinct keys are sorted.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,38 +19,35 @@ from jobrunner.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
 from jobrunner.shuffle.kernels.partition import row_words
 
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
-_ROUNDS_MAX = 12  # After so many rounds, Arrow sorts the ties by whole keys: they are long or mostly equal.
-_FEW_ROWS = 2_000  # Arrow sorts so many whole keys before the first round of words would be done.
-_MANY_ROWS = 1 << 12  # Fewer rows are not checked for repeated keys.
-_FEW = 8  # If less than one row in 8 has to move, only the groups of these rows are sorted.
-_SAMPLE_ROWS = 256  # Rows that tell whether keys repeat.
-_HEAD_ROWS = 8  # Rows that give a first guess of the common prefix.
-_GATHER_ROWS, _GATHER_BYTES = 16_384, 1 << 20  # Rows are copied in pieces that stay in the processor's cache.
+_ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.
+_FEW_ROWS = 2_000  # Up to this size, Arrow sorts whole keys faster than a single round of words.
+_MANY_ROWS = 1 << 12  # Minimum size at which to check for repeated keys.
+_FEW = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
+_SAMPLE_ROWS = 256  # Sample size for detecting repeated keys.
+_HEAD_ROWS = 8  # Sample size for the initial estimate of the common prefix.
+_GATHER_ROWS, _GATHER_BYTES = 16_384, 1 << 20  # Rows are copied in chunks that fit in the CPU cache.
 
 Indices = np.ndarray[Any, np.dtype[np.int64]]
 Words = np.ndarray[Any, np.dtype[np.uint64]]
 
 
 class _Ties(NamedTuple):
-    """Rows that are equal to a neighbour as far as they were compared."""
+    """Rows that equal a neighbor in all bytes compared so far."""
 
-    positions: Indices  # In the order found so far, ascending.
-    groups: Words  # For each position the number of its group of equal rows, ascending from 0.
+    positions: Indices  # Positions in the current order, ascending.
+    groups: Words  # The tie group of each position, ascending from 0.
 
 
 class _WordOrder(NamedTuple):
-    """Result of sorting rows by one word each."""
+    """The result of one round of sorting by word."""
 
     rows: Indices
     ties: _Ties
-    bytes_compared: int  # Whole leading bytes of the words that decided the order.
+    bytes_compared: int  # Number of complete leading bytes of the words that were compared.
 
 
 def sort_order(column: Any) -> Indices:
-    """Return the row numbers of a binary column without nulls, sorted by the bytes of the rows.
-
-    Equal rows keep their order.
-    """
+    """Return the indices that stably sort a binary column without nulls in bytewise order."""
     if len(column) < 2:
         return np.arange(len(column))
     if len(column) <= _FEW_ROWS:
@@ -71,15 +68,15 @@ def sort_order(column: Any) -> Indices:
 
 
 def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Indices, ties: _Ties, offset: int) -> tuple[_Ties, int]:
-    """Sort the rows of each group in `order` by the word at byte `offset`; the bytes before it are equal.
+    """Sort each tie group in `order` by the word at byte `offset`; all earlier bytes are equal.
 
-    Returns the ties that are left, and the number of bytes compared.
+    Returns the remaining ties and the number of bytes compared.
     """
     positions, groups = ties
     rows = order[positions]
     lengths = keys.lengths(rows)
     same_group = groups[1:] == groups[:-1]
-    if int(lengths.max()) <= offset:  # Words are padded with zeros, so equal rows may still differ in length.
+    if int(lengths.max()) <= offset:  # Words are zero-padded, so tied rows may still differ in length.
         if ((lengths[1:] != lengths[:-1]) & same_group).any():
             order[positions] = rows[_sort_words(lengths.astype(np.uint64), groups).rows]
         return _Ties(positions[:0], groups[:0]), 0
@@ -89,7 +86,7 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Indices, ties: _Ties, 
         moved, left, bytes_compared = _sort_words(words, groups)
         order[positions] = rows[moved]
         return _Ties(positions[left.positions], left.groups), bytes_compared
-    if len(unequal):  # Most rows are equal here too: sort only the groups with unequal rows.
+    if len(unequal):  # Most rows are still tied, so sort only the groups that contain differences.
         is_unsorted = np.zeros(int(groups[-1]) + 1, np.bool_)
         is_unsorted[groups[unequal]] = True
         some = np.flatnonzero(is_unsorted[groups])
@@ -100,21 +97,21 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Indices, ties: _Ties, 
 
 
 class _PackedLayout:
-    """Packs group, word and row number into one 64-bit integer.
+    """The bit layout that packs group, word and row number into one 64-bit integer.
 
-    Sorting plain integers is faster than sorting row numbers by a key.
+    Sorting plain integers is faster than sorting indices by key.
 
         high bits                                     low bits
         | group | first bits of word - smallest word | row |
 
-    Example: the words 7, 5, 7 of rows 0, 1, 2, without groups. The smallest word is 5, so 2 bits hold the words 2, 0, 2
-    and 2 bits hold the rows:
+    Example: rows 0, 1, 2 have the words 7, 5, 7 and no groups. The smallest word is 5, so 2 bits hold the differences
+    2, 0, 2, and 2 bits hold the row numbers:
 
         row 0: 10 00    row 1: 00 01    row 2: 10 10    sorted: 00 01, 10 00, 10 10
 
-    So the order is 1, 0, 2. Rows 0 and 2 are ties, because they differ only in the row bits.
+    The order is 1, 0, 2. Rows 0 and 2 are ties, because they differ only in the row bits.
 
-    If the three parts need more than 64 bits, the last bits of the words are dropped. The next round compares them.
+    If the three fields need more than 64 bits, the low bits of the words are dropped and compared in the next round.
     """
 
     def __init__(self, words: Words, groups: Words | None) -> None:
@@ -144,7 +141,7 @@ class _PackedLayout:
 
 
 def _sort_words(words: Words, groups: Words | None = None) -> _WordOrder:
-    """Sort rows by group, then by word, then by row number. `groups` are ascending."""
+    """Sort rows by group, then word, then row number. `groups` must be ascending."""
     layout = _PackedLayout(words, groups)
     packed = layout.pack(words, groups)
     packed.sort()
@@ -154,7 +151,7 @@ def _sort_words(words: Words, groups: Words | None = None) -> _WordOrder:
 
 
 def _find_ties(differs: Any) -> _Ties:
-    """Find the rows that equal a neighbour. `differs[i]` tells whether rows i and i + 1 differ."""
+    """Find the rows that equal a neighbor. `differs[i]` is True if rows i and i + 1 differ."""
     is_tie = np.zeros(len(differs) + 1, np.bool_)
     is_tie[1:] = ~differs
     is_tie[:-1] |= ~differs
@@ -167,7 +164,7 @@ def _find_ties(differs: Any) -> _Ties:
 
 
 def _has_repeated_keys(column: Any) -> bool:
-    """Tell from a sample whether more than a quarter of the keys are repeated."""
+    """Estimate from a sample whether more than a quarter of the keys are duplicates."""
     sample = column.take(number_column(np.arange(0, len(column), -(-len(column) // _SAMPLE_ROWS))))
     return len(set(sample.to_pylist())) * 4 < len(sample) * 3
 
@@ -180,12 +177,12 @@ def _sort_distinct_keys(column: Any) -> Indices:
     ranks[distinct] = np.arange(len(distinct))
     ranks = ranks[numbers_of(encoded.indices)]
     if ranks.dtype == np.uint16:
-        return np.argsort(ranks, kind="stable")  # A radix sort for 16 bits.
+        return np.argsort(ranks, kind="stable")  # numpy uses radix sort for 16-bit integers.
     return _sort_words(ranks).rows
 
 
 def sorted_chunks(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) -> Iterator[Any]:
-    """Yield `rows` in this order, in batches of about `bytes_max` bytes. Yields nothing if `order` is empty."""
+    """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order."""
     if not len(order):
         return
     keys, values = (_taker(rows.column(i)) for i in range(2))
@@ -196,7 +193,7 @@ def sorted_chunks(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) 
 
 
 def _taker(column: Any) -> Callable[[Indices], Any]:
-    """Return a function that copies rows of the column. For rows of one length, numpy is faster than Arrow's take."""
+    """Return a function that gathers rows of a column. For fixed-width rows, numpy is faster than Arrow's take."""
     cells = cells_of(column)
     if cells is None:
         return lambda some: column.take(number_column(some))
@@ -204,7 +201,7 @@ def _taker(column: Any) -> Callable[[Indices], Any]:
 
 
 def sort_rows(rows: Any) -> Any:
-    """Sort rows by key. Rows with equal keys keep their order."""
+    """Stably sort rows by key."""
     if len(rows) < 2:
         return rows
     order = sort_order(rows.column("key"))
@@ -212,7 +209,7 @@ def sort_rows(rows: Any) -> Any:
 
 
 def first_words(column: Any) -> Words:
-    """Return the first eight bytes of each row as integers with the same order. Short rows are padded with zeros."""
+    """Return the first eight bytes of each row, zero-padded, as order-preserving integers."""
     return _key_words(column).words(None, 0)
 
 
@@ -227,13 +224,13 @@ def _key_words(column: Any) -> "_KeyWords | _FixedKeyWords":
 
 
 class _KeyWords:
-    """Reads a binary column eight bytes of each row at a time."""
+    """A view of a binary column that reads eight bytes per row at a time."""
 
     def __init__(self, column: Any) -> None:
         self._starts, self._lengths, self._raw, self._words = row_words(column)
 
     def common_prefix_bytes(self) -> int:
-        """Return how many bytes all rows begin with."""
+        """Return the length of the prefix common to all rows."""
         some = slice(None, None, -(-len(self._starts) // _HEAD_ROWS))
         heads = [
             self._raw[start : start + size].tobytes()
@@ -251,9 +248,9 @@ class _KeyWords:
         return min(offset, longest)
 
     def words(self, rows: Indices | None, offset: int) -> Words:
-        """Return bytes [offset, offset + 8) of these rows (None: of all) as integers with the same order.
+        """Return bytes [offset, offset + 8) of the given rows (all if None) as order-preserving integers.
 
-        Bytes after the end of a row are zeros.
+        Bytes past the end of a row are zero.
         """
         starts = self._starts if rows is None else self._starts[rows]
         left = np.clip((self._lengths if rows is None else self._lengths[rows]) - offset, 0, 8)
@@ -267,7 +264,7 @@ class _KeyWords:
 
 
 class _FixedKeyWords:
-    """`_KeyWords` for rows of one length, a matrix of bytes. Reads the rows in place."""
+    """A zero-copy `_KeyWords` for fixed-width rows, given as a byte matrix."""
 
     def __init__(self, cells: Any) -> None:
         self._cells = cells

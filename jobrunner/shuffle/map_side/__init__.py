@@ -1,1 +1,1 @@
-"""The map side of the shuffle: buffers, combines and writes map output, and serves it to reducers."""
+"""The map side of the shuffle: buffering, combining and writing map output, and serving it to reducers."""

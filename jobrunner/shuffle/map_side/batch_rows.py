@@ -1,8 +1,8 @@
-"""Turns the tables of batch functions into rows. The result is the same as for pairs with the same values.
+"""Conversion of tables from batch functions to shuffle rows, with the same result as for equivalent pairs.
 
-    columns key and value, of any Arrow type ─► fold while keys are plain text ─► encode what is left ─► rows
+    key and value columns of any Arrow type ─► fold, if keys are plain strings ─► encode the rest ─► rows
 
-Text and numbers are converted as whole columns. Nulls and other types are converted value by value, in Python.
+Strings and numbers are converted a column at a time. Nulls and other types are converted value by value in Python.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,21 +25,21 @@ _STR, _BYTES = b"\x06", b"\x07"
 
 
 class BareRows(msgspec.Struct, frozen=True):
-    """Rows that are not yet encoded. All keys have one length, and so have all values."""
+    """Unencoded rows with fixed-width keys and fixed-width values."""
 
     tags: tuple[bytes, bytes]
-    keys: Any  # Rows of bytes.
+    keys: Any  # A byte matrix.
     values: Any
 
     @property
     def bytes(self) -> int:
-        """Size of these rows after encoding, as `rows_bytes` gives it."""
+        """The encoded size of these rows, as measured by `rows_bytes`."""
         width: int = self.keys.shape[1] + 1 + self.values.shape[1] + 1 + 8
         return width * len(self.keys)
 
 
 def bare_rows(keys: Any, values: Any) -> BareRows | None:
-    """Return the columns as BareRows, or None if they are not text or bytes of one length."""
+    """Return the columns as BareRows, or None unless both are fixed-width strings or bytes."""
     (key_tag, raw_keys), (value_tag, raw_values) = _raw_text(keys), _raw_text(values)
     if not key_tag or not value_tag:
         return None
@@ -48,7 +48,7 @@ def bare_rows(keys: Any, values: Any) -> BareRows | None:
 
 
 def join_rows(held: Sequence[Any]) -> Any:
-    """Join batches of rows and BareRows to one batch of rows, in order. Needs at least one.
+    """Concatenate one or more row batches and BareRows into a single batch.
 
     BareRows of the same shape are copied only once.
     """
@@ -63,9 +63,9 @@ def join_rows(held: Sequence[Any]) -> Any:
 
 
 def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[Any, Any]]:
-    """Cut a table into pieces of about `bytes_max` bytes. Yields key and value columns; values are None if `keys_only`.
+    """Yield a table's key and value columns in chunks of about `bytes_max` bytes. Values are None if `keys_only`.
 
-    Raises BadPair if the columns are not key and value.
+    Raises BadPair if the columns are not `key` and `value`.
     """
     if not isinstance(table, pa.RecordBatch | pa.Table):
         wanted = "a pa.RecordBatch or pa.Table with columns key and value"
@@ -73,7 +73,7 @@ def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tup
     names = list(table.schema.names)
     wanted_names = [["key"], ["key", "value"], ["value", "key"]] if keys_only else [["key", "value"], ["value", "key"]]
     if names not in wanted_names:
-        allowed = "key, and perhaps value" if keys_only else "key and value"
+        allowed = "key and optionally value" if keys_only else "key and value"
         raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
     for piece in table.to_batches() if isinstance(table, pa.Table) else [table]:
         if not len(piece):
@@ -112,14 +112,14 @@ def rows_of(keys: Any, values: Any, reducer: BuiltinReducer | None, *, composite
 
 
 class CountedKeys:
-    """Counts keys for Count() over many columns. User code may reuse the memory of a column after `add`."""
+    """A key counter for Count() that accumulates across columns. User code may reuse a column's memory after `add`."""
 
     def __init__(self, short_max: int) -> None:
         self._counter = TextCounter(short_max)
         self._tag = b""  # First byte of the encoded keys in the counter.
 
     def add(self, keys: Any) -> Iterator[Any]:
-        """Count a table column that is not empty. Yields rows (key, count) when too many keys are held."""
+        """Count a non-empty table column. Yields (key, count) rows when the counter is full."""
         tag, raw = _raw_text(keys)
         yield from self._turn_to(tag)
         if tag:
@@ -129,7 +129,7 @@ class CountedKeys:
             yield count_rows(encode_column(keys))
 
     def add_encoded(self, keys: Any) -> Iterator[Any]:
-        """Count an encoded column that is not empty. Yields rows when too many keys are held."""
+        """Count a non-empty encoded column. Yields rows when the counter is full."""
         tag = common_first_byte(keys)
         if tag in (_STR, _BYTES):
             yield from self._turn_to(tag)
@@ -139,7 +139,7 @@ class CountedKeys:
         yield count_rows(keys)
 
     def _turn_to(self, tag: bytes) -> Iterator[Any]:
-        """Prepare for keys with this tag. Yields the rows of another tag."""
+        """Switch to keys with this tag, yielding the rows counted under the previous one."""
         if tag != self._tag:
             yield from self.take()
             self._tag = tag
@@ -149,7 +149,7 @@ class CountedKeys:
             yield self._counter.take(self._tag)
 
     def take(self) -> Iterator[Any]:
-        """Yield the rows that are left."""
+        """Yield the remaining rows."""
         if self._tag:
             yield self._counter.take(self._tag)
             self._tag = b""
@@ -168,7 +168,7 @@ def encode_column(keys: Any) -> Any:
 
 
 def _plain(column: Any) -> Any:
-    """Undo encodings of the column that do not change its values, such as dictionaries."""
+    """Normalize a column's physical layout, such as dictionary encoding, without changing its values."""
     kind = column.type
     if pa.types.is_dictionary(kind):
         return _plain(column.dictionary_decode())
@@ -176,14 +176,14 @@ def _plain(column: Any) -> Any:
         return cast_bytes(column, pa.string())
     if pa.types.is_fixed_size_binary(kind) and kind.byte_width and column.null_count == 0:
         cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, kind.byte_width)
-        return fixed_width(cells[column.offset : column.offset + len(column)])  # Without the copy of a cast.
+        return fixed_width(cells[column.offset : column.offset + len(column)])  # Unlike a cast, this does not copy.
     if pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind) or kind == pa.binary_view():
         return cast_bytes(column, pa.binary())
     return column
 
 
 def _raw_text(keys: Any) -> tuple[bytes, Any]:
-    """Return the tag and the bytes of a column of text or bytes without nulls. Return an empty tag for others."""
+    """Return the tag and raw bytes of a string or binary column without nulls. The tag is empty for other columns."""
     if keys.null_count == 0 and pa.types.is_string(keys.type):
         return _STR, keys.view(pa.binary())
     if keys.null_count == 0 and pa.types.is_binary(keys.type):
@@ -193,7 +193,7 @@ def _raw_text(keys: Any) -> tuple[bytes, Any]:
 
 def _with_tag(raw: Any, tag: bytes) -> Any:
     cells = cells_of(raw)
-    if cells is not None:  # Faster for rows of one length.
+    if cells is not None:  # Fast path for fixed-width rows.
         return _tagged_cells([cells], tag)
     return add_prefix(raw, tag)
 
@@ -206,7 +206,7 @@ def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
 
 
 def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
-    """Return the values as the column that ValueBuffer would make of them. Raises BadValue."""
+    """Return the column that ValueBuffer would build from these values. Raises BadValue."""
     kind = values.type
     numbers = None
     if values.null_count == 0:
@@ -215,10 +215,10 @@ def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
             numbers = values.cast(pa.int64())
         elif pa.types.is_float64(kind):
             numbers = values
-    if numbers is not None:  # User code may own this memory and write to it again.
+    if numbers is not None:  # Copy, since user code may own this memory and reuse it.
         copied = np.array(numbers)
         if isinstance(reducer, Sum | Mean):
-            copied += 0  # Makes -0.0 to 0.0, as `first` of these reducers does.
+            copied += 0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
         numbers = number_column(copied)
     if reducer is None and _raw_text(values)[0]:
         return encode_column(values)

@@ -1,10 +1,9 @@
-"""Serves partitions of block files to reducers on other workers. Runs in the agent, without pyarrow.
+"""The HTTP handler that serves block file partitions to remote reducers. Runs in the agent, without pyarrow.
 
-Bytes are sent as they are in the file; the reducer checks them. Without TLS, large partitions go from file to socket
-inside the kernel (sendfile). All others are read in small pieces. Files are read in threads, so that a slow disk does
-not delay heartbeats.
+Bytes are sent verbatim, and the reducer verifies them. Without TLS, large partitions are sent with sendfile; all others
+are read in small chunks. Files are read in threads so that a slow disk does not delay heartbeats.
 
-The agent's port has checked the cluster's token before a request arrives here.
+The agent's server has already authenticated requests with the cluster token.
 """
 
 import asyncio
@@ -37,7 +36,7 @@ from jobrunner.shuffle.files.blocks import (
 _STAGE = re.compile(r"[\w-]+")
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
 _DRAIN_POLL_S = 0.001
-_INDEXES_MAX = 64  # Cached, because reducers that run at the same time ask for the same maps.
+_INDEXES_MAX = 64  # Indexes are cached, because concurrent reducers request the same maps.
 
 _decoder = msgspec.msgpack.Decoder(BlocksRequest)
 
@@ -45,7 +44,7 @@ _decoder = msgspec.msgpack.Decoder(BlocksRequest)
 def blocks_handler(
     root: Path, on_sent: Callable[[int], None] = lambda count: None
 ) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
-    """Return the handler of `POST /blocks` for the block files under `root`. `on_sent` gets the size of each answer."""
+    """Return the `POST /blocks` handler for the block files under `root`. `on_sent` receives each response size."""
     index_of = lru_cache(_INDEXES_MAX)(read_index)
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -59,7 +58,7 @@ def blocks_handler(
         frames = await _in_thread(list, _frames(root, query, index_of))
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = sum(HEADER.size + frame.length for frame in frames)
-        with contextlib.suppress(ConnectionError):  # The reducer has everything, or was killed.
+        with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
             await response.prepare(request)
             await _send(request, response, frames)
             on_sent(response.content_length)
@@ -70,7 +69,7 @@ def blocks_handler(
 
 
 class _Frame(msgspec.Struct, frozen=True):
-    """The answer for one map: a header and a range of a file. The range is empty if there is nothing to read."""
+    """The response for one map: a header and a file range, which is empty if there is no data."""
 
     header: bytes
     path: Path
@@ -100,23 +99,23 @@ def _frames(root: Path, query: BlocksRequest, index_of: Callable[[Path], BlockIn
 
 
 async def _send(request: web.Request, response: web.StreamResponse, frames: list[_Frame]) -> None:
-    """Raises CorruptData if a file ends early. This cuts the connection, so that the reducer notices."""
+    """Send the frames. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
     transport = request.transport
     if transport is None:
         raise ConnectionResetError("the reducer hung up")
     plain = transport.get_extra_info("sslcontext") is None
-    pieces = _pieces(frames, whole_max=_READ_BYTES_MAX if plain else None)
-    while piece := await _in_thread(next, pieces, b""):
-        if isinstance(piece, bytes):
-            await response.write(piece)
+    chunks = _chunks(frames, whole_max=_READ_BYTES_MAX if plain else None)
+    while chunk := await _in_thread(next, chunks, b""):
+        if isinstance(chunk, bytes):
+            await response.write(chunk)
         else:
-            while transport.get_write_buffer_size():  # Bytes written before must be sent first.
+            while transport.get_write_buffer_size():  # Flush earlier writes first.
                 await asyncio.sleep(_DRAIN_POLL_S)
-            await _send_range(transport, piece)
+            await _send_range(transport, chunk)
 
 
-def _pieces(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[bytes | _Frame]:
-    """Yield pieces of about CHUNK_BYTES. A frame of more than `whole_max` bytes is yielded itself, after its header."""
+def _chunks(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[bytes | _Frame]:
+    """Yield chunks of about CHUNK_BYTES. For a frame larger than `whole_max`, yield its header, then the frame."""
     held: list[bytes] = []
     size = 0
     for frame in frames:
@@ -137,10 +136,10 @@ def _pieces(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[byte
 
 
 async def _send_range(transport: asyncio.Transport, frame: _Frame) -> None:
-    """Send a range of a file to a plain socket. The transport must have nothing to write. uvloop has no sendfile."""
+    """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
     offset, end = frame.offset, frame.offset + frame.length
     file = await _in_thread(open, frame.path, "rb", 0)
-    socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio does not watch a transport's own.
+    socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
     try:
         while offset < end:
             try:
@@ -166,9 +165,9 @@ async def _writable(socket: int) -> None:
 
 
 async def _in_thread(call: Callable[..., Any], *arguments: object) -> Any:
-    """Like asyncio.to_thread, but a cancelled caller waits for the thread.
+    """Run a call like asyncio.to_thread, but wait for the thread to finish on cancellation.
 
-    The caller closes files that the thread still uses.
+    Otherwise the caller could close files that the thread is still using.
     """
     work = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
     try:

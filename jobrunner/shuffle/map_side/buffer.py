@@ -1,9 +1,9 @@
-"""Turns pairs of user code into columns, a chunk at a time.
+"""Buffers that convert pairs from user code to columns, one chunk at a time.
 
     pairs ─► chunks of up to CHUNK ─► KeyBuffer, ValueBuffer ─► columns, once the buffer is full
 
-This is the loop that every pair passes, so most of it runs inside C functions of Python. Text keys are joined to one
-byte string, and ints or floats go to arrays. Other keys and values are encoded one by one.
+This is the per-pair hot path, so most of the work is delegated to built-ins implemented in C. String keys are joined
+into one byte string, and ints and floats are stored in arrays. Other keys and values are encoded individually.
 """
 
 from array import array
@@ -39,15 +39,15 @@ from jobrunner.shuffle.kernels.columns import (
     split_composite,
 )
 
-CHUNK = 2_000  # Pairs. A chunk of this size stays in the processor's cache.
-ROWS_MAX = 500_000  # Rows of a full buffer. With more, Arrow's group_by would leave the processor's cache.
+CHUNK = 2_000  # Pairs per chunk, sized to fit in the CPU cache.
+ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
 _INT64_END = 1 << 63
 
 _PAIR_TYPES = {tuple, list}
 
 
 def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
-    """Cut `items` into lists of up to CHUNK items. Lists are short while items are large."""
+    """Split `items` into lists of up to CHUNK items, using shorter lists while items are large."""
     source, count = iter(items), CHUNK
     while chunk := take_some(source, count):
         yield chunk
@@ -55,7 +55,7 @@ def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 def take_some(source: Iterator[Any], count: int) -> list[Any]:
-    """Take up to `count` items. Stop early at a large one; only every SIZE_CHECK_PAIRS-th item is checked."""
+    """Take up to `count` items, stopping early at a large one. Sizes are checked every SIZE_CHECK_PAIRS items."""
     some = list(islice(source, min(SIZE_CHECK_PAIRS, count)))
     full = SIZE_CHECK_PAIRS
     while len(some) == full < count and not is_large(some[-1]):
@@ -65,7 +65,7 @@ def take_some(source: Iterator[Any], count: int) -> list[Any]:
 
 
 def unzip_same(pairs: list[Any]) -> tuple[list[Any], int] | None:
-    """Return the keys and the value, if all pairs are tuples with the same 64-bit int as value. Otherwise None."""
+    """Return (keys, value) if all pairs are tuples with the same 64-bit int value; otherwise None."""
     first, last = pairs[0], pairs[-1]
     if not (type(first) is type(last) is tuple and len(first) == len(last) == 2 and first[1] is last[1]):
         return None
@@ -82,9 +82,9 @@ def unzip_same(pairs: list[Any]) -> tuple[list[Any], int] | None:
 
 
 def counted_keys(items: list[Any]) -> list[Any]:
-    """Return the keys that Count() counts: the key of a pair (key, 1), and any other item itself.
+    """Return the keys for Count(): the key of a (key, 1) pair, or any other item itself.
 
-    Raises BadPair for other tuples and lists of two. Such an item may be a key of two fields or a pair with a value.
+    Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair.
     """
     same = unzip_same(items) if items else None
     return same[0] if same is not None and same[1] == 1 else list(map(_counted_key, items))
@@ -97,13 +97,13 @@ def _counted_key(item: Any) -> Any:
     if isinstance(value, Integral) and not isinstance(value, bool) and value == 1:
         return key
     raise BadPair(
-        f"expected keys, or (key, 1) pairs, because of Count(), got {item!r:.200}: of a key of two fields write "
-        "((first, second), 1); of a pair leave the value out, or add values by Sum()"
+        f"expected keys, or (key, 1) pairs, because of Count(), got {item!r:.200}: for a key with two fields, write "
+        "((first, second), 1); for a pair, omit the value or use Sum()"
     )
 
 
 def unzip(pairs: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Split pairs into keys and values. Raises RefilledList, and BadPair naming the first item that is no pair."""
+    """Split pairs into keys and values. Raises RefilledList, or BadPair naming the first item that is not a pair."""
     check_lists(pairs)
     if set(map(type, pairs)) <= _PAIR_TYPES:
         try:
@@ -117,17 +117,17 @@ def unzip(pairs: list[Any]) -> tuple[list[Any], list[Any]]:
 
 
 class PairBuffer:
-    """Pairs as one column of encoded keys and one of values.
+    """A buffer of pairs, stored as a column of encoded keys and a column of values.
 
-    User code may change a value after it has yielded the pair. So each value is encoded before the next pair is taken,
-    except immutable ones: a chunk ends at the first mutable value, and from then on pairs are taken one at a time.
+    User code may modify a value after yielding it, so mutable values must be encoded before the iterator advances. A
+    chunk therefore ends at the first mutable value, and from then on pairs are consumed one at a time.
     """
 
     has_values = True
     is_composite = False
 
     def __init__(self, bytes_max: int, reducer: BuiltinReducer | None = None) -> None:
-        """`reducer` combines the rows: values are encoded as its partial results."""
+        """If `reducer` is given, values are encoded as its partial results."""
         self.rows = 0
         self._bytes_max = bytes_max
         self._keys = KeyBuffer()
@@ -146,7 +146,7 @@ class PairBuffer:
         return self.rows >= ROWS_MAX or self.bytes + 8 * self.rows >= self._bytes_max
 
     def fill(self, source: Iterator[Any]) -> int:
-        """Take the next chunk of pairs and return their number; 0 if there are none left.
+        """Consume the next chunk of pairs and return their count, or 0 if `source` is exhausted.
 
         Raises UnsupportedKey, BadPair and BadValue.
         """
@@ -165,7 +165,7 @@ class PairBuffer:
         return len(chunk)
 
     def _size_next_chunk(self, rows: int, size: int) -> None:
-        """Let the next chunk fill at most a quarter of the buffer. The first one has 1 pair, to learn their size."""
+        """Limit the next chunk to a quarter of the buffer. The first chunk is one pair, to estimate the size."""
         fitting = self._bytes_max // 4 * rows // (size + 1)
         self._chunk_rows = max(1, min(CHUNK, fitting, self._chunk_rows * 8))
 
@@ -196,17 +196,17 @@ class PairBuffer:
         self._takes_single_pairs = not is_immutable(values[-1])
 
     def take(self) -> tuple[Any, Any]:
-        """Return the columns of keys and of values. The buffer is empty afterwards."""
+        """Return the key and value columns, and clear the buffer."""
         self.rows = 0
         return self._keys.take(), self._values.take()
 
     def plain_keys(self, column: Any) -> Any:
-        """Return the encoded keys that user code gave, for a key column of this buffer."""
+        """Return the encoded user keys for a key column of this buffer."""
         return column
 
 
 class KeyOnlyBuffer(PairBuffer):
-    """Buffer for Count(), which needs no values. `take` returns None for them."""
+    """A buffer for Count(), which stores no values. `take` returns None in their place."""
 
     has_values = False
 
@@ -215,7 +215,7 @@ class KeyOnlyBuffer(PairBuffer):
         self._keys.add(same[0] if same is not None else unzip(pairs)[0])
 
     def add_counted(self, items: list[Any]) -> None:
-        """Take bare keys and pairs (key, 1). Raises BadPair, UnsupportedKey."""
+        """Add bare keys and (key, 1) pairs. Raises BadPair, UnsupportedKey."""
         if not self._keys.add_strings(items):
             self._keys.add(counted_keys(items))
         self.rows += len(items)
@@ -226,7 +226,7 @@ class KeyOnlyBuffer(PairBuffer):
 
 
 class CompositeBuffer(PairBuffer):
-    """Buffer whose keys are composite, so that sorting them sorts the values too. All values are 0."""
+    """A buffer with composite keys, so that sorting the keys also sorts the values. The value column is all zeros."""
 
     is_composite = True
 
@@ -249,7 +249,7 @@ class CompositeBuffer(PairBuffer):
 
 
 class KeyBuffer:
-    """Encoded keys in order. Text keys stay joined to one byte string until another kind of key comes."""
+    """Encoded keys in insertion order. Consecutive string keys are kept joined in one byte string."""
 
     def __init__(self) -> None:
         self.bytes = 0  # Size of the encoded keys.
@@ -258,12 +258,12 @@ class KeyBuffer:
         self._columns: list[Any] = []
 
     def add(self, keys: list[Any]) -> None:
-        """Encode and take keys. Raises UnsupportedKey."""
+        """Encode and add keys. Raises UnsupportedKey."""
         if not self.add_strings(keys):
             self.add_column(encode_keys(keys))
 
     def add_strings(self, keys: list[Any]) -> bool:
-        """Take keys if all of them are texts that can be joined. Otherwise take none and return False."""
+        """Add the keys if all are strings that can be joined. Otherwise, add nothing and return False."""
         joined = encode_joined(keys)
         if joined is None:
             return False
@@ -273,7 +273,7 @@ class KeyBuffer:
         return True
 
     def add_column(self, column: Any) -> None:
-        """Take a column of encoded keys."""
+        """Add a column of encoded keys."""
         self._close_strings()
         self._columns.append(column)
         self.bytes += column.nbytes
@@ -284,7 +284,7 @@ class KeyBuffer:
             self._joined, self._joined_keys = [], 0
 
     def take(self) -> Any:
-        """Return all keys as one encoded column. The buffer is empty afterwards."""
+        """Return all keys as one encoded column, and clear the buffer."""
         self._close_strings()
         columns, self._columns, self.bytes = self._columns, [], 0
         if not columns:
@@ -293,7 +293,7 @@ class KeyBuffer:
 
 
 class ValueBuffer:
-    """Values in order: in arrays while all are 64-bit ints or all are floats, otherwise pickled.
+    """Values in insertion order: in arrays while all are 64-bit ints or all are floats, otherwise pickled.
 
     With a reducer, values are stored as its partial results.
     """
@@ -304,10 +304,10 @@ class ValueBuffer:
         self._parts: list[array[int] | array[float] | list[bytes]] = []
 
     def add(self, values: list[Any], keys: list[Any]) -> None:
-        """Take mapped values. `keys` are for error messages. Raises BadValue."""
+        """Add map values. `keys` is used in error messages. Raises BadValue."""
         if isinstance(self._reducer, Sum | Mean):
             try:
-                self._add_ints(values)  # Takes bools as ints, as a sum does.
+                self._add_ints(values)  # Treats bools as ints, as sum() does.
                 return
             except (TypeError, OverflowError):
                 pass
@@ -327,14 +327,14 @@ class ValueBuffer:
         self.add_pickles(pickle_all(values))
 
     def add_same(self, value: int, count: int) -> None:
-        """Take the same 64-bit int `count` times."""
+        """Add the same 64-bit int `count` times."""
         code = "B" if 0 <= value < 256 else "q"
         self._extend(code, array(code, (value,)) * count)
 
     def _add_ints(self, values: list[Any]) -> None:
-        """Raises OverflowError for ints beyond 64 bits, TypeError for other values."""
+        """Add ints. Raises OverflowError if one exceeds 64 bits, or TypeError for other values."""
         try:
-            self._extend("B", array("B", bytes(values)))  # Fast path for small ints, which most counts are.
+            self._extend("B", array("B", bytes(values)))  # Fast path for small ints, such as most counts.
         except ValueError:
             self._extend("q", array("q", values))
 
@@ -347,7 +347,7 @@ class ValueBuffer:
         self.bytes += 8 * len(more)
 
     def pickle_value(self, key: Any, value: Any) -> bytes:
-        """Pickle one mapped value for `add_pickles`. `key` is for error messages. Raises BadValue."""
+        """Pickle one map value for `add_pickles`. `key` is used in error messages. Raises BadValue."""
         return pickle_one(value if self._reducer is None else self._reducer.start(key, value))
 
     def add_pickles(self, pickles: list[bytes]) -> None:
@@ -358,7 +358,7 @@ class ValueBuffer:
         self.bytes += sum(map(len, pickles)) + 8 * len(pickles)
 
     def take(self) -> Any:
-        """Return all values as one column. The buffer is empty afterwards."""
+        """Return all values as one column, and clear the buffer."""
         parts, self._parts, self.bytes = self._parts, [], 0
         if not parts:
             return pa.nulls(0, pa.int64())
@@ -372,6 +372,6 @@ class ValueBuffer:
             return pickled_column(part)
         values = np.array(part, np.int64 if part.typecode == "B" else None)
         if part.typecode == "d" and isinstance(self._reducer, Sum | Mean):
-            values += 0.0  # Makes -0.0 to 0.0, as `first` of these reducers does.
+            values += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
         numbers = number_column(values)
         return mean_column(numbers) if isinstance(self._reducer, Mean) else numbers

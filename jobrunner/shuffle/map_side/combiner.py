@@ -1,15 +1,15 @@
-"""Combines the rows of a map attempt before they are written. There is one class for each way.
+"""Combiners, which aggregate the rows of a map attempt before they are written.
 
     combine=              class              rows after combine()
     None                  NoCombiner         all rows
-    a function            FunctionCombiner   the pairs that the function gives
-    Count()               CountCombiner      (key, how often)
+    a function            FunctionCombiner   the pairs that the function yields
+    Count()               CountCombiner      (key, count)
     Sum()                 SumCombiner        (key, sum)
     TopK(n)               TopCombiner        (key, its largest values)
     Min(), Mean() ...     FoldCombiner       (key, partial result)
 
-`combiner_for` picks the class. Rows with equal keys may leave several calls of combine(). Built-in reducers fold them
-again when rows are spilled or merged.
+`combiner_for` selects the class. Separate calls to combine() may emit the same key; built-in reducers fold such rows
+again when they are spilled or merged.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -34,13 +34,13 @@ from jobrunner.shuffle.map_side.buffer import ROWS_MAX, chunks, unzip
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
-_TRIAL_ROWS = 100_000  # After so many rows a combine function must have removed a quarter of them, or it is dropped.
+_TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed a quarter of the rows after this many.
 
 
 def combiner_for(combine: Combine | None, *, composite: str, count_bytes: int) -> "NoCombiner":
     """Return the combiner for a job's `combine`. `composite` is the option that needs composite keys, or "".
 
-    Counting may delay rows until `count_bytes` of short keys wait.
+    Counting combiners may hold back rows until `count_bytes` of short keys are pending.
     """
     match combine:
         case None:
@@ -57,15 +57,16 @@ def combiner_for(combine: Combine | None, *, composite: str, count_bytes: int) -
 
 
 class NoCombiner:
-    """Keeps all rows. The other combiners inherit the interface from this class."""
+    """A pass-through combiner, and the base class of all others."""
 
-    reducer: BuiltinReducer | None = None  # Folds rows with equal keys again; None if rows must stay as they are.
+    # Folds rows with equal keys in later passes; None if they must not be folded.
+    reducer: BuiltinReducer | None = None
 
     def __init__(self, composite: str = "") -> None:
         self._composite = composite
 
     def opening(self) -> Iterable[Any]:
-        """Run setup() of a combine function. Yield the rows that it gives."""
+        """Call the combine function's setup() and yield the rows that it emits."""
         return ()
 
     def combine(self, keys: Any, values: Any) -> Iterable[Any]:
@@ -73,7 +74,7 @@ class NoCombiner:
         return [make_rows(keys, values)]
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
-        """Return the combined rows of two table columns that are not encoded. Raises UnsupportedKey, BadValue."""
+        """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
         bare = None if self._composite else bare_rows(keys, values)
         return [bare or rows_of(keys, values, None, composite=self._composite)]
 
@@ -86,12 +87,12 @@ class NoCombiner:
         return ()
 
     def closing(self) -> Iterable[Any]:
-        """Run close() of a combine function. Yield the rows that it gives."""
+        """Call the combine function's close() and yield the rows that it emits."""
         return ()
 
 
 class FoldCombiner(NoCombiner):
-    """Folds rows with a built-in reducer to one row a key."""
+    """A combiner that folds rows into one per key with a built-in reducer."""
 
     reducer: BuiltinReducer
 
@@ -107,7 +108,7 @@ class FoldCombiner(NoCombiner):
 
 
 class TopCombiner(FoldCombiner):
-    """Keeps the largest values of each key."""
+    """A combiner that keeps the largest values of each key."""
 
     reducer: TopK
 
@@ -116,7 +117,7 @@ class TopCombiner(FoldCombiner):
 
 
 class CountCombiner(FoldCombiner):
-    """Counts keys. While keys repeat much, it counts over several buffers before it gives rows."""
+    """A combiner that counts keys. While keys are highly repetitive, it accumulates counts across buffers."""
 
     def __init__(self, reducer: BuiltinReducer, count_bytes: int) -> None:
         super().__init__(reducer)
@@ -138,7 +139,7 @@ class CountCombiner(FoldCombiner):
             return [rows]
         self._counted = self._counted or CountedKeys(self._count_bytes)
         rows_given = list(self._counted.add_encoded(keys))
-        if rows_given:  # The counter was full, or these keys are no texts: start anew.
+        if rows_given:  # The counter was full or the keys are not strings, so start over.
             rows_given += self._counted.take()
             self._counted, self._keys_repeat = None, False
         return rows_given
@@ -152,7 +153,7 @@ class CountCombiner(FoldCombiner):
 
 
 class SumCombiner(CountCombiner):
-    """Adds values. Where all values are 1, which is usual, it counts the keys instead."""
+    """A combiner that sums values. In the common case that all values are 1, it counts keys instead."""
 
     def combine(self, keys: Any, values: Any) -> Iterable[Any]:
         return self._count(keys) if constant(values) == 1 else [fold_rows(make_rows(keys, values), self.reducer)]
@@ -162,9 +163,9 @@ class SumCombiner(CountCombiner):
 
 
 class FunctionCombiner(NoCombiner):
-    """Calls the user's combine function, until it turns out that it removes too few rows.
+    """A combiner that calls the user's combine function, unless that proves to remove too few rows.
 
-    Rows from its setup() and close() are not combined again.
+    Rows from the function's setup() and close() are not combined again.
     """
 
     def __init__(self, function: Any, composite: str) -> None:
@@ -216,7 +217,7 @@ class FunctionCombiner(NoCombiner):
 
     @contextmanager
     def _naming_function(self) -> Iterator[None]:
-        """Name the combine function in errors. Otherwise they would name the map function, which runs meanwhile."""
+        """Attribute errors to the combine function rather than to the map function that is running at the time."""
         try:
             yield
         except (BadPair, BadValue, UnsupportedKey) as error:

@@ -1,10 +1,10 @@
-"""Writes the output of a map attempt: takes pairs or tables, and leaves one block file.
+"""The map output writer, which turns an attempt's pairs or tables into one block file.
 
     pairs ─► PairBuffer ─► combiner ─┬─► held rows ─► sorted spills ─► merge ─► block file
     tables ──────────────► combiner ─┘   (half of the memory)
 
-A map that runs again on the same input must write the same rows. So combining and spilling depend only on the pairs and
-on how they are cut into calls of `add`, never on time or free memory.
+A map that is rerun on the same input must write the same rows. Combining and spilling therefore depend only on the
+pairs and how they are divided among calls to `add`, never on timing or free memory.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -41,7 +41,7 @@ def _ignore_progress() -> None:
 
 
 class BlockSummary(msgspec.Struct, frozen=True):
-    """A finished block file, as `protocol.worker.MapDone` reports it."""
+    """A summary of a finished block file, as reported in `protocol.worker.MapDone`."""
 
     digest: int
     rows: int
@@ -50,14 +50,14 @@ class BlockSummary(msgspec.Struct, frozen=True):
     weights: Weights
 
 
-NO_ROWS = BlockSummary(0, 0, 0, 0, Weights())  # Stands for map output without rows, which has no file.
+NO_ROWS = BlockSummary(0, 0, 0, 0, Weights())  # Represents empty map output, which has no file.
 
 
 class MapOutputWriter:
-    """Writes the block file of one map attempt.
+    """The writer of one map attempt's block file. Not thread-safe.
 
-    Call `add`, `add_counted` or `add_table` any number of times, then `finish` once. Not thread-safe.
-    These methods raise UnsupportedKey, BadPair and BadValue for what user code gave.
+    Call `add`, `add_counted` or `add_table` any number of times, then `finish` once. These methods raise
+    UnsupportedKey, BadPair or BadValue for invalid output from user code.
     """
 
     def __init__(
@@ -74,31 +74,31 @@ class MapOutputWriter:
         sort_values: bool = False,
         cuts: Sequence[bytes] | None = None,
     ) -> None:
-        """Write to `path`. Spills go to `scratch_dir`, which is made when it is needed.
+        """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
-        The job's reducer is given as `combine` if it is built in. `combine` and `partition_fn` are as the user wrote
-        them: the writer calls their setup() and close(). The reducer of a key follows from `cuts`, the encoded keys at
-        which reducers begin, else from `partition_fn`, else from a hash of the key.
+        Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
+        writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
+        after the first) if given, otherwise by `partition_fn`, otherwise by hash.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
         self._attempt, self._token = attempt, token
         self._reducers, self._plan = reducers, plan
         self._partition_fn, self._cuts = partition_fn, cuts
-        self._partitioner: PartitionFunction | None = None  # Made of `partition_fn` for the first rows.
+        self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
         self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
         composite = "sort_values" if sort_values else "Distinct()" if isinstance(combine, Distinct) else ""
         self._buffer = _buffer_for(combine, composite, self._half)
         self._combiner = combiner_for(combine, composite=composite, count_bytes=self._half // 16)
         self._is_ended = False
-        self._held: list[Any] = []  # Combined rows, or BareRows, that are not yet sorted.
+        self._held: list[Any] = []  # Combined but unsorted rows or BareRows.
         self._held_bytes = 0
-        self._spills: list[list[Run]] = []  # For each spill, one run a reducer.
+        self._spills: list[list[Run]] = []  # For each spill, one run per reducer.
         self._heavy_hitters = HeavyHitters()
         self._hold_all(self._combiner.opening())
 
     def add(self, pairs: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
-        """Take (key, value) pairs, tuples or lists, and return their number. Calls `progress` after every chunk."""
+        """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk."""
         source = iter(pairs)
         total = 0
         while rows := self._buffer.fill(source):
@@ -109,7 +109,7 @@ class MapOutputWriter:
         return total
 
     def add_counted(self, items: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
-        """Take bare keys and (key, 1) pairs for Count(). Otherwise like `add`."""
+        """Add bare keys and (key, 1) pairs for Count(). Otherwise the same as `add`."""
         assert isinstance(self._buffer, KeyOnlyBuffer), "bare keys are for Count()"
         total = 0
         for chunk in chunks(items):
@@ -121,13 +121,13 @@ class MapOutputWriter:
         return total
 
     def add_table(self, table: Any) -> int:
-        """Take a pa.RecordBatch or pa.Table with columns key and value, and return its number of rows.
+        """Add a pa.RecordBatch or pa.Table with the columns `key` and `value`, and return its row count.
 
-        Count() needs no column value. The output is the same as from `add` with these rows as pairs, but rows are
-        combined in larger pieces. Raises BadPair for other columns.
+        Count() needs no `value` column. The output is the same as from `add` with these rows as pairs, but rows are
+        combined in larger chunks. Raises BadPair for other columns.
         """
         if self._combiner.reducer is None:
-            self._held_max = self._half * 3 // 2  # The buffer for pairs stays empty, so held rows can have its memory.
+            self._held_max = self._half * 3 // 2  # The pair buffer stays empty, so held rows can use its memory.
         for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=not self._buffer.has_values):
             self._flush()
             self._heavy_hitters.add(keys, encode_column)
@@ -135,7 +135,7 @@ class MapOutputWriter:
         return len(table)
 
     def _flush(self) -> None:
-        """Combine the rows of the buffer and hold them."""
+        """Combine the buffered rows and add them to the held rows."""
         if not self._buffer.rows:
             return
         with phase("combine"):
@@ -145,7 +145,7 @@ class MapOutputWriter:
         self._hold_all(combined)
 
     def _hold_all(self, batches: Iterable[Any]) -> None:
-        """Hold combined rows. Fold or spill all held rows when they exceed their memory."""
+        """Hold combined rows, folding or spilling all held rows when they exceed their memory budget."""
         for rows in batches:
             self._hold(rows)
             if self._held_bytes < self._held_max:
@@ -166,7 +166,7 @@ class MapOutputWriter:
         self._held_bytes += size
 
     def _check_largest(self, rows: Any) -> None:
-        """Raise BadPair if one row is larger than shuffle.record_bytes_max."""
+        """Raise BadPair if any row is larger than shuffle.record_bytes_max."""
         row, size = largest_row(rows)
         if size > self._plan.record_bytes_max:
             key = decode_keys(self._buffer.plain_keys(rows.column("key").slice(row, 1)))[0]
@@ -181,11 +181,11 @@ class MapOutputWriter:
 
     @property
     def empty(self) -> bool:
-        """True if there are no rows, so that no file is needed. Valid after `end`."""
+        """True if there are no rows, and hence no file to write. Valid after `end`."""
         return not (self._buffer.rows or self._held or self._spills or self._combiner.has_delayed_rows)
 
     def _spill(self) -> None:
-        """Write held rows to a file in the scratch directory, as one sorted run for each reducer."""
+        """Spill the held rows to the scratch directory, as one sorted run per reducer."""
         make_directories(self._scratch, levels=2)  # <job>/<slot>
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
@@ -198,14 +198,14 @@ class MapOutputWriter:
         )
 
     def _partitions(self, rows: Any) -> Iterator[Any]:
-        """Yield the row numbers of each reducer, sorted by key. Equal keys keep the order in which they were added."""
+        """Yield each reducer's row indices, stably sorted by key."""
         with phase("sort"):
             order, ends = self._sorted(rows)
         for start, end in zip([0, *ends], ends, strict=False):
             yield order[start:end]
 
     def _sorted(self, rows: Any) -> tuple[Any, list[int]]:
-        """Sort row numbers by reducer and key. Return them, and the end of each reducer's part."""
+        """Return the row indices sorted by reducer and key, and the end of each reducer's range."""
         keys = rows.column("key")
         order = sort_order(keys)
         if self._cuts is not None:
@@ -219,15 +219,15 @@ class MapOutputWriter:
         return order, ends
 
     def _reducers_of(self, keys: Any) -> Any:
-        """Return the number of each key's reducer."""
+        """Return the reducer number for each key."""
         if self._partition_fn is None:
             numbers = partition_of(hash_column(keys), self._reducers)
-            return numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # numpy sorts 16 bits by radix.
+            return numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # Enables radix sort.
         self._partitioner = self._partitioner or PartitionFunction(self._partition_fn, self._reducers)
         return self._partitioner.numbers(keys)
 
     def end(self) -> None:
-        """Combine the last pairs and run close() of a combine function. A second call does nothing."""
+        """Combine the remaining pairs and call the combine function's close(). Idempotent."""
         if self._is_ended:
             return
         self._flush()
@@ -237,10 +237,10 @@ class MapOutputWriter:
     def finish(
         self, counters: Callable[[], dict[str, int]] = dict, input_digest: int = 0, extra_partition: Run | None = None
     ) -> BlockSummary:
-        """Merge all rows into the block file and rename it to its path. The file is not synced.
+        """Merge all rows into the block file and rename it into place. The file is not synced.
 
-        The file also stores `input_digest` and the counters. `counters` is called after all user code has run.
-        `extra_partition` becomes one more partition after those of the reducers. The digest does not include it.
+        The file also stores `input_digest` and the counters; `counters` is called after all user code has run.
+        `extra_partition` is appended after the reducers' partitions and is excluded from the digest.
         """
         self.end()
         if self._combiner.has_delayed_rows:
@@ -260,7 +260,7 @@ class MapOutputWriter:
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         held = join_rows(self._held) if self._held else make_rows(KeyBuffer().take(), ValueBuffer(None).take())
         self._held = []
-        # The digest does not depend on the order of rows. A few rows are digested at once, not once for each reducer.
+        # The digest is order-independent, so small outputs are digested in one pass rather than per reducer.
         are_few = not self._spills and 0 < rows_bytes(held) <= self._plan.batch_bytes
         digest, rows = rows_digest(held.column("key"), held.column("value")) if are_few else 0, 0
         with PartitionFile(path.with_suffix(".tmp")) as file:
@@ -313,7 +313,7 @@ def write_block(
     input_digest: int,
     counters: Callable[[], dict[str, int]] = dict,
 ) -> BlockSummary:
-    """Write sorted batches as a block file with one partition. Without rows, write no file and return NO_ROWS.
+    """Write sorted batches as a single-partition block file. If there are no rows, write nothing and return NO_ROWS.
 
     `counters` is called after the last batch.
     """
@@ -332,7 +332,7 @@ def write_block(
 
 
 class _DigestedBatches:
-    """Passes batches on and adds up the digest of their rows."""
+    """A pass-through iterable that accumulates the digest of its batches."""
 
     def __init__(self, batches: Iterable[Any]) -> None:
         self._batches = batches

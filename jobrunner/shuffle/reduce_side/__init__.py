@@ -1,1 +1,1 @@
-"""The reduce side of the shuffle: fetches a partition and reduces its groups."""
+"""The reduce side of the shuffle: fetching a partition and reducing its groups."""

@@ -1,13 +1,13 @@
-"""Fetches one reducer's partition of every map output, as sorted runs in the order of maps. Runs in a slot.
+"""Fetching one reducer's partition of every map output, as sorted runs in map order. Runs in a slot.
 
-    on this worker's disk   read small partitions; check large ones, and map them into memory later
-    on other workers        one request to each worker for all its maps, over HTTP
+    on this worker's disk   small partitions are read; large ones are verified now and memory-mapped later
+    on other workers        one HTTP request per worker for all its maps
 
-Up to fetch_bytes_max stay in memory, and the rest goes to the scratch directory. All bytes are compared with the
-checksum in the block's index, and all indexes with the digest that the masters recorded.
+Up to fetch_bytes_max is kept in memory, and the rest spills to the scratch directory. All data is verified against the
+checksum in the block's index, and every index against the digest that the masters recorded.
 
-A worker that does not answer is asked up to fetch_retries_max times without progress. Failures are reported as
-LostOutput, so the map runs again and the reducer is not blamed.
+An unresponsive worker is tried up to fetch_retries_max times without progress. Failures are reported as LostOutput, so
+that the map is rerun and the failure does not count against the reducer.
 """
 
 import threading
@@ -45,7 +45,7 @@ from jobrunner.spec.plan_values import ShufflePlan
 if TYPE_CHECKING:
     import http.client
 
-_COPIED_BYTES_MAX = 1 << 20  # Larger partitions on the local disk are mapped into memory instead.
+_COPIED_BYTES_MAX = 1 << 20  # Larger local partitions are memory-mapped instead of copied.
 
 
 class LostOutput(JobrunnerError):
@@ -58,22 +58,22 @@ class LostOutput(JobrunnerError):
 
 
 class FetchedRuns(msgspec.Struct, frozen=True):
-    """Runs in the order of maps, and the sum modulo 2^64 of the digests of their map outputs."""
+    """Runs in map order, and the sum modulo 2^64 of their map outputs' digests."""
 
     runs: list[Run]
     input_digest: int
-    bytes: int  # Size of all runs.
+    bytes: int  # Total size of the runs.
 
 
 class Lost(msgspec.Struct, frozen=True):
-    """Why the output of one map is lost."""
+    """The reason that one map's output is lost."""
 
     kind: LossKind
     message: str
 
 
 class _Budget:
-    """Counts the bytes that may still be kept in memory. Thread-safe."""
+    """The remaining memory budget for fetched data. Thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
         self._left = bytes_max
@@ -88,7 +88,7 @@ class _Budget:
 
 
 class Fetch(msgspec.Struct):
-    """State of one call of `fetch_runs`, shared by its threads."""
+    """The state of one `fetch_runs` call, shared by its threads."""
 
     outputs: MapOutputs
     reducer: int
@@ -122,12 +122,12 @@ def fetch_runs(
     scratch: Path,
     progress: Callable[[], None] = lambda: None,
 ) -> FetchedRuns:
-    """Fetch the partition `reducer` of all map outputs of `stage`, or of the maps in `numbers`.
+    """Fetch partition `reducer` from all map outputs of `stage`, or only from the maps in `numbers`.
 
-    Map outputs of 0 bytes have no file and give no run. Runs may be in `scratch`, so keep it until they are read.
-    `progress` is called from any thread whenever bytes arrive.
+    Empty map outputs have no file and produce no run. Runs may be stored in `scratch`, so keep it until they have been
+    read. `progress` is called, possibly from other threads, whenever data arrives.
 
-    Raises LostOutput, Denied, and OSError of the local disk.
+    Raises LostOutput, Denied, or OSError from the local disk.
     """
     count = len(outputs.owner)
     numbers = range(count) if numbers is None else numbers
@@ -152,10 +152,10 @@ def fetch_runs(
         if outputs.owners[owner].directory == own_directory:
             _fetch_local(fetch, number, blocks_root)
         elif not outputs.owners[owner].address:
-            fetch.lost[number] = Lost(LossKind.MISSING, "it went with its worker when nobody needed it")
+            fetch.lost[number] = Lost(LossKind.MISSING, "its worker left while the output was not needed")
         else:
             remote.setdefault(owner, []).append(number)
-    _raise_lost(fetch)  # Before asking other workers.
+    _raise_lost(fetch)  # Fail before contacting other workers.
     if remote:
         fetch_remote(fetch, remote)
     _raise_lost(fetch)
@@ -171,7 +171,7 @@ def _size_of(run: Run) -> int:
 
 
 def _raise_lost(fetch: Fetch) -> None:
-    """Raise LostOutput for maps whose output is gone or damaged, or else for those that cannot be reached."""
+    """Raise LostOutput for any missing outputs, otherwise for corrupt ones, otherwise for unreachable ones."""
     for kind in (LossKind.MISSING, LossKind.CORRUPT, LossKind.UNREACHABLE):
         numbers = sorted(number for number, lost in fetch.lost.items() if lost.kind is kind)
         if numbers:
@@ -184,7 +184,7 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
     try:
         index = read_index(path)
         if index.digest != fetch.outputs.digest[number]:
-            raise CorruptData(f"{path}: its digest is not the recorded one", path=str(path))
+            raise CorruptData(f"{path}: digest does not match the recorded one", path=str(path))
         length, peak = index.lengths[fetch.reducer], batch_peak(index, fetch.reducer)
         if length == 0 or (length <= _COPIED_BYTES_MAX and fetch.budget.take(length)):
             fetch.runs[number] = BytesRun(read_partition_bytes(path, fetch.reducer, index), str(path), peak)
@@ -193,25 +193,25 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
             fetch.runs[number] = FileRun(path, index.offsets[fetch.reducer], length, peak)
         fetch.progress()
     except FileNotFoundError:
-        fetch.lost[number] = Lost(LossKind.MISSING, f"{path} is not there")
+        fetch.lost[number] = Lost(LossKind.MISSING, f"{path} does not exist")
     except (CorruptData, IndexError) as error:
         fetch.lost[number] = Lost(LossKind.CORRUPT, str(error))
 
 
-# --- map output of other workers --------------------------------------------------------------------------------------
+# --- remote map output ---
 
 
 T = TypeVar("T")
-_STREAMS_MAX = 4  # Workers that are asked at the same time.
+_STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF_S, _BACKOFF_S_MAX = 0.05, 1.0
-_CONNECT_S = 4.0  # A firewall that drops packets shows only by this timeout.
-_DAMAGED_MAX = 2  # Wrong checksums of one partition. After one, the network may be at fault; after two, it is the file.
+_CONNECT_S = 4.0  # A firewall that drops packets is detected only by this timeout.
+_DAMAGED_MAX = 2  # Checksum mismatches per partition. One may be a network error; two indicate a corrupt file.
 
 
 def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
-    """Fetch from other workers. `numbers` has the maps of each owner. Fills in `fetch.runs` and `fetch.lost`.
+    """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
-    Raises Denied.
+    `numbers` lists the maps of each owner.
     """
     if len(numbers) == 1:
         for owner, of_owner in numbers.items():
@@ -222,7 +222,7 @@ def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
 
 
 class _Source:
-    """Fetches all maps of one worker, over one connection at a time."""
+    """A fetcher for all map outputs on one worker, using one connection at a time."""
 
     def __init__(self, fetch: Fetch, owner: int) -> None:
         self._fetch = fetch
@@ -232,8 +232,8 @@ class _Source:
         self._spill = fetch.scratch / f"fetch-{owner}.run"
 
     def fetch(self, numbers: list[int]) -> None:
-        """Fill in the run of each map, or why it is lost."""
-        import http.client  # Slow to import, and only needed if there is another worker.
+        """Record a run for each map, or the reason that its output is lost."""
+        import http.client  # Slow to import, and needed only with more than one worker.
 
         tries, reason = 0, ""
         todo = numbers
@@ -246,7 +246,7 @@ class _Source:
                 time.sleep(min(_BACKOFF_S * 2 ** (tries - 1), _BACKOFF_S_MAX))
             tries += 1
             try:
-                self._ask(todo[:MAPS_MAX])
+                self._request(todo[:MAPS_MAX])
             except (OSError, http.client.HTTPException) as error:
                 reason = f"{type(error).__name__}: {error}"
             left = [number for number in todo if self._fetch.runs[number] is None and number not in self._fetch.lost]
@@ -254,8 +254,8 @@ class _Source:
                 tries = 0
             todo = left
 
-    def _ask(self, numbers: list[int]) -> None:
-        """Send one request and take what arrives. Raises OSError, HTTPException."""
+    def _request(self, numbers: list[int]) -> None:
+        """Send one request and process the response. Raises OSError, HTTPException."""
         import http.client
 
         fetch = self._fetch
@@ -287,14 +287,14 @@ class _Source:
             connection.close()
 
     def _take(self, response: "http.client.HTTPResponse", number: int) -> None:
-        """Read the answer for one map."""
+        """Read the part of the response for one map."""
         partition, status, length, checksum, digest, peak = HEADER.unpack(_header(response))
         if partition != number:
-            raise ConnectionError(f"asked for map {number}, got {partition}")
+            raise ConnectionError(f"requested map {number}, got {partition}")
         fetch = self._fetch
         if status != Status.OK:
             kind = LossKind.MISSING if status == Status.MISSING else LossKind.CORRUPT
-            fetch.lost[number] = Lost(kind, f"{self._address} has no whole output of map {number}")
+            fetch.lost[number] = Lost(kind, f"{self._address} has no complete output of map {number}")
             return
         run, received_checksum = self._keep(response, length, peak)
         fetch.progress()
@@ -308,25 +308,25 @@ class _Source:
                 fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} has a wrong checksum")
 
     def _keep(self, response: "http.client.HTTPResponse", length: int, peak: int) -> tuple[Run, int]:
-        """Read a partition into memory or to disk. Return it as a run, and its checksum."""
+        """Read a partition into memory or to disk. Return the run and its checksum."""
         checksum = 0
         if length == 0 or self._fetch.budget.take(length):
-            data = memoryview(pa.allocate_buffer(length))  # A bytearray would first be filled with zeros.
+            data = memoryview(pa.allocate_buffer(length))  # A bytearray would be zero-filled first.
             for start in range(0, length, CHUNK_BYTES):
-                piece = data[start : start + CHUNK_BYTES]
-                _fill(response, piece)
-                checksum = crc32(piece, checksum)
+                chunk = data[start : start + CHUNK_BYTES]
+                _fill(response, chunk)
+                checksum = crc32(chunk, checksum)
                 self._fetch.progress()
             return BytesRun(data, self._address, peak), checksum
-        room = memoryview(bytearray(min(length, CHUNK_BYTES)))
+        buffer = memoryview(bytearray(min(length, CHUNK_BYTES)))
         file = _on_disk(open_named, self._spill, "a")
         try:
             offset = file.tell()
             for start in range(0, length, CHUNK_BYTES):
-                piece = room[: length - start]
-                _fill(response, piece)
-                checksum = crc32(piece, checksum)
-                _on_disk(file.write, piece)
+                chunk = buffer[: length - start]
+                _fill(response, chunk)
+                checksum = crc32(chunk, checksum)
+                _on_disk(file.write, chunk)
                 self._fetch.progress()
         finally:
             _on_disk(file.close)
@@ -334,10 +334,7 @@ class _Source:
 
 
 def _on_disk(action: Callable[..., T], *arguments: object) -> T:
-    """Call a function that uses the local disk.
-
-    Turn its OSError into StorageFailed, as the other worker is not to blame.
-    """
+    """Run a local disk operation, converting OSError to StorageFailed so that the remote worker is not blamed."""
     try:
         return action(*arguments)
     except OSError as error:
@@ -350,12 +347,12 @@ def _header(response: "http.client.HTTPResponse") -> bytearray:
     return header
 
 
-def _fill(response: "http.client.HTTPResponse", room: memoryview) -> None:
-    """Read until `room` is full. Raises IncompleteRead if the answer ends early."""
-    while room:
-        count = response.readinto(room)
+def _fill(response: "http.client.HTTPResponse", buffer: memoryview) -> None:
+    """Fill `buffer` from the response. Raises IncompleteRead if the response is truncated."""
+    while buffer:
+        count = response.readinto(buffer)
         if not count:
             from http.client import IncompleteRead
 
-            raise IncompleteRead(b"", len(room))
-        room = room[count:]
+            raise IncompleteRead(b"", len(buffer))
+        buffer = buffer[count:]

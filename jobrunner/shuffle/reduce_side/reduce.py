@@ -1,4 +1,4 @@
-"""Reduces one partition: takes its sorted runs and gives output pairs, sorted by key."""
+"""Reduction of one partition's sorted runs to output pairs, in key order."""
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
@@ -29,14 +29,14 @@ def reduce_partition(
 ) -> Iterator[Any]:
     """Yield the output pairs of one reducer.
 
-    `runs` are in the order of maps. `scratch` is an existing directory for merges of many runs. With `sort_values`, the
-    runs must have composite keys. With a built-in reducer, they must have its partial results, so map must have used it
-    as its combiner.
+    `runs` must be in map order. `scratch` is an existing directory for multi-pass merges. With `sort_values`, the runs
+    must have composite keys. With a built-in reducer, they must contain its partial results, so the maps must have used
+    it as their combiner.
 
-    Any other reducer is called as f(key, values), where `values` and `look` are those of `grouped`. None stands for no
-    pairs.
+    Any other reducer is called as f(key, values) and may return None for no pairs. See `grouped` for `values` and
+    `look`.
 
-    Raises CorruptData, BadValue, BadResult, and what user code raises.
+    Raises CorruptData, BadValue, BadResult, and propagates exceptions from user code.
     """
     if isinstance(reducer, BuiltinReducer):
         yield from _fold(_folded_runs(runs, reducer, limits, scratch), reducer)
@@ -44,7 +44,7 @@ def reduce_partition(
     batches = merge_all(runs, limits, scratch)
     for key, values in grouped(split_batches(batches) if sort_values else batches, look):
         result = reducer(key, values)
-        if type(result) is GeneratorType:  # As `items_of` does, but without a call for each key.
+        if type(result) is GeneratorType:  # Inlined `items_of`, to save a call per key.
             if (returned := (yield from result)) is not None:
                 yield from returned_items(returned)
         elif result is not None:
@@ -54,14 +54,14 @@ def reduce_partition(
 def reduce_rows(
     runs: Sequence[Run], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
 ) -> Iterator[Any]:
-    """Yield the output as rows (key, value). Only for reducers for which `gives_rows` is True."""
+    """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if isinstance(reducer, BuiltinReducer):
         return _folded_runs(runs, reducer, limits, scratch)
     return merge_all(runs, limits, scratch)
 
 
 def gives_rows(reducer: Any) -> bool:
-    """Return True if the reducer's rows are its output, so that they need not become Python values."""
+    """Return True if the reducer's rows are its final output, with no need to convert them to Python values."""
     if isinstance(reducer, BuiltinReducer):
         return type(reducer).finish is BuiltinReducer.finish and not isinstance(reducer, Distinct)
     return isinstance(reducer, Each)
@@ -73,10 +73,10 @@ def pairs_of(rows: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
-    """Yield folded rows with distinct keys, sorted.
+    """Yield sorted, folded rows with distinct keys.
 
-    If all rows fit into memory, they are folded before they are sorted, because then fewer rows are left to sort. Rows
-    with equal keys are folded in the order of `runs` in both cases, so the result is the same.
+    If all rows fit in memory, they are folded first, which leaves fewer to sort. Either way, rows with equal keys are
+    folded in the order of `runs`, so the result is the same.
     """
     rows = _rows_that_fit(runs, limits)
     if rows is None or not vectorises(rows.column("value"), reducer):
@@ -95,13 +95,13 @@ def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:
     for batch in chain.from_iterable(run.batches() for run in runs):
         held.append(batch)
         size += rows_bytes(batch)
-        if size > limits.buffer_bytes // 2:  # Joining the batches doubles the memory.
+        if size > limits.buffer_bytes // 2:  # Concatenating the batches doubles memory use.
             return None
     return concat_rows(held) if held else None
 
 
 def _fold(batches: Iterator[Any], reducer: BuiltinReducer) -> Iterator[Any]:
-    """Turn folded batches with distinct keys into output pairs."""
+    """Convert folded batches with distinct keys to output pairs."""
     if isinstance(reducer, Distinct):
         batches = fold_batches(map(count_groups, split_batches(batches)), Count())
         reducer = Count()

@@ -74,7 +74,7 @@ def test_run_inline_leaves_out_what_a_cluster_does(capsys: pytest.CaptureFixture
     """One record that raises took the whole test, and only there."""
     rows = [{"price": text} for text in ("1", "n/a", "3")]
     assert run_inline(Job(map=prices, reduce=Sum(), on_error="skip"), rows) == [("seen", 2), ("sum", 4)]
-    assert "left out: a record of no file: ValueError" in capsys.readouterr().err
+    assert "skipped: a record without a source file: ValueError" in capsys.readouterr().err
     with pytest.raises(ValueError, match="invalid literal"):
         run_inline(Job(map=prices, reduce=Sum()), rows)
 

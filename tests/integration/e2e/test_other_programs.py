@@ -220,7 +220,7 @@ def test_bytes_that_are_no_text_are_refused_with_their_key_and_the_setting(
     plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)])
     empty = type(value)()
     with (
-        pytest.raises(BadOutput, match=r"shop 7.*'M.*holds bytes that were no text in the input.*input\.encoding"),
+        pytest.raises(BadOutput, match=r"shop 7.*'M.*contains undecodable input bytes.*input\.encoding"),
         (tmp_path / "part").open("wb") as file,
         writing(plan, file, "") as writer,
     ):
@@ -230,16 +230,16 @@ def test_bytes_that_are_no_text_are_refused_with_their_key_and_the_setting(
 @pytest.mark.parametrize(
     ("shape", "values", "said"),
     [
-        (Parquet(), [1, "a"], r"a column has one type: 'a' \(str\), 1 \(int\)"),
-        (Parquet(), [dt.date(2020, 1, 1), NOON], "a column has one type"),
+        (Parquet(), [1, "a"], r"incompatible types: 'a' \(str\), 1 \(int\)"),
+        (Parquet(), [dt.date(2020, 1, 1), NOON], "incompatible types"),
         (Parquet(), [dt.timedelta(1)], "Parquet has no type for a timedelta"),
-        (Parquet(), [Decimal("NaN")], r"Decimal\('NaN'\) is no value of type decimal"),
-        (Parquet(), [10**38], "is no value of type bigint"),
-        (Parquet(), [2.5, 2**53 + 1], "9007199254740993 is no value of type float"),
-        (Parquet(), ["\udcff"], r"bytes that were no text in the input.*input\.encoding"),
+        (Parquet(), [Decimal("NaN")], r"Decimal\('NaN'\) is not a value of type decimal"),
+        (Parquet(), [10**38], "is not a value of type bigint"),
+        (Parquet(), [2.5, 2**53 + 1], "9007199254740993 is not a value of type float"),
+        (Parquet(), ["\udcff"], r"undecodable input bytes.*input\.encoding"),
         (Parquet(), [pd.Timestamp("2020-01-01 00:00:00.000000001")], "has nanoseconds"),
-        (Csv(), ["a", ("a", "b")], "makes a row of 4 fields, those before it 2"),
-        (JsonLines(), [dt.timedelta(1)], "has no JSON"),
+        (Csv(), ["a", ("a", "b")], "produces a row of 4 fields, expected 2"),
+        (JsonLines(), [dt.timedelta(1)], "cannot be written as JSON"),
     ],
 )
 def test_what_a_format_cannot_hold_is_refused_by_name(tmp_path: Path, shape: Any, values: list[Any], said: str) -> None:

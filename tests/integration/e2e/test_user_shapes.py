@@ -102,7 +102,7 @@ def test_a_partition_function_may_be_a_class_but_gives_no_pairs() -> None:
         given = (("a", 1),)
 
     assert run_inline(Job(map=lambda line: PAIRS, partition=First, reduce=total), ["line"]) == PAIRS
-    with pytest.raises(JobrunnerError, match=r"partition function .*Wrong: setup\(\) gave \('a', 1\)"):
+    with pytest.raises(JobrunnerError, match=r"partition function .*Wrong: setup\(\) yielded \('a', 1\)"):
         run_inline(Job(map=lambda line: PAIRS, partition=Wrong, reduce=total), ["line"])
 
 
@@ -144,7 +144,7 @@ class Later(Late):
 def test_values_read_again_or_late_are_an_error(reduce: Any, value: int) -> None:
     """They would be none: a mean of 0."""
     job = Job(map=lambda line: [(key, value) for key in "aabbb"], reduce=reduce)
-    with pytest.raises(JobrunnerError, match=r"the values of key 'a' (were read .* list|are read after .* list)"):
+    with pytest.raises(JobrunnerError, match=r"the values of key 'a' were (already consumed|read after) .* list"):
         run_inline(job, ["line"] * 4, reducers=1)
 
 
@@ -170,13 +170,13 @@ def test_records_of_a_split_read_again_are_an_error() -> None:
         count = sum(1 for _ in lines)
         return [(line, 1 / count) for line in lines]
 
-    with pytest.raises(JobrunnerError, match="the records were read to their end before"):
+    with pytest.raises(JobrunnerError, match="the records were already consumed"):
         run_inline(Job(map=share, reduce=Sum()), ["line"])
 
 
 def test_values_themselves_are_no_value() -> None:
     """They would be written as the name of an object, or be gone when somebody reads them."""
-    with pytest.raises(JobrunnerError, match="give a list of them"):
+    with pytest.raises(JobrunnerError, match="convert them to a list"):
         run_inline(Job(map=lambda line: PAIRS, reduce=lambda key, values: [(key, values)]), ["line"])
 
 

@@ -92,7 +92,7 @@ def test_values_of_another_type_are_left_out(tmp_path: Path) -> None:
     path.write_bytes(b"id,n\na,1\nb,n/a\nc,3\n")
     records, bad = read(path, Csv(types={"n": "int64"}))
     assert records == [{"id": "a", "n": 1}, {"id": "c", "n": 3}]
-    assert bad[0]["reason"] == "column n: 'n/a' is no int64"
+    assert bad[0]["reason"] == "column n: 'n/a' is not a valid int64"
 
 
 def test_bytes_that_are_no_text_are_no_number(tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_bytes_that_are_no_text_are_no_number(tmp_path: Path) -> None:
     path.write_bytes(b"id,n\na,1\nb,\xff\nc,\n")
     records, bad = read(path, Csv(types={"n": "int64"}), errors="surrogateescape")
     assert records == [{"id": "a", "n": 1}, {"id": "c", "n": None}]
-    assert bad[0]["reason"] == "column n: '\\udcff' is no int64"
+    assert bad[0]["reason"] == "column n: '\\udcff' is not a valid int64"
 
 
 def test_a_row_with_a_stray_quote_is_left_out(tmp_path: Path) -> None:
@@ -202,7 +202,7 @@ def test_an_escaped_line_end_is_none(tmp_path: Path) -> None:
     path = tmp_path / "in.csv"
     for text in (b"2,c\\\nd", b'2,"c\\"\nd"'):
         path.write_bytes(b'id,n\n1,"a"b\n' + text + b"\n3,e\n4,f\n")
-        with pytest.raises(BadInput, match="no row of CSV"):
+        with pytest.raises(BadInput, match="invalid CSV row"):
             read(path, Csv(escape="\\"))
     path.write_bytes(b'id,n\n1,"a"b\n2,"c\\"d"\n3,e\\\\\n4,f\n')
     records, bad = read(path, Csv(escape="\\"), plain=False)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from jobrunner.api.input_check import check_text_files
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.input_formats import open_batches, open_records
-from jobrunner.formats.sniff import check_encoding, is_cut_safely
+from jobrunner.formats.sniff import check_encoding, is_splittable
 from jobrunner.formats.text import encode_text
 from jobrunner.functions.keys import encode_key
 from jobrunner.planner.build import plan_splits
@@ -118,7 +118,7 @@ def test_half_a_pair_of_utf_16_and_a_file_that_ends_in_a_character_are_read(tmp_
     (tmp_path / "x").write_bytes(b"\xff\xfe" + "a".encode("utf-16-le") + b"\x00\xd8\n\x00b")
     assert read(tmp_path / "x") == ["a\ud800", "\ufffd"]
     assert read(tmp_path / "x", errors="replace") == ["a\ufffd", "\ufffd"]
-    with pytest.raises(BadInput, match="not what its mark says"):
+    with pytest.raises(BadInput, match="not in the encoding of its BOM"):
         read(tmp_path / "x", errors="strict")
 
 
@@ -138,7 +138,7 @@ def test_a_compressed_file_needs_no_name(tmp_path: Path, compress: Any) -> None:
     [
         (b"PK\x03\x04rest", "a ZIP archive"),
         (b"PAR1\x15\x04", 'a Parquet file: input_format = "parquet" reads it'),
-        (b"SEQ\x06\x19org", 'a SequenceFile of Hadoop: input_format = "sequence" reads it'),
+        (b"SEQ\x06\x19org", 'a Hadoop SequenceFile: input_format = "sequence" reads it'),
         (b"ORC\x00\x00", "an ORC file"),
         ("plain text".encode("utf-16-le"), "UTF-16-LE without a byte order mark: input.encoding = utf-16-le reads it"),
         (b"name".ljust(257, b"\x00") + b"ustar\x00", "a tar archive"),
@@ -173,6 +173,6 @@ def test_an_encoding_that_nobody_knows_is_refused() -> None:
     """Python's rot13 and base64 are codecs, but none of text."""
     check_encoding("x", "latin-1")
     for name in ("latin-99", "base64"):
-        with pytest.raises(SpecError, match="allowed: an encoding that Python knows"):
+        with pytest.raises(SpecError, match="allowed: a Python text encoding"):
             check_encoding("x", name)
-    assert is_cut_safely("latin-1") and not is_cut_safely("utf-16")
+    assert is_splittable("latin-1") and not is_splittable("utf-16")

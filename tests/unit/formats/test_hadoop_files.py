@@ -46,7 +46,7 @@ def test_a_file_that_is_cut_off_is_named(tmp_path: Path, suffix: str, kept: int)
     """A part of a file that counts as a whole one would be lost data without a word."""
     path = tmp_path / f"x{suffix}"
     path.write_bytes((FILES / f"text{suffix}").read_bytes()[:kept])
-    with pytest.raises(BadCompression, match=rf"x\{suffix}: not to be unpacked"):
+    with pytest.raises(BadCompression, match=rf"x\{suffix}: cannot decompress"):
         read(path, Text())
 
 
@@ -82,7 +82,7 @@ def test_a_sequence_file_that_is_cut_off_is_named(tmp_path: Path) -> None:
     for name in ("texts.seq", "texts-block-DefaultCodec.seq"):
         path = tmp_path / name
         path.write_bytes((FILES / name).read_bytes()[:-5])
-        with pytest.raises(BadInput, match="damaged or cut off"):
+        with pytest.raises(BadInput, match="corrupt or truncated"):
             read(path, SequenceFile())
 
 
@@ -93,5 +93,5 @@ def test_a_class_that_is_not_read_is_named_before_the_job_starts(tmp_path: Path)
 
     data = (FILES / "texts.seq").read_bytes().replace(b"IntWritable", b"MapWritable")
     (tmp_path / "x.seq").write_bytes(data)
-    with pytest.raises(SpecError, match=r"x\.seq is a SequenceFile with MapWritable, of which only Text, "):
+    with pytest.raises(SpecError, match=r"x\.seq is a SequenceFile with MapWritable; supported: Text, "):
         check_sequence_files(list_inputs([str(tmp_path)]).files)

@@ -120,7 +120,7 @@ def test_csv_types_apply_to_path_columns() -> None:
     write("in/day=10/a", b"n\nx\n")
     assert read("in", shape) == batches("in", shape)[0].to_pylist() == [{"day": 10, "n": "x"}]
     write("in/day=old/a", b"n\nx\n")
-    with pytest.raises(BadInput, match="column day in its path: 'old' is no int64"):
+    with pytest.raises(BadInput, match="column day in its path: 'old' is not a valid int64"):
         read("in", shape)
 
 

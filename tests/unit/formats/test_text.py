@@ -59,7 +59,7 @@ def test_numbers_of_any_size_are_written_in_decimal() -> None:
 
 @pytest.mark.parametrize("value", [{1}, object(), 1j])
 def test_what_has_no_text_is_named(value: Any) -> None:
-    with pytest.raises(BadOutput, match="has no text"):
+    with pytest.raises(BadOutput, match="cannot be written as text"):
         text(("a", value))
 
 

@@ -66,7 +66,7 @@ def test_what_cannot_be_unpacked_is_named(tmp_path: Path, suffix: str, how: str)
     if how == "damaged":
         data[len(data) // 2 : len(data) // 2 + 8] = b"\xff" * 8
     path.write_bytes(data[:-9] if how == "cut off" else data if how == "damaged" else b"plain text\n" * 9)
-    with pytest.raises(BadCompression, match=rf"x\{suffix}: not to be unpacked"):
+    with pytest.raises(BadCompression, match=rf"x\{suffix}: cannot decompress"):
         read(path)
 
 

@@ -33,10 +33,10 @@ def test_later_step_has_a_task_for_each_part() -> None:
 @pytest.mark.parametrize(
     ("output_format", "values", "message"),
     [
-        ("text", [{1}, {2}], "has no text"),
-        ("lines", ["a\nb", "c"], "holds a line end"),
-        ("parquet", [1, "a"], "one type a column"),  # Each value is in a part of its own.
-        ("parquet", [2**53 + 1, 0.5], "is no value of type float"),  # The first part is written again.
+        ("text", [{1}, {2}], "cannot be written as text"),
+        ("lines", ["a\nb", "c"], "contains a newline"),
+        ("parquet", [1, "a"], "one type"),  # Each value is in a part of its own.
+        ("parquet", [2**53 + 1, 0.5], "is not a value of type float"),  # The first part is written again.
     ],
 )
 def test_output_that_the_format_cannot_hold_is_refused(output_format: Any, values: list[Any], message: str) -> None:
