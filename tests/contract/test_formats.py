@@ -1,4 +1,4 @@
-"""Formats in and out: each record once whatever the pieces, and columns written as the pairs they are."""
+"""Input and output formats: each record is read once under any split, and columns are written like pairs."""
 
 import csv
 import io
@@ -28,7 +28,7 @@ from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
 
 
 def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[Any], list[Any]]:
-    """Records one by one, and rows of batches, of pieces that cover the file."""
+    """Read byte ranges that cover the file, and return both the records and the batch rows."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     borders = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts or [])})
@@ -41,8 +41,10 @@ def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[An
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 40), st.lists(st.integers(0, 400), max_size=4))
-def test_fixed_records_are_read_once(tmp_path_factory: pytest.TempPathFactory, count: int, cuts: list[int]) -> None:
-    """A record across a border would be lost, doubled or cut in two."""
+def test_fixed_length_records_are_read_once(
+    tmp_path_factory: pytest.TempPathFactory, count: int, cuts: list[int]
+) -> None:
+    """A record that spans a split boundary must not be lost, duplicated or cut in two."""
     path = tmp_path_factory.getbasetemp() / "records"
     data = [b"%07d" % number for number in range(count)]
     path.write_bytes(b"".join(data))
@@ -53,8 +55,8 @@ def test_fixed_records_are_read_once(tmp_path_factory: pytest.TempPathFactory, c
     assert [(row["key"], row["value"]) for row in rows] == pairs
 
 
-def test_a_file_that_is_no_whole_number_of_records_is_refused(tmp_path: Path) -> None:
-    """A torn file would shift every record behind the tear."""
+def test_file_with_partial_record_is_rejected(tmp_path: Path) -> None:
+    """Missing bytes would misalign every later record."""
     (tmp_path / "x").write_bytes(b"1234567")
     with pytest.raises(BadInput, match="not a multiple of the record length 5"):
         read(tmp_path / "x", Records(5))
@@ -62,10 +64,8 @@ def test_a_file_that_is_no_whole_number_of_records_is_refused(tmp_path: Path) ->
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.integers(0, 99), max_size=12), st.lists(st.integers(0, 400), max_size=4))
-def test_rows_of_csv_are_read_once(
-    tmp_path_factory: pytest.TempPathFactory, numbers: list[int], cuts: list[int]
-) -> None:
-    """The names are in the first line only, and a piece may begin anywhere."""
+def test_csv_rows_are_read_once(tmp_path_factory: pytest.TempPathFactory, numbers: list[int], cuts: list[int]) -> None:
+    """Only the first line has the column names, and a split may start anywhere."""
     path = tmp_path_factory.getbasetemp() / "rows.csv"
     path.write_text("name,amount\n" + "".join(f'"a, {number}",{number}\n\n' for number in numbers))
     records, rows = read(path, Csv(types={"amount": "float64"}), cuts)
@@ -73,7 +73,7 @@ def test_rows_of_csv_are_read_once(
 
 
 def rows_of(text: str) -> list[list[str]] | None:
-    """Rows of CSV by a grammar of our own, blank lines left out; None if it is none."""
+    """Parse CSV with an independent grammar, skipping blank lines. Return None if it is invalid."""
     rows: list[list[str]] = []
     at, row = 0, []
     while at < len(text) or row:
@@ -97,10 +97,10 @@ def rows_of(text: str) -> list[list[str]] | None:
     st.lists(st.integers(0, 400), max_size=3),
     st.booleans(),
 )
-def test_rows_of_csv_are_those_of_its_grammar(
+def test_csv_rows_match_reference_grammar(
     tmp_path_factory: pytest.TempPathFactory, parts: list[str], cuts: list[int], multiline: bool
 ) -> None:
-    """A quote left open would make one row of two, a line end in quotes two of one: wrong records, and no error."""
+    """An unterminated quote could silently merge two rows, and a quoted newline could split one."""
     path = tmp_path_factory.getbasetemp() / "any.csv"
     text = "a,b\n" + "".join(parts)
     path.write_bytes(text.encode())
@@ -110,29 +110,29 @@ def test_rows_of_csv_are_those_of_its_grammar(
         expected = [dict(zip("ab", row, strict=True)) for row in rows[1:]]
         try:
             assert read(path, shape, [] if multiline else cuts) == (expected, expected)
-        except BadInput:  # A file must not be cut inside of quotes, and whoever does so says it.
+        except BadInput:  # A split inside a quoted field must be reported.
             assert not multiline and cuts and re.search('"[^"]*[\r\n][^"]*"', text)
     else:
         with pytest.raises(BadInput):
             read(path, shape, [] if multiline else cuts)
 
 
-def test_a_quoted_field_may_be_long(tmp_path: Path) -> None:
-    """Python's reader has a limit of its own, which a file would meet after hours."""
+def test_long_quoted_field_is_read(tmp_path: Path) -> None:
+    """Python's csv module has its own field size limit, which a job could hit after hours."""
     (tmp_path / "x").write_text('a\n"' + "x" * 200_000 + '"\n')
     records, rows = read(tmp_path / "x", Csv())
     assert records == rows == [{"a": "x" * 200_000}]
 
 
-def test_a_row_with_too_few_fields_is_placed(tmp_path: Path) -> None:
-    """`list index out of range` in a file of a gigabyte helps nobody."""
+def test_short_row_error_reports_position(tmp_path: Path) -> None:
+    """A bare `list index out of range` is useless for a gigabyte file."""
     (tmp_path / "x").write_text("1;2\n\n3\n")
     with pytest.raises(BadInput, match="the line at byte 5: 1 fields, expected 2"):
         read(tmp_path / "x", Csv(columns=("a", "b"), delimiter=";"))
 
 
-def test_json_lines_are_values(tmp_path: Path) -> None:
-    """A blank line at the end is common; one that is no JSON is placed."""
+def test_json_lines_are_parsed_as_values(tmp_path: Path) -> None:
+    """A trailing blank line is skipped; invalid JSON is reported with its position."""
     path = tmp_path / "x.jsonl"
     path.write_text('{"a": 1}\n\n{"a": 2}\n')
     assert read(path, JsonLines(), [3, 11]) == ([{"a": 1}, {"a": 2}], [{"a": 1}, {"a": 2}])
@@ -142,14 +142,14 @@ def test_json_lines_are_values(tmp_path: Path) -> None:
 
 
 def test_undecodable_bytes_in_json_are_replaced_as_in_text(tmp_path: Path) -> None:
-    """One bad byte would fail a job that was told to replace it, or give a batch that is no text."""
+    """Otherwise one bad byte would fail a job despite errors=replace, or produce a batch with invalid UTF-8."""
     path = tmp_path / "x.jsonl"
     path.write_bytes(b'{"a": "\xff"}\n \n{"a": "b"}\n')
     assert read(path, JsonLines()) == ([{"a": "\ufffd"}, {"a": "b"}],) * 2
 
 
-def test_json_lines_that_a_job_wrote_are_read_by_the_next(tmp_path: Path) -> None:
-    """The next job would call its line malformed, or see two."""
+def test_json_lines_output_round_trips(tmp_path: Path) -> None:
+    """Otherwise the next job would reject the line as malformed, or read it as two."""
     path = tmp_path / "x.jsonl"
     pairs = [("big", 1 << 70), ("line", "a\r\n\u2028b")]
     path.write_bytes(written(JsonLines(), pairs))
@@ -160,8 +160,8 @@ def test_json_lines_that_a_job_wrote_are_read_by_the_next(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("value", [math.nan, -math.inf, [{"a": math.inf}], "\udcff"])
-def test_what_json_has_no_text_for_is_refused(value: Any) -> None:
-    """Of NaN and half a character some readers make a failure, others nothing at all, and do not say so."""
+def test_values_not_representable_in_json_are_rejected(value: Any) -> None:
+    """Some readers fail on NaN and lone surrogates, and others drop them silently."""
     with pytest.raises(
         BadOutput,
         match=r"\('mean', .*cannot be written as JSON: (JSON has no NaN|it contains undecodable .*input\.encoding)",
@@ -170,7 +170,7 @@ def test_what_json_has_no_text_for_is_refused(value: Any) -> None:
 
 
 def test_row_groups_are_read_once(tmp_path: Path) -> None:
-    """Pieces are cut without a look into the file: a row group in two of them would be counted twice."""
+    """Splits are planned without reading the file, so a row group must belong to exactly one."""
     path = tmp_path / "x.parquet"
     table = pa.table({"a": list(range(1_000)), "b": [str(n) for n in range(1_000)]})
     pa.parquet.write_table(table, path, row_group_size=100)
@@ -180,8 +180,8 @@ def test_row_groups_are_read_once(tmp_path: Path) -> None:
         read(path, Parquet(columns=("c",)))
 
 
-def test_a_damaged_row_group_is_placed(tmp_path: Path) -> None:
-    """`Corrupt snappy compressed data` in one of a thousand files helps nobody."""
+def test_corrupt_row_group_error_reports_position(tmp_path: Path) -> None:
+    """A bare `Corrupt snappy compressed data` is useless among a thousand files."""
     path = tmp_path / "x.parquet"
     pa.parquet.write_table(pa.table({"a": [str(n * n) for n in range(1_000)]}), path)
     data = bytearray(path.read_bytes())
@@ -200,8 +200,8 @@ def written(shape: Any, pairs: Any, *, count: int | None = None) -> bytes:
     return file.getvalue()
 
 
-def test_pairs_become_rows() -> None:
-    """What other programs read is a contract."""
+def test_pairs_are_written_as_rows() -> None:
+    """Other programs depend on the output format."""
     pairs = [("a", ("x,y", 1.5)), (("b", 2), None)]
     assert written(Csv(), pairs) == b'a,"x,y",1.5\nb,2,\n'
     assert [json.loads(line) for line in written(JsonLines(), pairs).splitlines()] == [
@@ -215,17 +215,17 @@ def test_pairs_become_rows() -> None:
 
 
 @pytest.mark.parametrize(("first", "later"), [(1, "12"), ("a", 1), (1, True), (1, 0.5), ({"a": 1}, {"a": 1, "b": 2})])
-def test_values_of_another_type_are_refused_however_late_they_come(
+def test_incompatible_type_in_later_row_group_is_rejected(
     monkeypatch: pytest.MonkeyPatch, first: Any, later: Any
 ) -> None:
-    """Behind the first row group they would be made to fit: text read as a number, a dict without its new field."""
+    """Coercing such values would turn strings into numbers, or drop a dict's new field."""
     monkeypatch.setattr(table_writers, "_ROWS", 4_096)
     with pytest.raises(BadOutput, match="a column must have one type"):
         written(Parquet(), [("k", first)] * 4_096 + [("k", later)])
 
 
-def test_values_that_fit_are_written_however_late_they_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A field that is missing, an int among floats and an empty list lose nothing."""
+def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A missing field, an int among floats and an empty list all convert losslessly."""
     monkeypatch.setattr(table_writers, "_ROWS", 4_096)
     for first, later, read_back in (({"a": 1, "b": 2}, {"a": 1}, {"a": 1, "b": None}), (0.5, 1, 1.0), ([1], [], [])):
         table = pa.parquet.read_table(io.BytesIO(written(Parquet(), [("k", first)] * 4_096 + [("k", later)])))
@@ -233,12 +233,12 @@ def test_values_that_fit_are_written_however_late_they_come(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("held", [1, 1 << 25])
-def test_a_column_may_begin_with_many_nones(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
-    """None sorts first: a job with that key would fail as soon as it had more pairs than a row group."""
+def test_column_may_start_with_many_nones(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
+    """None sorts first, so a job with that key would fail once it had more pairs than a row group."""
     monkeypatch.setattr(table_writers, "_ROWS", 4_096)
     monkeypatch.setattr(table_writers, "_HELD_BYTES", held)
     pairs = [(None, 1)] * 10_000 + [("a", 2)] * 5_000
-    if held == 1:  # No more than this is kept in memory for it.
+    if held == 1:  # The limit on buffered data is reached first.
         with pytest.raises(BadOutput, match="string, int64 after pairs of types null, int64"):
             written(Parquet(), pairs)
         return
@@ -252,8 +252,8 @@ def test_a_column_may_begin_with_many_nones(monkeypatch: pytest.MonkeyPatch, hel
 
 
 @given(st.lists(st.tuples(*[st.text(st.sampled_from('a,"\r\n \x85'), max_size=4)] * 2), max_size=4))
-def test_any_text_in_csv_is_read_as_it_was(pairs: list[tuple[str, str]]) -> None:
-    """A CR at the end of a row would be taken for a part of its line end, one inside for a row's end."""
+def test_csv_output_round_trips_any_string(pairs: list[tuple[str, str]]) -> None:
+    """An unquoted CR would be mistaken for part of the line terminator, or for the end of the row."""
     text = written(Csv(), pairs).decode()
     assert [tuple(row) for row in csv.reader(io.StringIO(text, newline=""), strict=True)] == pairs
 
@@ -261,8 +261,8 @@ def test_any_text_in_csv_is_read_as_it_was(pairs: list[tuple[str, str]]) -> None
 @pytest.mark.parametrize(
     "shape", [formats.Text(), formats.Lines(), Csv(), JsonLines(), Records(8), Parquet(), formats.Arrow()]
 )
-def test_a_value_that_changes_after_it_was_yielded_is_written_as_it_was(shape: Any) -> None:
-    """A function that fills one dict again and again would write its last state everywhere."""
+def test_value_mutated_after_yield_is_written_as_yielded(shape: Any) -> None:
+    """Otherwise a function that reuses one dict would write its final state everywhere."""
 
     def rows(fresh: bool) -> Iterator[tuple[str, Any]]:
         row: dict[str, int] = {}
@@ -276,9 +276,8 @@ def test_a_value_that_changes_after_it_was_yielded_is_written_as_it_was(shape: A
 
 
 @pytest.mark.parametrize("first", [[None, None], [1, 2], ["a"], [b"a"]])
-def test_columns_decide_types_as_pairs_do(first: list[Any]) -> None:
-    """Keys that are None come first: a batch of nothing else would leave no type for those that follow, and a batch of
-    whole numbers none for 2.5."""
+def test_columns_infer_same_types_as_pairs(first: list[Any]) -> None:
+    """A first batch of only None keys, or only integers, must not fix a type that later values do not fit."""
     for then in (["b"], [2.5], [None], [3]):
         outcomes = []
         for in_columns in (False, True):
@@ -300,8 +299,8 @@ def test_columns_decide_types_as_pairs_do(first: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("shape", "pair"), [(formats.Lines(), ("a\n", "b")), (Records(3), (b"a", b"b")), (JsonLines(), ("a", object()))]
 )
-def test_a_pair_that_does_not_fit_is_named(shape: Any, pair: Any) -> None:
-    """A record of another length would shift all that follow."""
+def test_error_names_pair_that_does_not_fit_format(shape: Any, pair: Any) -> None:
+    """A record of the wrong length would misalign all later ones."""
     with pytest.raises(BadOutput):
         written(shape, [pair])
 
@@ -315,8 +314,8 @@ texts = st.text(st.sampled_from("ab\t\n\\é"), max_size=3)
     st.lists(st.tuples(texts | st.just("ab"), texts | st.just("cd")), min_size=1, max_size=4),
     st.integers(0, 2),
 )
-def test_columns_are_written_as_their_pairs(shape: Any, pairs: list[Any], skipped: int) -> None:
-    """The quick way must give the same bytes, or say that it cannot."""
+def test_columns_and_pairs_produce_same_bytes(shape: Any, pairs: list[Any], skipped: int) -> None:
+    """The fast path must write the same bytes or decline."""
     columns = [pa.array(["zz"] * skipped + list(column)).slice(skipped) for column in zip(*pairs, strict=True)]
     file = io.BytesIO()
     writer = open_writer(OutputPlan("/o", "error", shape, ""), file)
@@ -329,14 +328,14 @@ def test_columns_are_written_as_their_pairs(shape: Any, pairs: list[Any], skippe
 @pytest.mark.parametrize(
     "make", [lambda: Records(0), lambda: Records(5, 6), lambda: Csv(delimiter="ab"), lambda: Csv(columns=("a", "a"))]
 )
-def test_a_format_that_cannot_be_is_refused(make: Any) -> None:
-    """Where it is written, not on a worker."""
+def test_invalid_format_options_are_rejected(make: Any) -> None:
+    """The error is raised at construction, not on a worker."""
     with pytest.raises(SpecError, match="found"):
         make()
 
 
-def test_times_in_parquet_are_read_as_far_as_python_has_them(tmp_path: Path) -> None:
-    """With pandas installed they would be of another type, and Spark's last day of all days a day in 1816."""
+def test_parquet_times_are_read_as_python_types(tmp_path: Path) -> None:
+    """The types must not depend on pandas being installed, and Spark's maximum date must not wrap to 1816."""
     path = tmp_path / "x.parquet"
     last = datetime(9999, 12, 31, 23, 59, 59)
     pa.parquet.write_table(pa.table({"at": [last, None]}), path, use_deprecated_int96_timestamps=True)
@@ -348,8 +347,8 @@ def test_times_in_parquet_are_read_as_far_as_python_has_them(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("int96", [False, True])
-def test_times_between_two_microseconds_are_refused_or_dropped(tmp_path: Path, int96: bool) -> None:
-    """Cut without a word, two moments would be one key."""
+def test_sub_microsecond_times_are_rejected_or_truncated(tmp_path: Path, int96: bool) -> None:
+    """Silent truncation would merge two timestamps into one key."""
     path = tmp_path / "x.parquet"
     fine = pa.array([1_700_000_000_000_000_001], pa.timestamp("ns"))
     pa.parquet.write_table(pa.table({"at": fine, "all": [[fine[0]]]}), path, use_deprecated_int96_timestamps=int96)
@@ -359,8 +358,8 @@ def test_times_between_two_microseconds_are_refused_or_dropped(tmp_path: Path, i
     assert read(path, Parquet(nanoseconds="drop")) == ([{"at": moment, "all": [moment]}],) * 2
 
 
-def test_columns_that_are_kept_in_directory_names_are_columns(tmp_path: Path) -> None:
-    """Hive and Spark take them out of the files: a day would be missing in each record."""
+def test_partition_columns_are_added_to_records(tmp_path: Path) -> None:
+    """Hive and Spark omit them from the files."""
     folder = tmp_path / "day=2026-12-20" / "shop=a%2Fb" / "till=__HIVE_DEFAULT_PARTITION__"
     folder.mkdir(parents=True)
     kept = {"day": "2026-12-20", "shop": "a/b", "till": None}
@@ -391,23 +390,23 @@ def test_columns_that_are_kept_in_directory_names_are_columns(tmp_path: Path) ->
         (JsonLines(types={"a": "float64"}), '{"a": 1}\n{"a": [1, 2.5]}\n', [{"a": 1.0}, {"a": [1.0, 2.5]}]),
     ],
 )
-def test_what_a_format_says_is_what_is_read(tmp_path: Path, shape: Any, text: str, expected: list[Any]) -> None:
-    """As Excel, MySQL and Spark write CSV; both kinds of functions get the same."""
+def test_format_options_control_parsing(tmp_path: Path, shape: Any, text: str, expected: list[Any]) -> None:
+    """Covers the CSV dialects of Excel, MySQL and Spark, for both record and batch functions."""
     (tmp_path / "x").write_bytes(text.encode("latin-1" if shape.encoding else "utf-8"))
     records, rows = read(tmp_path / "x", shape)
     assert repr(records) == repr(rows) == repr(expected)
 
 
-def test_a_header_may_be_as_wide_as_it_likes(tmp_path: Path) -> None:
-    """Exports of measurements have a column a sensor: the names behind the first block were lost."""
+def test_header_longer_than_block_is_read(tmp_path: Path) -> None:
+    """Measurement exports can have one column per sensor."""
     names = [f"sensor number {number} of the plant{' at the river' * 10}" for number in range(9_000)]
     (tmp_path / "x").write_text(",".join(names) + "\n" + ",".join(["1"] * len(names)) + "\n")
     records, _ = read(tmp_path / "x", Csv(), [1_400_000])
     assert records == [dict.fromkeys(names, "1")]
 
 
-def test_a_number_that_is_none_is_placed(tmp_path: Path) -> None:
-    """Arrow names a column, and neither the row nor the file."""
+def test_invalid_number_error_reports_position(tmp_path: Path) -> None:
+    """Arrow's own error names the column, but neither the row nor the file."""
     (tmp_path / "x").write_text("a,b\n1,2\n3,\u0436\n")
     with pytest.raises(BadInput, match=r"x: the line at byte 8: column b: 'ж' is not a valid int64"):
         read(tmp_path / "x", Csv(types={"b": "int64"}))

@@ -1,7 +1,6 @@
-"""One reader a format: a function of a record, a batch function, run_inline and a second step see the same values of
-the same file, wherever it is cut.
+"""Record functions, batch functions, run_inline and later steps all see the same values, however a file is split.
 
-A value is compared with its type: 1, 1.0 and True are three keys.
+Values are compared together with their types: 1, 1.0 and True are three different keys.
 """
 
 import csv
@@ -55,7 +54,7 @@ COLUMNS: dict[Any, Any] = {
 
 
 def exactly(value: Any) -> Any:
-    """A value with its type, without the keys that are None: a column has a null where a dict lacks a key."""
+    """Tag a value with its type, dropping None entries, since a column has null where a dict lacks a key."""
     if isinstance(value, dict):
         return {name: exactly(item) for name, item in value.items() if item is not None}
     if isinstance(value, list | tuple):
@@ -66,7 +65,7 @@ def exactly(value: Any) -> Any:
 
 
 def rows_of(batches: Iterator[Any]) -> list[Any]:
-    """Rows of batches, as the shuffle understands them."""
+    """Return the rows of batches as the shuffle interprets them."""
     found: list[Any] = []
     for some in batches:
         names = some.schema.names
@@ -76,7 +75,7 @@ def rows_of(batches: Iterator[Any]) -> list[Any]:
 
 
 def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[Any]:
-    """Records of a file in pieces. Fails if any way to read it gives others."""
+    """Return the records of a split file, asserting that all ways of reading it agree."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts)})
@@ -115,8 +114,10 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.dictionaries(st.sampled_from(NAMES), json_values, max_size=3), max_size=8), borders)
-def test_json_lines(tmp_path_factory: pytest.TempPathFactory, rows: list[dict[str, Any]], cuts: list[int]) -> None:
-    """A date was text or a timestamp, and an id a float, as its neighbours in the same piece of the file were."""
+def test_json_lines_readers_agree(
+    tmp_path_factory: pytest.TempPathFactory, rows: list[dict[str, Any]], cuts: list[int]
+) -> None:
+    """The type of a date or an id must not depend on its neighbors in the same split."""
     path = tmp_path_factory.getbasetemp() / "alike.jsonl"
     text = "".join(json.dumps(row, ensure_ascii=number % 2 == 0) + "\n" for number, row in enumerate(rows))
     path.write_bytes(text.encode("utf-8", "surrogateescape"))
@@ -125,15 +126,16 @@ def test_json_lines(tmp_path_factory: pytest.TempPathFactory, rows: list[dict[st
 
 @settings(max_examples=30, deadline=None)
 @given(st.data(), borders)
-def test_parquet(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, cuts: list[int]) -> None:
-    """Types that Python lacks, or has only with pandas, were others for functions of a record."""
+def test_parquet_readers_agree(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, cuts: list[int]) -> None:
+    """Covers types that Python lacks, or has only with pandas."""
     path = tmp_path_factory.getbasetemp() / "alike.parquet"
     kinds = data.draw(st.lists(st.sampled_from(list(COLUMNS)), min_size=1, max_size=3))
     count = data.draw(st.integers(0, 5))
     columns = [data.draw(st.lists(st.none() | COLUMNS[kind], min_size=count, max_size=count)) for kind in kinds]
     table = pa.table({name: pa.array(column, kind) for name, column, kind in zip(NAMES, columns, kinds, strict=False)})
-    int96 = data.draw(st.booleans()) and not any(getattr(kind, "tz", None) for kind in kinds)  # It has no zones.
-    int96 &= int(pa.__version__.partition(".")[0]) >= 23  # Older versions write times before 1970 wrongly.
+    # INT96 has no time zones.
+    int96 = data.draw(st.booleans()) and not any(getattr(kind, "tz", None) for kind in kinds)
+    int96 &= int(pa.__version__.partition(".")[0]) >= 23  # Older versions miswrite times before 1970.
     pa.parquet.write_table(table, path, row_group_size=2, use_deprecated_int96_timestamps=int96)
     records = same_in_all_ways(path, Parquet(), cuts)
     assert [[record[name] for record in records] for name in table.schema.names] == columns
@@ -150,15 +152,15 @@ def test_parquet(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, 
     ]),
     st.sampled_from(["\n", "\r\n", "\r"]),
 )  # fmt: skip
-def test_csv(
+def test_csv_readers_agree(
     tmp_path_factory: pytest.TempPathFactory, rows: list[list[str]], cuts: list[int], dialect: Any, end: str
 ) -> None:
-    """What is in a field comes out, or the file is refused, where a cut goes through a quoted field."""
+    """Fields are read intact, or the file is rejected if a split boundary falls inside a quoted field."""
     path = tmp_path_factory.getbasetemp() / "alike.csv"
     shape, words = dialect
     names = NAMES[: len(rows[0])] if rows else NAMES
     lines = []
-    for row in (names, *rows):  # Python puts only fields in quotes that hold a character of its line end.
+    for row in (names, *rows):  # csv quotes only the newline characters that are in its line terminator.
         line = io.StringIO()
         csv.writer(line, lineterminator="\r\n", **words).writerow(row)
         lines.append(line.getvalue().removesuffix("\r\n") + end)

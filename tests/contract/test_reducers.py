@@ -1,4 +1,4 @@
-"""Mean, Distinct, TopK, First, Collect and sorted values, through writer, spills and merges, against plain Python."""
+"""Built-in reducers and sorted values, run through the writer, spills and merges and compared with plain Python."""
 
 from collections.abc import Callable, Iterator
 from decimal import Decimal
@@ -27,7 +27,7 @@ zeros = st.sampled_from(
 
 
 def some(values: Any) -> Any:
-    """Up to four maps of pairs."""
+    """Return a strategy for up to four maps of pairs."""
     return st.lists(st.lists(st.tuples(keys | zeros, values), max_size=40), max_size=4)
 
 
@@ -64,8 +64,8 @@ def check_mixed_means(maps: list[Pairs]) -> None:
 
 
 @small
-def test_a_mean_is_of_the_exact_sum() -> None:
-    """A sum that wrapped at 64 bits, or that went through floats, would be wrong without a word."""
+def test_mean_uses_exact_sum() -> None:
+    """A sum that overflowed 64 bits or was rounded to a float would be silently wrong."""
     check_means()
     check_mixed_means()
 
@@ -77,8 +77,8 @@ def check_distinct(maps: list[Pairs], reducers: int) -> None:
 
 
 @small
-def test_different_values_are_counted_as_keys_differ() -> None:
-    """True, 1 and 1.0 are three values, in one map output and across several."""
+def test_distinct_compares_values_like_keys() -> None:
+    """True, 1 and 1.0 are three distinct values, within one map output and across several."""
     check_distinct()
 
 
@@ -89,8 +89,8 @@ def check_top(maps: list[Pairs], reducers: int) -> None:
 
 
 @small
-def test_the_top_is_that_of_a_stable_sort() -> None:
-    """Of 1, True and 1.0 the earlier come first, wherever the data was cut."""
+def test_top_k_matches_stable_sort() -> None:
+    """Among 1, True and 1.0, earlier values come first regardless of how the data is split."""
     check_top()
 
 
@@ -102,8 +102,8 @@ def check_first(maps: list[Pairs], reducers: int) -> None:
 
 
 @small
-def test_the_first_is_that_of_the_first_map() -> None:
-    """The order of maps, not the order in which they ended, says what is first."""
+def test_first_comes_from_first_map() -> None:
+    """Map order decides, not completion order."""
     check_first()
 
 
@@ -118,15 +118,15 @@ def check_again(reducer: BuiltinReducer) -> None:
 
 
 @small
-def test_a_re_run_writes_the_same_rows() -> None:
-    """The digest of a re-run must be the recorded one, or the job fails as not deterministic."""
+def test_rerun_writes_same_rows() -> None:
+    """A rerun must reproduce the recorded digest, or the job fails as nondeterministic."""
     for reducer in (Mean(), Distinct(), TopK(2), First()):
         check_again(reducer)
 
 
 @pytest.mark.parametrize("reducer", [Sum(), Count(), Min(), Max(), Mean(), Distinct(), TopK(3), First()])
-def test_as_a_function_a_reducer_gives_the_same(reducer: BuiltinReducer) -> None:
-    """It is also an ordinary reduce function, for users' own tests and other frameworks."""
+def test_reducer_called_as_function_returns_same_result(reducer: BuiltinReducer) -> None:
+    """Built-in reducers are also ordinary reduce functions, usable in users' tests and other frameworks."""
     values = [3, 1, 4, 1, 5, 9, 2, 6, 5]
     (pairs,), _ = run(
         [[("k", value) for value in values[:4]], [("k", value) for value in values[4:]]], 1, reducer, reducer
@@ -135,7 +135,7 @@ def test_as_a_function_a_reducer_gives_the_same(reducer: BuiltinReducer) -> None
     assert list(reducer("k", [])) == []
 
 
-def test_means_of_decimals_and_fractions_stay_what_they_are() -> None:
+def test_mean_preserves_decimal_and_fraction_types() -> None:
     (pairs,), _ = run(
         [[("d", Decimal(1)), ("f", Fraction(1))], [("d", Decimal(2)), ("f", Fraction(2))]], 1, Mean(), Mean()
     )
@@ -143,7 +143,7 @@ def test_means_of_decimals_and_fractions_stay_what_they_are() -> None:
     assert type(pairs[0][1]) is Decimal and type(pairs[1][1]) is Fraction
 
 
-def test_nan_is_last_in_the_top() -> None:
+def test_top_k_ranks_nan_last() -> None:
     nan = float("nan")
     (pairs,), _ = run([[("a", nan), ("a", 1.0)], [("a", 3.0), ("a", nan), ("b", nan)]], 1, TopK(3), TopK(3))
     assert repr(pairs) == "[('a', [3.0, 1.0, nan]), ('b', [nan])]"
@@ -152,13 +152,13 @@ def test_nan_is_last_in_the_top() -> None:
 @pytest.mark.parametrize(
     ("reducer", "value"), [(Mean(), "x"), (Distinct(), [1]), (TopK(2), None), (Mean(), None), (Distinct(), {})]
 )
-def test_a_value_that_cannot_be_taken_is_named_with_its_key(reducer: BuiltinReducer, value: Any) -> None:
+def test_unsupported_value_error_names_key(reducer: BuiltinReducer, value: Any) -> None:
     with pytest.raises(BadValue, match=r"cannot take value .* of key 'k'"):
         run([[("a", 1), ("k", 1), ("k", value)]], 1, reducer, reducer)
 
 
 @pytest.mark.parametrize("count", [0, -1, 1.5, True, "3"])
-def test_a_top_of_nothing_is_refused(count: Any) -> None:
+def test_top_k_rejects_invalid_count(count: Any) -> None:
     with pytest.raises(SpecError, match="TopK: found"):
         TopK(count)
 
@@ -168,8 +168,8 @@ def test_a_top_of_nothing_is_refused(count: Any) -> None:
 
 @settings(max_examples=40, deadline=None)
 @given(pairs=st.lists(st.tuples(zeros | keys, zeros | keys), min_size=1, max_size=30), start=st.integers(0, 5))
-def test_a_composite_orders_by_key_then_value_and_comes_apart_again(pairs: Pairs, start: int) -> None:
-    """A zero byte in a key that was taken for its end would give keys that nobody emitted."""
+def test_composite_key_sorts_by_key_then_value_and_round_trips(pairs: Pairs, start: int) -> None:
+    """Mistaking a zero byte in a key for the terminator would produce keys that were never emitted."""
     first, second = encode_keys([key for key, _ in pairs]), encode_keys([value for _, value in pairs])
     column = compose(first, second)
     both = list(zip(first.to_pylist(), second.to_pylist(), strict=True))
@@ -192,12 +192,12 @@ def check_sorted(maps: list[Pairs], reducers: int, combined: bool) -> None:
 
 
 @small
-def test_values_arrive_in_canonical_order_in_the_same_partitions() -> None:
-    """The partition follows from the key alone: values of one key would come apart otherwise."""
+def test_values_arrive_sorted_without_changing_partitions() -> None:
+    """The partition must depend on the key alone, or a key's values would be spread across reducers."""
     check_sorted()
 
 
-def test_a_combiner_sees_sorted_values() -> None:
+def test_combiner_receives_sorted_values() -> None:
     def least(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
         yield key, next(values)
 
@@ -205,7 +205,7 @@ def test_a_combiner_sees_sorted_values() -> None:
     assert pairs == [("a", [1, 2])]
 
 
-def test_a_value_without_an_order_is_named_with_its_key() -> None:
+def test_unorderable_value_error_names_key() -> None:
     with pytest.raises(BadValue, match=r"sort_values cannot take value \[1\] of type list of key 'k'"):
         run([[("a", 1), ("k", [1])]], 1, collect, sort_values=True)
 
@@ -219,8 +219,8 @@ def length_first(line: str) -> list[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize("reduce", [None, Each(), lambda key, values: ((key, value) for value in values)])
-def test_inline_jobs_keep_values_as_they_were_yielded(reduce: Any) -> None:
-    """A test of a function that fills one row again and again would fail where the job is right."""
+def test_inline_jobs_copy_reused_values(reduce: Any) -> None:
+    """Otherwise a user's test of a function that reuses one row would fail although the job is correct."""
 
     def rows(line: str) -> Iterator[tuple[str, list[str]]]:
         row = [""]
@@ -231,8 +231,8 @@ def test_inline_jobs_keep_values_as_they_were_yielded(reduce: Any) -> None:
     assert run_inline(Job(map=rows, reduce=reduce), ["abc"]) == [("k", ["a"]), ("k", ["b"]), ("k", ["c"])]
 
 
-def test_inline_jobs_sort_values_too() -> None:
-    """What a user's test shows must be what the cluster does."""
+def test_inline_jobs_sort_values() -> None:
+    """Inline runs must behave like the cluster."""
     lines = ["bb", "aaa", "a", "b", "aa"]
     got = run_inline(Job(map=length_first, reduce=last, sort_values=True), lines)
     assert got == [("a", [(1, "a"), (2, "aa"), (3, "aaa")]), ("b", [(1, "b"), (2, "bb")])]
@@ -249,16 +249,16 @@ def test_inline_jobs_sort_values_too() -> None:
         ({"reduce": last, "combine": Sum(), "sort_values": True}, "combine: found Sum() with sort_values"),
     ],
 )
-def test_what_has_no_meaning_together_is_refused(words: dict[str, Any], line: str) -> None:
-    """A reduce function would be given (total, count) pairs of Mean() for values."""
+def test_incompatible_options_are_rejected(words: dict[str, Any], line: str) -> None:
+    """For example, a reduce function would receive Mean()'s (total, count) pairs as values."""
     with pytest.raises(SpecError) as caught:
         Job(map=length_first, **words)
     assert line in str(caught.value)
 
 
 @pytest.mark.parametrize("reducer", [Sum(), Mean()])
-def test_decimals_keep_all_their_digits(reducer: BuiltinReducer) -> None:
-    """Python's own context keeps 28: the sum of one value was another value."""
+def test_decimals_keep_full_precision(reducer: BuiltinReducer) -> None:
+    """Python's default context rounds to 28 digits, which would change even the sum of a single value."""
     long = Decimal("12345678901.123456789012345678")
     assert list(reducer("k", iter([long]))) == [("k", long)]
     assert list(Sum()("k", iter([long, Decimal("1E-30"), long.copy_negate()]))) == [("k", Decimal("1E-30"))]

@@ -1,4 +1,4 @@
-"""Batch functions: tables become the rows that pairs of the same values would become, and lines those of text."""
+"""Batch functions: tables produce the same rows as equivalent pairs, and line batches match record input."""
 
 import os
 from collections.abc import Iterator
@@ -72,7 +72,7 @@ def pairs_of(table: pa.Table) -> list[tuple[Any, Any]]:
 
 
 def both(made: list[pa.Table], reduce: Any, **how: Any) -> None:
-    """The same table as table and as pairs gives the same output."""
+    """Check that the data produces the same output as tables and as pairs."""
     combine = reduce if isinstance(reduce, BuiltinReducer) else None
     slow, _ = run([pairs_of(table) for table in made], 2, reduce, combine, **how)
     fast, _ = run(made, 2, reduce, combine, table=True, **how)
@@ -93,15 +93,15 @@ def check_anything(made: list[pa.Table], sort_values: bool) -> None:
 
 
 @small
-def test_the_fast_path_gives_what_the_slow_one_gives() -> None:
-    """Wrapped sums, keys that Arrow takes for equal, or nulls lost would be silently wrong."""
+def test_tables_and_pairs_produce_same_output() -> None:
+    """Overflowing sums, keys that only Arrow considers equal, or lost nulls would be silently wrong."""
     check_numbers()
     check_anything()
 
 
 @settings(max_examples=80, deadline=None)
 @given(made=tables(numeric))
-def test_a_column_is_encoded_as_its_values_are(made: list[pa.Table]) -> None:
+def test_column_encoding_matches_value_encoding(made: list[pa.Table]) -> None:
     for piece in made[0].select(["key"]).to_batches():
         keys = piece.column(0)
         if not pa.types.is_dictionary(keys.type) and not pa.types.is_large_string(keys.type):
@@ -117,8 +117,8 @@ bare = st.tuples(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(bare, min_size=1, max_size=5))
-def test_rows_of_one_length_are_joined_with_any_others(shapes: list[tuple[Any, Any, int]]) -> None:
-    """They are encoded only when they are joined: what they are joined with must not change what they become."""
+def test_fixed_width_rows_concatenate_with_any_others(shapes: list[tuple[Any, Any, int]]) -> None:
+    """They are encoded on concatenation, and the result must not depend on their neighbors."""
     held, encoded = [], []
     for number, (key_type, value_type, count) in enumerate(shapes):
         keys, values = (sample(kind, count, number) for kind in (key_type, value_type))
@@ -131,7 +131,7 @@ def test_rows_of_one_length_are_joined_with_any_others(shapes: list[tuple[Any, A
 
 
 def sample(kind: Any, count: int, seed: int) -> Any:
-    """`count` values of an Arrow type; text and bytes are of one length."""
+    """Return `count` values of an Arrow type. Strings and bytes have a fixed length."""
     if pa.types.is_null(kind):
         return pa.nulls(count)
     if pa.types.is_integer(kind):
@@ -140,7 +140,7 @@ def sample(kind: Any, count: int, seed: int) -> Any:
     return pa.array([bytes([65 + (seed + i) % 26]) * width for i in range(count)], pa.binary()).cast(kind)
 
 
-def test_several_tables_are_one_map_output(tmp_path: Path) -> None:
+def test_several_tables_form_one_map_output(tmp_path: Path) -> None:
     table = pa.table({"key": ["a"], "value": [1]})
     _, summary = write(tmp_path, [table, table], tables=True, combine=Sum())
     assert summary.rows == 1
@@ -155,7 +155,7 @@ def test_several_tables_are_one_map_output(tmp_path: Path) -> None:
         (pa.table({}), "got columns none"),
     ],
 )
-def test_what_is_no_table_of_pairs_is_refused(given_: Any, line: str) -> None:
+def test_invalid_table_is_rejected(given_: Any, line: str) -> None:
     with pytest.raises(BadPair, match=line):
         run([given_], 1, Sum(), Sum(), table=True)
 
@@ -176,8 +176,8 @@ def readers(path: Path, pieces: list[Piece], errors: str = "replace") -> tuple[L
     data=(st.binary(max_size=60) | st.text("ab\n\r é", max_size=60).map(str.encode)).map(b"--".__add__),
     cut=st.integers(0, 60),
 )
-def test_batches_hold_the_lines_of_text(data: bytes, cut: int) -> None:
-    """A batch function must see the input that a function of one line sees."""
+def test_batch_reader_matches_line_reader(data: bytes, cut: int) -> None:
+    """A batch function must see the same input as a record function."""
     with TemporaryDirectory() as name:
         path = Path(name, "in.txt")
         path.write_bytes(data)
@@ -187,15 +187,15 @@ def test_batches_hold_the_lines_of_text(data: bytes, cut: int) -> None:
         assert got == [line for some in lines for line in some]
 
 
-def test_bytes_that_are_not_text_are_placed(tmp_path: Path) -> None:
+def test_undecodable_bytes_error_reports_position(tmp_path: Path) -> None:
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
     with pytest.raises(BadInput, match="byte 0xff at 6"):
         list(readers(path, [Piece(0, 0, 9)], "strict")[1].batches())
 
 
-def test_bytes_that_are_not_text_make_the_same_keys_in_batches(tmp_path: Path) -> None:
-    """One name would be two keys, as one function or another has read it."""
+def test_undecodable_bytes_produce_same_keys_in_batches(tmp_path: Path) -> None:
+    """Otherwise one name would become two keys, depending on which kind of function read it."""
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
     lines, batches = readers(path, [Piece(0, 0, 9)], "surrogateescape")
@@ -223,8 +223,8 @@ class Lengths:
 
 
 @pytest.mark.parametrize("kind", [np.int64, np.float64])
-def test_a_numpy_array_may_be_filled_again(kind: type) -> None:
-    """pa.array() does not copy it: every batch held so far would have the values of the last one."""
+def test_numpy_array_may_be_reused(kind: type) -> None:
+    """pa.array() does not copy, so every buffered batch would end up with the last one's values."""
 
     def tables() -> Iterator[pa.RecordBatch]:
         values = np.zeros(2, kind)
@@ -244,6 +244,6 @@ def test_inline_jobs_run_batch_functions() -> None:
     assert is_batch(words) and is_batch(Lengths()) and not is_batch(len)
 
 
-def test_a_batch_function_without_values_is_for_count() -> None:
+def test_batch_function_without_values_requires_count() -> None:
     with pytest.raises(BadPair, match="columns key and value, got columns key"):
         run_inline(Job(map=words, reduce=Sum()), ["a"])

@@ -1,4 +1,4 @@
-"""Bad records are left out, alone, by every reader, wherever a file is cut; and known by file, byte and line."""
+"""Every reader skips exactly the bad records, under any split, and reports their file, offset and line."""
 
 import itertools
 import json
@@ -29,8 +29,10 @@ def read(
     plain: bool = True,
     errors: Any = "strict",
 ) -> tuple[list[Any], list[dict[str, Any]]]:
-    """Records, the same from both readers, and what they leave out, as it is kept. `plain`: their places are bytes of
-    the file."""
+    """Return the records and the kept bad records, asserting that both readers agree.
+
+    `plain`: positions are byte offsets in the file itself.
+    """
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *cuts})
@@ -59,8 +61,8 @@ def read(
     return records, [json.loads(line) for _, line in bad.lines()]
 
 
-def test_rows_of_another_width_are_left_out(tmp_path: Path) -> None:
-    """One torn row ended a job of hours."""
+def test_rows_with_wrong_field_count_are_skipped(tmp_path: Path) -> None:
+    """One truncated row must not fail a long job."""
     path = tmp_path / "in.csv"
     path.write_bytes(CSV)
     records, bad = read(path, Csv())
@@ -69,8 +71,8 @@ def test_rows_of_another_width_are_left_out(tmp_path: Path) -> None:
     assert bad[0]["file"] == str(path) and bad[0]["reason"] == "1 fields, expected 2"
 
 
-def test_lines_that_are_no_json_are_left_out(tmp_path: Path) -> None:
-    """A writer that was killed leaves half a line."""
+def test_invalid_json_lines_are_skipped(tmp_path: Path) -> None:
+    """A killed writer can leave a partial line."""
     path = tmp_path / "in.jsonl"
     path.write_bytes(b'{"a": 1}\n{"a": \n\n{"a": 2}\n{"a": "\xff"}')
     records, bad = read(path, JsonLines())
@@ -78,16 +80,16 @@ def test_lines_that_are_no_json_are_left_out(tmp_path: Path) -> None:
     assert [(one["line"], one["record"]) for one in bad] == [(2, '{"a": '), (5, '{"a": "\\xff"}')]
 
 
-def test_lines_that_are_no_text_are_left_out_where_text_is_strict(tmp_path: Path) -> None:
-    """`strict` alone ends the job."""
+def test_undecodable_lines_are_skipped_in_strict_mode(tmp_path: Path) -> None:
+    """Without a skip policy, `strict` fails the job."""
     path = tmp_path / "in.txt"
     path.write_bytes(b"a\nb\xff\nc\n")
     records, bad = read(path, Text())
     assert records == ["a", "c"] and [one["line"] for one in bad] == [2]
 
 
-def test_values_of_another_type_are_left_out(tmp_path: Path) -> None:
-    """n/a in a column of numbers."""
+def test_values_of_wrong_type_are_skipped(tmp_path: Path) -> None:
+    """For example, n/a in a numeric column."""
     path = tmp_path / "in.csv"
     path.write_bytes(b"id,n\na,1\nb,n/a\nc,3\n")
     records, bad = read(path, Csv(types={"n": "int64"}))
@@ -95,8 +97,8 @@ def test_values_of_another_type_are_left_out(tmp_path: Path) -> None:
     assert bad[0]["reason"] == "column n: 'n/a' is not a valid int64"
 
 
-def test_bytes_that_are_no_text_are_no_number(tmp_path: Path) -> None:
-    """Looking for the row that is bad ended the job."""
+def test_undecodable_bytes_in_numeric_column_are_skipped(tmp_path: Path) -> None:
+    """Locating the bad row must not itself fail the job."""
     path = tmp_path / "in.csv"
     path.write_bytes(b"id,n\na,1\nb,\xff\nc,\n")
     records, bad = read(path, Csv(types={"n": "int64"}), errors="surrogateescape")
@@ -104,8 +106,8 @@ def test_bytes_that_are_no_text_are_no_number(tmp_path: Path) -> None:
     assert bad[0]["reason"] == "column n: '\\udcff' is not a valid int64"
 
 
-def test_a_row_with_a_stray_quote_is_left_out(tmp_path: Path) -> None:
-    """Python's `csv` refuses it, and the row with it."""
+def test_row_with_stray_quote_is_skipped(tmp_path: Path) -> None:
+    """Python's `csv` rejects such a row."""
     path = tmp_path / "in.csv"
     path.write_bytes(b'id,name\n1,"a"b\n2,"b"\n')
     records, bad = read(path, Csv())
@@ -115,20 +117,20 @@ def test_a_row_with_a_stray_quote_is_left_out(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b'id,name\n1,"a"b\n2,"c\nd"\n',  # Who can say that the field with the line end is not a part of row 1?
+        b'id,name\n1,"a"b\n2,"c\nd"\n',  # The multiline field could be part of row 1.
         b'id,name\n1,"a\n2,b\n3,c\n',
     ],
 )
-def test_what_may_end_anywhere_is_never_left_out(tmp_path: Path, data: bytes) -> None:
-    """Rows behind it would be taken for others than they are."""
+def test_row_with_unknown_end_is_never_skipped(tmp_path: Path, data: bytes) -> None:
+    """The following rows could be misparsed."""
     path = tmp_path / "in.csv"
     path.write_bytes(data)
     with pytest.raises(BadInput):
         read(path, Csv())
 
 
-def test_one_too_many_is_one_too_many(tmp_path: Path) -> None:
-    """A file in another format than thought has nothing but bad records, and an empty output looks like any other."""
+def test_exceeding_bad_record_limit_fails(tmp_path: Path) -> None:
+    """A file in the wrong format has only bad records, and would otherwise silently produce empty output."""
     path = tmp_path / "in.jsonl"
     path.write_bytes(b"no json\n" * 3)
     assert len(read(path, JsonLines(), most=3)[1]) == 3
@@ -140,8 +142,10 @@ def test_one_too_many_is_one_too_many(tmp_path: Path) -> None:
 
 @given(st.lists(st.sampled_from(["1,a", "2,é", '3,"x,y"', "4", "5,a,b", "", '"6",z']), max_size=30), st.data())
 @settings(max_examples=75, deadline=None)
-def test_cuts_change_nothing(tmp_path_factory: pytest.TempPathFactory, lines: list[str], data: st.DataObject) -> None:
-    """Whatever is left out, a split must neither lose nor repeat what is beside it."""
+def test_skipping_is_independent_of_splits(
+    tmp_path_factory: pytest.TempPathFactory, lines: list[str], data: st.DataObject
+) -> None:
+    """Records next to a skipped one must be neither lost nor duplicated."""
     path = tmp_path_factory.mktemp("cuts") / "in.csv"
     text = "id,name\n" + "".join(f"{line}\n" for line in lines)
     path.write_text(text)
@@ -153,8 +157,8 @@ def test_cuts_change_nothing(tmp_path_factory: pytest.TempPathFactory, lines: li
     assert len(records) == sum(line not in ("4", "5,a,b", "") for line in lines)
 
 
-def test_what_json_cannot_hold_is_kept_as_python_shows_it() -> None:
-    """A record of map may be anything."""
+def test_non_json_record_is_kept_as_repr() -> None:
+    """A map function's record can be any object."""
     bad = BadRecords(InputPlan(Parquet(), "strict", 0, on_error="keep"))
     for number, record in enumerate([{"a": "\udcff"}, "\udcff", {"a": 1 << 70, "b": {1, 2}}]):
         bad.unmapped(RecordPosition("a.parquet", number), record, "ValueError: no")
@@ -162,8 +166,8 @@ def test_what_json_cannot_hold_is_kept_as_python_shows_it() -> None:
     assert records[0] == "{'a': '\\udcff'}" and records[1] == "\\udcff" and "1180591620717411303424" in str(records[2])
 
 
-def test_a_record_that_is_cut_says_so(tmp_path: Path) -> None:
-    """Nobody should take the start of a record for all of it."""
+def test_truncated_record_is_flagged(tmp_path: Path) -> None:
+    """A prefix must not be mistaken for the whole record."""
     path = tmp_path / "in.jsonl"
     path.write_bytes(b'{"a": 1}\n{"a": "' + b"x" * 70_000 + b"\n{\n")
     cut, whole = read(path, JsonLines())[1]
@@ -171,15 +175,14 @@ def test_a_record_that_is_cut_says_so(tmp_path: Path) -> None:
     assert whole["record"] == "{" and "is_cut" not in whole
 
 
-def test_a_record_is_kept_in_the_encoding_of_its_file(tmp_path: Path) -> None:
-    """Its letters were there as bytes."""
+def test_kept_record_is_decoded_with_file_encoding(tmp_path: Path) -> None:
     path = tmp_path / "in.csv"
     path.write_bytes("id,n\nGr\u00f6\u00dfe\n".encode("latin-1"))
     assert read(path, Csv(encoding="latin-1"))[1][0]["record"] == "Gr\u00f6\u00dfe"
 
 
-def test_line_numbers_go_on_over_blocks(tmp_path: Path) -> None:
-    """They are counted from the start of the file, in pieces of a megabyte."""
+def test_line_numbers_continue_across_blocks(tmp_path: Path) -> None:
+    """Lines are counted from the start of the file, a megabyte at a time."""
     path = tmp_path / "in.txt"
     path.write_bytes(b"x" * 99 + b"\n" * 30_001 + (b"y" * 99 + b"\n") * 30_000)
     bad = BadRecords(InputPlan(Text(), "strict", 0, on_error="keep"))
@@ -189,16 +192,16 @@ def test_line_numbers_go_on_over_blocks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("header", [b'id,"na"me', b"id,gr\xf6\xdfe"])
-def test_a_bad_header_is_never_left_out(tmp_path: Path, header: bytes) -> None:
-    """The first row of values was taken for it, and lost."""
+def test_bad_header_is_never_skipped(tmp_path: Path, header: bytes) -> None:
+    """Otherwise the first data row would become the header and be lost."""
     path = tmp_path / "in.csv"
     path.write_bytes(header + b"\n1,a\n2,b\n")
     with pytest.raises(BadInput, match="byte"):
         read(path, Csv())
 
 
-def test_an_escaped_line_end_is_none(tmp_path: Path) -> None:
-    """A row with a stray quote had those around it cut at every line: one was lost, and the last one came twice."""
+def test_escaped_newline_does_not_end_row(tmp_path: Path) -> None:
+    """Splitting at every line around a row with a stray quote would lose one row and duplicate another."""
     path = tmp_path / "in.csv"
     for text in (b"2,c\\\nd", b'2,"c\\"\nd"'):
         path.write_bytes(b'id,n\n1,"a"b\n' + text + b"\n3,e\n4,f\n")
@@ -210,23 +213,23 @@ def test_an_escaped_line_end_is_none(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("length", range(508, 516))
-def test_a_line_end_of_two_bytes_is_one_wherever_the_file_is_read_in_blocks(tmp_path: Path, length: int) -> None:
-    """The first block ends after 512 bytes, and its last one counted as a line end of its own."""
+def test_crlf_across_block_boundary_counts_once(tmp_path: Path, length: int) -> None:
+    """The first block ends after 512 bytes, possibly between CR and LF."""
     path = tmp_path / "in.csv"
     path.write_bytes(b"a,b\r\n".ljust(length, b"x") + b",\r\n\r\r\n2\r\n")
     assert read(path, Csv())[1][0]["line"] == 5
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-32", "utf-8-sig"])
-def test_lines_have_numbers_in_every_encoding(tmp_path: Path, encoding: str) -> None:
-    """All of them were line 1 in a file that is decoded as it is read."""
+def test_line_numbers_are_correct_in_every_encoding(tmp_path: Path, encoding: str) -> None:
+    """Covers files that are transcoded while they are read."""
     path = tmp_path / "in.csv"
     path.write_bytes("id,n\n1,\u00e4\n2\n3,b\n4\n".encode(encoding))
     assert [one["line"] for one in read(path, Csv(), plain=False)[1]] == [3, 5]
 
 
-def test_a_file_whose_name_is_no_text_is_named(tmp_path: Path) -> None:
-    """JSON cannot hold such a name, and the job ended at it."""
+def test_non_utf8_file_name_is_escaped(tmp_path: Path) -> None:
+    """JSON cannot represent such a name, which must not fail the job."""
     path = tmp_path / "caf\udce9.csv"
     path.write_bytes(CSV)
     assert [one["file"] for one in read(path, Csv())[1]] == [f"{tmp_path}/caf\\udce9.csv"] * 2

@@ -1,4 +1,4 @@
-"""What a file of text is: marks, encodings, compression without a name, and what is no text at all."""
+"""Detection of byte order marks, encodings, compression and binary formats."""
 
 import bz2
 import gzip
@@ -39,7 +39,7 @@ def read(
     split_bytes: int = 1 << 30,
     counters: dict[str, int] | None = None,
 ) -> list[Any]:
-    """Records of a file as a job reads it: looked at, cut, and read piece by piece."""
+    """Read a file as a job does: sniff it, split it, and read each byte range."""
     listed = list_inputs([str(path)]).files
     whole = check_text_files(listed, split_bytes=split_bytes, encoding=encoding)
     files = [InputFile(file.url, file.bytes, file.mtime_ns) for file in listed]
@@ -62,10 +62,10 @@ def read(
     st.lists(st.text(st.sampled_from("a\r\néл中\ufeff😀"), max_size=6), max_size=6),
     st.integers(1, 40),
 )
-def test_a_byte_order_mark_is_no_text_and_says_the_encoding(
+def test_byte_order_mark_is_stripped_and_selects_encoding(
     tmp_path_factory: pytest.TempPathFactory, encoding: str, parts: list[str], split_bytes: int
 ) -> None:
-    """The first word would be another than the same word elsewhere; UTF-16 would be letters with zeros between."""
+    """Otherwise the first word would be a different key, and UTF-16 would be read with embedded zeros."""
     path = tmp_path_factory.getbasetemp() / "marked.txt"
     text = "".join(parts)
     path.write_bytes(MARKS[encoding] + text.encode(encoding))
@@ -74,8 +74,8 @@ def test_a_byte_order_mark_is_no_text_and_says_the_encoding(
 
 
 @pytest.mark.parametrize("encoding", sorted(MARKS))
-def test_a_byte_order_mark_is_dropped_in_every_format(tmp_path: Path, encoding: str) -> None:
-    """What Excel saves as "Unicode text" begins with one."""
+def test_byte_order_mark_is_stripped_in_every_format(tmp_path: Path, encoding: str) -> None:
+    """Excel's "Unicode text" files start with one."""
     for shape, text, expected in (
         (Csv(), "a,b\r\n1,é\r\n", [{"a": "1", "b": "é"}]),
         (Csv(columns=("a", "b")), "1,é\n", [{"a": "1", "b": "é"}]),
@@ -89,8 +89,8 @@ def test_a_byte_order_mark_is_dropped_in_every_format(tmp_path: Path, encoding: 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "cp1252", "shift_jis", "utf-16-le", "iso2022_jp", "cp037", "gb18030"])
 @pytest.mark.parametrize("split_bytes", [3, 1 << 30])
-def test_an_encoding_that_is_named_is_decoded(tmp_path: Path, encoding: str, split_bytes: int) -> None:
-    """Old exports say nowhere what they are in."""
+def test_explicit_encoding_is_used(tmp_path: Path, encoding: str, split_bytes: int) -> None:
+    """Legacy exports do not declare their encoding."""
     lines = [
         "Muller 5",
         "日本 x\x20y" if encoding in ("shift_jis", "iso2022_jp", "gb18030") else "M\xfcller",
@@ -101,8 +101,8 @@ def test_an_encoding_that_is_named_is_decoded(tmp_path: Path, encoding: str, spl
     assert read(tmp_path / "x", encoding=encoding, split_bytes=split_bytes) == lines
 
 
-def test_names_that_differ_in_their_bytes_stay_different_and_come_out_as_they_were(tmp_path: Path) -> None:
-    """Three customers would be one, whose name nobody has."""
+def test_undecodable_names_stay_distinct_and_round_trip(tmp_path: Path) -> None:
+    """Replacing the bytes would merge three customers into one."""
     data = b"M\xfcller\nM\xf6ller\nM\xe4ller\nMuller\n"
     (tmp_path / "x").write_bytes(data)
     counters = {UNDECODABLE.total: 0}
@@ -113,8 +113,8 @@ def test_names_that_differ_in_their_bytes_stay_different_and_come_out_as_they_we
     assert counters[UNDECODABLE.total] == 3
 
 
-def test_half_a_pair_of_utf_16_and_a_file_that_ends_in_a_character_are_read(tmp_path: Path) -> None:
-    """Names of files on Windows have such halves."""
+def test_utf16_with_lone_surrogate_or_truncated_character_is_read(tmp_path: Path) -> None:
+    """Windows file names can contain lone surrogates."""
     (tmp_path / "x").write_bytes(b"\xff\xfe" + "a".encode("utf-16-le") + b"\x00\xd8\n\x00b")
     assert read(tmp_path / "x") == ["a\ud800", "\ufffd"]
     assert read(tmp_path / "x", errors="replace") == ["a\ufffd", "\ufffd"]
@@ -127,8 +127,8 @@ def test_half_a_pair_of_utf_16_and_a_file_that_ends_in_a_character_are_read(tmp_
         lambda data, kind=kind: pa.Codec(kind).compress(data, asbytes=True) for kind in ("zstd", "lz4")
     )],
 )  # fmt: skip
-def test_a_compressed_file_needs_no_name(tmp_path: Path, compress: Any) -> None:
-    """Downloads and log rotation lose it: its packed bytes would be counted as words, in pieces."""
+def test_compression_is_detected_without_extension(tmp_path: Path, compress: Any) -> None:
+    """Downloads and log rotation drop extensions; the compressed bytes would then be split and read as text."""
     (tmp_path / "part-00000").write_bytes(compress(b"one\ntwo\n"))
     assert read(tmp_path / "part-00000", split_bytes=5) == ["one", "two"]
 
@@ -144,8 +144,8 @@ def test_a_compressed_file_needs_no_name(tmp_path: Path, compress: Any) -> None:
         (b"name".ljust(257, b"\x00") + b"ustar\x00", "a tar archive"),
     ],
 )
-def test_what_is_no_text_is_refused_before_the_job_starts(tmp_path: Path, head: bytes, what: str) -> None:
-    """A word count of it would be complete, and nonsense. Whoever reads it says the same."""
+def test_binary_input_is_rejected_before_job_starts(tmp_path: Path, head: bytes, what: str) -> None:
+    """Otherwise a word count would succeed with meaningless output. The reader raises the same error."""
     path = tmp_path / "x"
     path.write_bytes(head)
     with pytest.raises(SpecError) as refused:
@@ -158,19 +158,19 @@ def test_what_is_no_text_is_refused_before_the_job_starts(tmp_path: Path, head: 
 
 
 @pytest.mark.parametrize("text", ["ORCHARD\n", "PARis\n", "BZhou\n", "%PDF-like\n", "SEQ\n", "x^2 = 4\n"])
-def test_text_that_only_looks_like_something_else_is_text(tmp_path: Path, text: str) -> None:
-    """Nobody could tell the job that it is wrong."""
+def test_text_resembling_magic_number_is_read_as_text(tmp_path: Path, text: str) -> None:
+    """Users cannot override a false detection."""
     (tmp_path / "x").write_text(text)
     assert read(tmp_path / "x") == text.splitlines()
 
 
-def test_a_file_that_says_it_is_empty_and_is_not_is_read() -> None:
-    """Files in /proc, and of some mounts of cloud drives, have no size."""
+def test_file_with_content_but_zero_size_is_read() -> None:
+    """Files in /proc and on some cloud drive mounts report no size."""
     assert read(Path("/proc/version"), split_bytes=10)[0].startswith("Linux version ")
 
 
-def test_an_encoding_that_nobody_knows_is_refused() -> None:
-    """Python's rot13 and base64 are codecs, but none of text."""
+def test_unknown_encoding_is_rejected() -> None:
+    """rot13 and base64 are Python codecs, but not text encodings."""
     check_encoding("x", "latin-1")
     for name in ("latin-99", "base64"):
         with pytest.raises(SpecError, match="allowed: a Python text encoding"):

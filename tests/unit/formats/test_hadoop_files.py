@@ -1,4 +1,4 @@
-"""What Hadoop and Spark leave, as they wrote it: files in hadoop_files, see its README."""
+"""Reading files written by Hadoop and Spark. See the README in tests/data/hadoop_files."""
 
 import io
 import itertools
@@ -21,7 +21,7 @@ PAIRS = [("a", -1), ("café", 1 << 30), ("x" * 300, 7)]
 
 
 def read(path: Path, shape: InputFormat, piece_bytes: int = 1 << 30) -> list[Any]:
-    """Records one by one; those in batches must be the same."""
+    """Return a file's records, asserting that reading in batches yields the same."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     words = InputPlan(shape, "surrogateescape", 1 << 20)
@@ -35,15 +35,15 @@ def read(path: Path, shape: InputFormat, piece_bytes: int = 1 << 30) -> list[Any
 
 
 @pytest.mark.parametrize("suffix", [".deflate", ".lz4", ".snappy"])
-def test_what_hadoops_codecs_wrote_is_read(suffix: str) -> None:
-    """It is neither what `lz4` writes nor what python-snappy does: words of packed bytes would be counted."""
+def test_hadoop_codec_output_is_read(suffix: str) -> None:
+    """Hadoop's block format differs from the output of both `lz4` and python-snappy."""
     assert read(FILES / f"text{suffix}", Text()) == LINES
     assert read(FILES / f"text-big{suffix}", Text()) == LINES + LONG
 
 
 @pytest.mark.parametrize(("suffix", "kept"), [*itertools.product([".deflate", ".lz4", ".snappy"], [3, 12, 19])])
-def test_a_file_that_is_cut_off_is_named(tmp_path: Path, suffix: str, kept: int) -> None:
-    """A part of a file that counts as a whole one would be lost data without a word."""
+def test_truncated_file_error_names_file(tmp_path: Path, suffix: str, kept: int) -> None:
+    """Treating a partial file as complete would silently lose data."""
     path = tmp_path / f"x{suffix}"
     path.write_bytes((FILES / f"text{suffix}").read_bytes()[:kept])
     with pytest.raises(BadCompression, match=rf"x\{suffix}: cannot decompress"):
@@ -51,14 +51,14 @@ def test_a_file_that_is_cut_off_is_named(tmp_path: Path, suffix: str, kept: int)
 
 
 @pytest.mark.parametrize("path", sorted(FILES.glob("texts*.seq")), ids=lambda path: path.stem)
-def test_sequence_files_are_pairs_however_they_are_compressed(path: Path) -> None:
-    """Each record alone, many in a block, or none of them."""
+def test_sequence_files_are_read_with_any_compression(path: Path) -> None:
+    """Covers record compression, block compression and none."""
     assert read(path, SequenceFile()) == PAIRS
     assert read(path, SequenceFile(), piece_bytes=50) == PAIRS
 
 
-def test_numbers_and_bytes_of_sequence_files_are_what_they_were() -> None:
-    """Hadoop has a number format of its own, whose first byte tells sign and length."""
+def test_sequence_file_numbers_and_bytes_are_decoded() -> None:
+    """In Hadoop's variable-length integers, the first byte encodes sign and length."""
     far = 1 << 50
     assert read(FILES / "longs.seq", SequenceFile()) == [(-5, b"\x00\x01\xff"), (1 << 62, b"")]
     assert read(FILES / "vints.seq", SequenceFile()) == [(-200, far), (5, -far), (-113, 128)]
@@ -67,8 +67,8 @@ def test_numbers_and_bytes_of_sequence_files_are_what_they_were() -> None:
     assert read(FILES / "shorts.seq", SequenceFile()) == [(-3, -4)]
 
 
-def test_a_sequence_file_with_many_marks_is_read_in_pieces(tmp_path: Path) -> None:
-    """A segment in two pieces would be counted twice, one in none lost."""
+def test_sequence_file_is_split_at_sync_markers(tmp_path: Path) -> None:
+    """Each segment must belong to exactly one byte range."""
     data = (FILES / "texts-block-DefaultCodec.seq").read_bytes()
     mark = read_header(io.BytesIO(data)).end
     path = tmp_path / "many.seq"
@@ -77,8 +77,8 @@ def test_a_sequence_file_with_many_marks_is_read_in_pieces(tmp_path: Path) -> No
         assert read(path, SequenceFile(), piece_bytes) == PAIRS * 21
 
 
-def test_a_sequence_file_that_is_cut_off_is_named(tmp_path: Path) -> None:
-    """Its last records would be missing."""
+def test_truncated_sequence_file_error_names_file(tmp_path: Path) -> None:
+    """Otherwise its last records would be silently missing."""
     for name in ("texts.seq", "texts-block-DefaultCodec.seq"):
         path = tmp_path / name
         path.write_bytes((FILES / name).read_bytes()[:-5])
@@ -86,8 +86,8 @@ def test_a_sequence_file_that_is_cut_off_is_named(tmp_path: Path) -> None:
             read(path, SequenceFile())
 
 
-def test_a_class_that_is_not_read_is_named_before_the_job_starts(tmp_path: Path) -> None:
-    """As pickled Java objects: their bytes are no values."""
+def test_unsupported_writable_is_rejected_before_job_starts(tmp_path: Path) -> None:
+    """Serialized Java objects, for example, cannot be decoded."""
     from jobrunner.api.input_check import check_sequence_files
     from jobrunner.storage.listing import list_inputs
 

@@ -1,4 +1,4 @@
-"""Files are planned and read as what they appear to be, or refused: links, types, checksums, padding, downloads."""
+"""Inputs are read correctly or rejected: links, column types, checksums, padding and downloads."""
 
 import bz2
 import gzip
@@ -67,7 +67,7 @@ def parquet(table: pa.Table, **options: Any) -> bytes:
     return file.getvalue()
 
 
-def test_directory_checks_follow_the_setting() -> None:
+def test_directory_checks_obey_setting() -> None:
     write("in/a", TEXT)
     write("in/_temporary/0/b", TEXT)
     with pytest.raises(SpecError, match="_temporary"):
@@ -77,8 +77,8 @@ def test_directory_checks_follow_the_setting() -> None:
 
 @pytest.mark.parametrize("way", ["in", "in/*/a", "in/*"])
 @pytest.mark.parametrize("shape", ["csv", "jsonl", "parquet"])
-def test_links_have_the_columns_of_their_own_path(shape: str, way: str) -> None:
-    """A cache keeps equal files once, so two partitions may link to one file."""
+def test_links_take_partition_columns_from_own_path(shape: str, way: str) -> None:
+    """A cache deduplicates files, so two partitions may link to the same one."""
     write("cache/a", {"csv": b"n\nx\n", "jsonl": b'{"n": "x"}', "parquet": parquet(pa.table({"n": ["x"]}))}[shape])
     link("in/day=1/a", target="cache/a")
     link("in/day=2/a", target="cache/a")
@@ -98,14 +98,14 @@ def test_link_without_new_columns_adds_no_rows() -> None:
 
 
 @pytest.mark.parametrize("shape", [Csv(types={"amount": "int64"}), Csv(columns=("Amount",), types={"amount": "int64"})])
-def test_csv_type_of_unknown_column_is_refused(shape: Csv) -> None:
+def test_csv_type_for_unknown_column_is_rejected(shape: Csv) -> None:
     write("in/a", b"Amount\n9\n")
     write("in/empty", b"\n")
     with pytest.raises(SpecError, match=r"types for 'amount', allowed: columns of the input \('Amount'\)"):
         plan_of("in", shape)
 
 
-def test_typed_csv_column_may_be_absent_from_a_file_but_not_misspelt() -> None:
+def test_typed_csv_column_may_be_absent_but_not_misspelled() -> None:
     shape = Csv(types={"amount": "int64"})
     write("in/a", b"amount\n9\n")
     write("in/b", b"id\n1\n")
@@ -134,7 +134,7 @@ def test_parquet_page_checksums_are_verified() -> None:
             reader("a.parquet", "parquet")
 
 
-def test_parquet_columns_of_one_name_are_refused_in_rows() -> None:
+def test_duplicate_parquet_column_names_are_rejected_for_rows() -> None:
     pair = [pa.array([1]), pa.array([2])]
     table = pa.table([*pair, pa.StructArray.from_arrays(pair, ["x", "x"]), pair[0]], names=["id", "id", "s", "n"])
     write("a.parquet", parquet(table))
@@ -171,7 +171,7 @@ def test_padding_after_streams_is_skipped(codec: Any, padding: int) -> None:
 
 
 @pytest.mark.parametrize("codec", [lzma, bz2])
-def test_damaged_later_stream_is_an_error(codec: Any) -> None:
+def test_corrupt_later_stream_raises(codec: Any) -> None:
     stream = codec.compress(TEXT)
     for second in (stream[:-5], b"?" + stream[1:]):
         write("a", stream + second)
@@ -180,7 +180,7 @@ def test_damaged_later_stream_is_an_error(codec: Any) -> None:
 
 
 class Handler(http.server.SimpleHTTPRequestHandler):
-    """Serves the working directory as `python -m http.server` does. A query selects another kind of server."""
+    """A handler like that of `python -m http.server`. The query string selects other server behaviors."""
 
     def do_GET(self) -> None:
         name, _, kind = self.path[1:].partition("?")
@@ -240,13 +240,13 @@ def test_http_index_has_partition_columns(server: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["cut", "silent-cut", "chunks-cut", "gzip-cut"])
-def test_download_that_is_cut_short_is_an_error(server: str, kind: str) -> None:
+def test_truncated_download_raises(server: str, kind: str) -> None:
     write("a", TEXT)
-    with pytest.raises((OSError, BadCompression), match=r"cut (short|off)"):
+    with pytest.raises((OSError, BadCompression), match=r"cut short|truncated"):
         read(f"{server}/a?{kind}")
 
 
-def test_http_errors_are_named(server: str) -> None:
+def test_http_errors_are_reported(server: str) -> None:
     write("a", TEXT)
     with pytest.raises(SpecError, match="gone: No such file"):
         plan_of(f"{server}/gone")
@@ -256,7 +256,7 @@ def test_http_errors_are_named(server: str) -> None:
         read_range(*open_filesystem(f"{server}/a"), start=5, end=9)
 
 
-def test_store_that_sends_less_than_the_size_is_an_error() -> None:
+def test_short_read_from_store_raises() -> None:
     write("a", TEXT)
     with RangedFile(*open_filesystem("a"), len(TEXT) + 1) as file, pytest.raises(OSError, match="cut short"):
         file.read()

@@ -1,4 +1,4 @@
-"""Lines of pieces: each once, exactly as they are."""
+"""Reading lines from byte ranges: each line exactly once and unmodified."""
 
 import errno
 import itertools
@@ -51,8 +51,8 @@ def expected(data: bytes) -> list[bytes]:
     st.lists(st.integers(0, 60), max_size=4),
     st.integers(1, 12),
 )
-def test_pieces_that_cover_a_file_give_each_line_once(parts: list[bytes], cuts: list[int], block: int) -> None:
-    """A line across a border would be lost, doubled or cut in two."""
+def test_ranges_covering_file_yield_each_line_once(parts: list[bytes], cuts: list[int], block: int) -> None:
+    """A line that spans a boundary must not be lost, duplicated or cut in two."""
     data = b"".join(parts)
     with TemporaryDirectory() as directory, patch("jobrunner.formats.lines.BLOCK_BYTES", block):
         path = Path(directory, "x")
@@ -80,7 +80,7 @@ def test_undecodable_lines_are_replaced_and_counted(tmp_path: Path) -> None:
     assert counters == {UNDECODABLE.total: 3, UNDECODABLE.name(str(path)): 2}
 
 
-def test_strict_names_the_byte(tmp_path: Path) -> None:
+def test_strict_error_reports_byte(tmp_path: Path) -> None:
     path = tmp_path / "x"
     path.write_bytes(b"good\nb\xffd\n")
     with pytest.raises(BadInput, match="byte 0xff at 6 ") as caught:
@@ -90,8 +90,8 @@ def test_strict_names_the_byte(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("block", [16, 100, 1 << 20])
 @pytest.mark.parametrize("before", [b"", b"short\nshort\n"])
-def test_a_line_that_is_too_long_is_named(tmp_path: Path, block: int, before: bytes) -> None:
-    """It would fill the memory of the slot."""
+def test_overlong_line_error_reports_position(tmp_path: Path, block: int, before: bytes) -> None:
+    """Such a line could exhaust the slot's memory."""
     path = tmp_path / "x"
     path.write_bytes(before + b"a" * 64 + b"\nshort\n")
     with patch("jobrunner.formats.lines.BLOCK_BYTES", block):
@@ -101,8 +101,8 @@ def test_a_line_that_is_too_long_is_named(tmp_path: Path, block: int, before: by
     assert caught.value.fields == {"url": str(path), "offset": len(before)}
 
 
-def test_an_object_on_s3_has_one_version_in_a_listing_and_in_its_head() -> None:
-    """rclone lists milliseconds, and HEAD tells whole seconds: every job would fail because its input "has changed"."""
+def test_s3_listing_and_head_yield_same_version() -> None:
+    """rclone lists milliseconds while HEAD reports seconds, which would make every input appear changed."""
 
     def version(time: str) -> InputFile:
         return stat_info({"size": 2, "ETag": "e", "LastModified": f"2026-01-01T{time}Z"}, "s3://bucket/a")
@@ -110,8 +110,8 @@ def test_an_object_on_s3_has_one_version_in_a_listing_and_in_its_head() -> None:
     assert version("06:14:09.822") == version("06:14:09") != version("06:14:10")
 
 
-def test_a_file_that_changed_is_told_by_name(tmp_path: Path) -> None:
-    """Half of the job would have read another file."""
+def test_changed_file_error_names_file(tmp_path: Path) -> None:
+    """Otherwise half of the job would read a different file."""
     path = tmp_path / "x"
     path.write_bytes(b"a\nb\n")
     file = planned(path)
@@ -131,7 +131,7 @@ def test_a_file_that_changed_is_told_by_name(tmp_path: Path) -> None:
         read()
 
 
-def test_a_file_that_changes_while_it_is_read_is_noticed_at_the_end(tmp_path: Path) -> None:
+def test_change_during_read_is_detected_at_end(tmp_path: Path) -> None:
     path = tmp_path / "x"
     path.write_bytes(b"a\nb\n")
     source = iter(reader(path))
@@ -141,8 +141,8 @@ def test_a_file_that_changes_while_it_is_read_is_noticed_at_the_end(tmp_path: Pa
         next(source)
 
 
-def test_a_disk_that_fails_while_a_file_is_read_names_the_file(tmp_path: Path) -> None:
-    """`Input/output error` alone says nothing of which of a thousand files."""
+def test_io_error_names_file(tmp_path: Path) -> None:
+    """A bare `Input/output error` is useless among a thousand files."""
     path = tmp_path / "x"
     path.write_bytes(b"a\n")
 

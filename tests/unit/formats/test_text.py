@@ -1,4 +1,4 @@
-"""The text of output: one pair a line, whatever is in it."""
+"""Text output: exactly one line per pair, regardless of its contents."""
 
 import io
 from datetime import date
@@ -32,8 +32,8 @@ def text(*pairs: Any) -> bytes:
         (np.float64(1.5), "1.5"), (np.int64(3), "3"), (IntEnum("E", ["A"]).A, "1"), (StrEnum("S", ["A"]).A, "a"),
     ],
 )  # fmt: skip
-def test_values_are_written_as_the_contract_says(value: Any, written: str) -> None:
-    """Other people's scripts read these files."""
+def test_values_are_written_in_documented_format(value: Any, written: str) -> None:
+    """Users' scripts parse these files."""
     assert format_text(value) == written
     assert text((value, "x"), ("y", value)) == f"{written}\tx\ny\t{written}\n".encode()
 
@@ -42,12 +42,12 @@ plain = st.text(st.characters(codec="utf-8"), max_size=5) | st.integers()
 
 
 @given(st.lists(st.tuples(plain | st.none() | st.booleans(), plain)))
-def test_a_whole_list_is_written_as_its_pairs_are(pairs: list[Any]) -> None:
-    """The fast path would write something else than the slow one."""
+def test_chunk_is_written_like_individual_pairs(pairs: list[Any]) -> None:
+    """The fast and slow paths must agree."""
     assert text(*pairs) == "".join(f"{format_text(key)}\t{format_text(value)}\n" for key, value in pairs).encode()
 
 
-def test_bytes_that_were_not_utf8_are_written_back() -> None:
+def test_non_utf8_bytes_round_trip() -> None:
     line = b"caf\xe9\xff".decode("utf-8", "surrogateescape")
     assert text((line, 1)) == b"caf\xe9\xff\t1\n"
     assert text((line + "\ud800", 1)) == b"caf\xe9\xff\\ud800\t1\n"
@@ -58,12 +58,12 @@ def test_numbers_of_any_size_are_written_in_decimal() -> None:
 
 
 @pytest.mark.parametrize("value", [{1}, object(), 1j])
-def test_what_has_no_text_is_named(value: Any) -> None:
+def test_error_names_unserializable_value(value: Any) -> None:
     with pytest.raises(BadOutput, match="cannot be written as text"):
         text(("a", value))
 
 
 @pytest.mark.parametrize("pair", ["ab", ("a",), (1, 2, 3), 5])
-def test_what_is_no_pair_is_refused(pair: Any) -> None:
+def test_non_pair_is_rejected(pair: Any) -> None:
     with pytest.raises(BadOutput, match="pairs"):
         text(("a", 1), pair)

@@ -1,4 +1,4 @@
-"""Pairs that are large: few are held at a time, few runs of them are merged at a time, and one too large is named."""
+"""Large pairs: bounded buffering, reduced merge fan-in, and errors for oversized pairs."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -29,7 +29,7 @@ def writer(directory: Path, number: int = 0, combine: Any = None, *, sort_values
 
 
 def run_of(directory: Path, number: int, pairs: list[Any]) -> FileRun:
-    """Pairs as one map's output."""
+    """Write pairs as one map's output and return its run."""
     made = writer(directory, number)
     made.add(pairs)
     made.finish()
@@ -39,7 +39,7 @@ def run_of(directory: Path, number: int, pairs: list[Any]) -> FileRun:
 
 
 def give(made: MapOutputWriter, how: str) -> None:
-    """Three pairs, the second of which is large."""
+    """Add three pairs, the second of which is large."""
     pairs = [("small", "v"), ("heavy", "v" * 300_000), ("other", "v")]
     if how == "keys":
         made.add_counted(["small", "heavy" * 100_000, "other"])
@@ -51,16 +51,16 @@ def give(made: MapOutputWriter, how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["pairs", "keys", "table", "sorted"])
-def test_a_pair_above_the_limit_is_named_by_its_key(tmp_path: Path, how: str) -> None:
-    """Among a billion pairs the one that cannot be taken is hard to find by hand."""
+def test_oversized_pair_error_names_key(tmp_path: Path, how: str) -> None:
+    """One oversized pair among a billion is hard to find by hand."""
     made = writer(tmp_path, combine=Count() if how == "keys" else None, sort_values=how == "sorted")
     with pytest.raises(BadPair, match=r"shuffle\.record_bytes_max = 200000 bytes") as caught:
         give(made, how)
     assert "'heavy" in str(caught.value) and len(str(caught.value)) < 400
 
 
-def test_large_values_after_many_small_ones_are_not_taken_by_thousands() -> None:
-    """The size of a chunk follows from what came before: a change must not cost 2,000 values of a megabyte."""
+def test_chunks_shrink_when_large_values_follow_small_ones() -> None:
+    """The chunk size is based on earlier values, and must not admit 2,000 one-megabyte values."""
     taken = 0
 
     def source() -> Iterator[Any]:
@@ -76,17 +76,17 @@ def test_large_values_after_many_small_ones_are_not_taken_by_thousands() -> None
     assert len(take_some(iter([SMALL] * 5_000), CHUNK)) == CHUNK
 
 
-def test_a_block_file_says_how_large_its_batches_are(tmp_path: Path) -> None:
-    """A reducer must know before it opens a run: a compressed one tells nothing by its length."""
+def test_block_file_records_peak_batch_size(tmp_path: Path) -> None:
+    """A reducer needs this before it opens a run, and the compressed length does not reveal it."""
     assert run_of(tmp_path, 0, [("a", 1), ("b", 2)]).peak < 100
     assert run_of(tmp_path, 1, [("a", SMALL), ("b", LARGE)]).peak > len(LARGE)
 
 
 @pytest.mark.parametrize(("value", "at_once"), [(SMALL, 8), (LARGE, 2)])
-def test_runs_of_large_rows_are_merged_few_at_a_time(
+def test_large_rows_reduce_merge_fan_in(
     tmp_path: Path, value: bytes, at_once: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A batch of each run is in memory: 64 runs of large values would be gigabytes."""
+    """One batch per run is in memory, so 64 runs of large values would take gigabytes."""
     merged: list[int] = []
 
     def counted(runs: Sequence[Run]) -> Iterator[Any]:
@@ -102,8 +102,8 @@ def test_runs_of_large_rows_are_merged_few_at_a_time(
     assert list((tmp_path / "scratch").iterdir()) == []
 
 
-def test_a_block_file_of_before_says_nothing_and_is_read(tmp_path: Path) -> None:
-    """A worker that was stopped for a new version offers the blocks that it has."""
+def test_old_block_file_without_peaks_is_read(tmp_path: Path) -> None:
+    """After an upgrade, a worker offers the blocks that the previous version wrote."""
     run_of(tmp_path, 0, [("a", 1)])
     index = read_index(tmp_path / "0.jrb")
     assert batch_peak(msgspec.structs.replace(index, peaks=[]), 0) == 0

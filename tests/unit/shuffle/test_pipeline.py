@@ -1,4 +1,4 @@
-"""Writer, block file, merge and reduce together, against a plain Python model."""
+"""Writer, block file, merge and reduce end to end, compared with a plain Python model."""
 
 import itertools
 import math
@@ -51,8 +51,8 @@ def check_collect(maps: list[Pairs], reducers: int) -> None:
 
 
 @small
-def test_every_value_reaches_its_reducer_in_the_order_of_emission() -> None:
-    """Lost, doubled or reordered rows; also through several spills and several passes of merging."""
+def test_values_reach_reducer_in_emission_order() -> None:
+    """Detects lost, duplicated or reordered rows, including across several spills and merge passes."""
     check_collect()
 
 
@@ -70,8 +70,8 @@ def check_ready(maps: list[Pairs], reducers: int, reducer: BuiltinReducer) -> No
 
 
 @small
-def test_folding_before_sorting_gives_what_a_merge_gives() -> None:
-    """Whether the rows of a reducer fit into memory would otherwise show in the last bits of a sum."""
+def test_folding_before_sorting_matches_merge() -> None:
+    """Otherwise the low bits of a sum would depend on whether the rows fit in memory."""
     maps = [[(f"k{number % 7}", number / 3 + 1e16 * (number % 3)) for number in range(start, start + 90)]
             for start in (0, 50, 400)]  # fmt: skip
     for reducer in (Sum(), Mean(), First(), Max(), Min()):
@@ -80,8 +80,8 @@ def test_folding_before_sorting_gives_what_a_merge_gives() -> None:
             assert run(maps, 2, reducer, reducer)[0] == fitting
 
 
-def test_ready_made_reducers_give_what_python_gives() -> None:
-    """An int64 sum that wraps, or True that becomes 1 in Min, would be silently wrong."""
+def test_builtin_reducers_match_python() -> None:
+    """An overflowing int64 sum, or Min turning True into 1, would be silently wrong."""
     check_ready()
 
 
@@ -97,7 +97,7 @@ def check_user_combine(maps: list[Pairs], reducers: int) -> None:
 
 
 @small
-def test_a_combiner_changes_nothing_but_the_number_of_rows() -> None:
+def test_combiner_does_not_change_result() -> None:
     check_user_combine()
 
 
@@ -115,8 +115,8 @@ def test_bare_keys_are_counted() -> None:
 
 
 @small
-def test_a_map_that_runs_again_writes_the_same_file() -> None:
-    """The digest of a re-run must be the recorded one, or the job fails as not deterministic."""
+def test_rerun_map_writes_same_file() -> None:
+    """A rerun must reproduce the recorded digest, or the job fails as nondeterministic."""
     pairs = [(f"k{i % 37}", i * 0.1 if i % 5 else i) for i in range(400)]
     for combine in (None, Sum()):
         with TemporaryDirectory() as one, TemporaryDirectory() as two:
@@ -129,7 +129,7 @@ def test_a_map_that_runs_again_writes_the_same_file() -> None:
             assert first.read_bytes() == second.read_bytes()
 
 
-def test_the_summary_is_what_the_file_says(tmp_path: Path) -> None:
+def test_summary_matches_block_file(tmp_path: Path) -> None:
     path, summary = write(tmp_path, [("a", 1), ("b", 2), ("a", 3)], reducers=3)
     index = read_index(path)
     weights = Weights(heaviest_partitions(index.lengths, index.rows), (KeyWeight("'a'", 2), KeyWeight("'b'", 1)))
@@ -137,7 +137,7 @@ def test_the_summary_is_what_the_file_says(tmp_path: Path) -> None:
     assert sum(index.rows) == 3
 
 
-def test_an_empty_map_output_has_no_rows(tmp_path: Path) -> None:
+def test_empty_map_output_has_no_rows(tmp_path: Path) -> None:
     path, summary = write(tmp_path, [], reducers=3)
     assert (summary.rows, summary.digest) == (0, 0)
     assert read_index(path).lengths == [0, 0, 0]
@@ -152,8 +152,8 @@ def test_sums_stay_exact_beyond_64_bits_and_keep_their_type() -> None:
 
 @pytest.mark.parametrize("beside", [0.5, 1, "x"])
 @pytest.mark.parametrize("tables", [False, True])
-def test_a_sum_of_minus_zero_is_zero(beside: Any, tables: bool) -> None:
-    """It was -0.0 beside values of another type, and 0.0 else."""
+def test_sum_of_negative_zero_is_zero(beside: Any, tables: bool) -> None:
+    """The sign must not depend on the types of neighboring values."""
     pairs: Any = [("a", -0.0), *([("b", beside)] if beside != "x" else [])]
     given = [pa.table({"key": [key], "value": [value]}) for key, value in pairs] if tables else pairs
     for reducer in (Sum(), Mean()):
@@ -162,8 +162,8 @@ def test_a_sum_of_minus_zero_is_zero(beside: Any, tables: bool) -> None:
 
 
 @pytest.mark.parametrize("beside", [1, 0.5, 1 << 63])
-def test_sums_of_numpys_ints_do_not_wrap(beside: Any) -> None:
-    """Beside a value that is no int of 64 bits they were added as numpy does: 2^31 - 1 twice was -2."""
+def test_sums_of_numpy_ints_do_not_overflow(beside: Any) -> None:
+    """With numpy's int32 arithmetic, adding 2^31 - 1 to itself yields -2."""
     values = [np.int32((1 << 31) - 1), np.int64((1 << 63) - 1), np.uint8(200), np.uint64((1 << 64) - 1)]
     maps: list[Pairs] = [[("b", beside), *(("a", value) for value in values * 2)]] * 2
     want = 4 * sum(map(int, values))
@@ -172,7 +172,7 @@ def test_sums_of_numpys_ints_do_not_wrap(beside: Any) -> None:
         assert pairs[0] == ("a", result) and type(pairs[0][1]) is type(result)
 
 
-def test_nan_counts_in_min_only_where_there_is_nothing_else() -> None:
+def test_min_is_nan_only_if_all_values_are_nan() -> None:
     nan = math.nan
     (pairs,), _ = run([[("a", nan), ("a", 2.0), ("b", nan)], [("a", 1.0), ("b", nan)]], 1, Min(), Min())
     assert pairs[0] == ("a", 1.0)
@@ -180,40 +180,40 @@ def test_nan_counts_in_min_only_where_there_is_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("value", ["x", None, [1]])
-def test_a_value_that_cannot_be_summed_is_named_with_its_key(value: Any) -> None:
+def test_unsummable_value_error_names_key(value: Any) -> None:
     with pytest.raises(BadValue, match=r"Sum\(\) cannot take value .* of key 'k'"):
         run([[("a", 1), ("k", value)]], 1, Sum(), Sum())
 
 
 @pytest.mark.parametrize("pairs", [["ab"], [("a", 1), ("a",)], [("a", 1, 2)], [1], [None]])
-def test_what_is_no_pair_is_refused(pairs: list[Any]) -> None:
-    """A bare word of two letters would pass as a key and a value."""
+def test_non_pair_is_rejected(pairs: list[Any]) -> None:
+    """A two-letter string would otherwise unpack as a key and a value."""
     for combine in (None, Sum()):
         with pytest.raises(BadPair, match="pairs, got"):
             run([pairs], 1, collect, combine)
 
 
 @pytest.mark.parametrize("pairs", [[("a", "x"), ("k", Unpicklable())], [("a", [1]), ("k", [Unpicklable()])]])
-def test_a_value_that_cannot_be_pickled_is_named(pairs: Pairs) -> None:
-    """Python's own words do not say that it was a value of a pair."""
+def test_error_names_unpicklable_value(pairs: Pairs) -> None:
+    """Python's own message does not mention that it was the value of a pair."""
     with pytest.raises(BadValue, match=r"value .*Unpicklable.* cannot be pickled: no way"):
         run([pairs], 1, collect)
 
 
-def test_a_reducer_or_combiner_that_gives_no_iterable_is_refused() -> None:
+def test_non_iterable_reducer_or_combiner_result_is_rejected() -> None:
     for reduce, combine, error in ((collect, lambda key, values: 5, TaskError), (lambda key, values: 5, None, BadPair)):
         with pytest.raises(error, match=r"expected an iterable of .* got 5 of type int"):
             run([[("a", 1), ("a", 2)]], 1, reduce, combine)
 
 
-def test_a_bad_key_is_refused_on_every_path() -> None:
+def test_bad_key_is_rejected_on_every_path() -> None:
     for combine in (None, Sum(), Count()):
         with pytest.raises(UnsupportedKey, match="list"):
             run([[("a", 1), ([1], 1)]], 1, collect, combine)
 
 
-def test_a_value_that_changes_after_it_was_yielded_is_kept_as_it_was() -> None:
-    """A generator that yields one list again and again would give its last state everywhere."""
+def test_value_mutated_after_yield_is_kept_as_yielded() -> None:
+    """Otherwise a generator that reuses one list would produce its final state everywhere."""
 
     def again() -> Iterator[tuple[str, list[int]]]:
         held: list[int] = []
@@ -226,8 +226,8 @@ def test_a_value_that_changes_after_it_was_yielded_is_kept_as_it_was() -> None:
 
 
 @pytest.mark.parametrize("steady", [1, 700, 5_000])
-def test_a_value_that_changes_beside_others_that_do_not_is_kept_as_it_was(steady: int) -> None:
-    """A row that is used again, behind or between plain numbers, would be the last one of its chunk in all places."""
+def test_mutated_value_among_immutable_ones_is_kept_as_yielded(steady: int) -> None:
+    """A reused row after or between plain numbers must not take on its final state within the chunk."""
 
     def rows() -> Iterator[tuple[str, Any]]:
         held: list[int] = []
@@ -242,8 +242,8 @@ def test_a_value_that_changes_beside_others_that_do_not_is_kept_as_it_was(steady
     assert dict(pairs)["k"] == [[i] for i in range(3_000)]
 
 
-def test_sums_are_of_what_was_yielded() -> None:
-    """Vectors are added too, and a map that fills one again and again is as good as any."""
+def test_sums_use_values_as_yielded() -> None:
+    """Vectors can be summed too, and a map may reuse one."""
 
     def vectors() -> Iterator[tuple[str, Any]]:
         held = np.zeros(2, np.int64)
@@ -255,8 +255,8 @@ def test_sums_are_of_what_was_yielded() -> None:
     assert pairs[0][1].tolist() == [4_950, 100]
 
 
-def test_few_large_values_are_held_at_a_time(tmp_path: Path) -> None:
-    """A chunk of 2,000 values of a megabyte each would not fit in memory, whatever the buffer's limit."""
+def test_few_large_values_are_buffered_at_once(tmp_path: Path) -> None:
+    """A chunk of 2,000 one-megabyte values would exhaust memory regardless of the buffer limit."""
     held: list[int] = []
 
     def slice_(source: Any, count: int) -> Any:
@@ -271,15 +271,15 @@ def test_few_large_values_are_held_at_a_time(tmp_path: Path) -> None:
     assert max(held) == 1
 
 
-def test_a_key_that_spans_many_batches_keeps_the_order_of_maps() -> None:
-    """Float sums and `sort by emission` would change from run to run."""
+def test_key_spanning_many_batches_keeps_map_order() -> None:
+    """Otherwise float sums and value order would vary between runs."""
     maps = [[("a", (number, i)) for i in range(100)] + [("b", number)] for number in range(5)]
     (pairs,), _ = run(maps, 1, collect)
     assert pairs == [("a", [(number, i) for number in range(5) for i in range(100)]), ("b", [0, 1, 2, 3, 4])]
 
 
-def test_values_that_were_not_read_are_skipped() -> None:
-    """The next group would begin with the rest of this one."""
+def test_unread_values_are_skipped() -> None:
+    """Otherwise the next group would start with the rest of this one."""
 
     def first(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
         yield key, next(values)
@@ -291,7 +291,7 @@ def test_values_that_were_not_read_are_skipped() -> None:
     assert nothing == []
 
 
-def test_a_custom_partitioner_decides() -> None:
+def test_custom_partitioner_assigns_reducers() -> None:
     pairs = [(i, 1) for i in range(50)]
     outputs, _ = run([pairs], 3, Sum(), Sum(), partition=lambda key, reducers: key % reducers)
     assert [[key % 3 for key, _ in out] for out in outputs] == [[n] * len(out) for n, out in enumerate(outputs)]
@@ -300,14 +300,14 @@ def test_a_custom_partitioner_decides() -> None:
 
 
 @small
-def test_large_values_are_cut_into_small_batches() -> None:
+def test_large_values_are_split_into_small_batches() -> None:
     big = [(i % 3, b"x" * 40_000) for i in range(12)]
     (pairs,), spills = run([big, big], 1, collect)
     assert [(key, len(values)) for key, values in pairs] == [(0, 8), (1, 8), (2, 8)]
     assert spills
 
 
-def test_ready_made_reducers_are_ordinary_functions_too() -> None:
+def test_builtin_reducers_are_callable_as_functions() -> None:
     assert list(Sum()("k", iter([1, True, 2.5]))) == [("k", 4.5)]
     assert list(Count()("k", iter("abc"))) == [("k", 3)]
     assert list(Max()("k", iter([1, 3, 2]))) == [("k", 3)]
@@ -315,8 +315,8 @@ def test_ready_made_reducers_are_ordinary_functions_too() -> None:
     assert pickle.loads(pickle.dumps(Sum())) == Sum()
 
 
-def test_a_combiner_may_use_its_total_again() -> None:
-    """Every key of a buffer would have the total of the last one."""
+def test_combiner_may_reuse_its_accumulator() -> None:
+    """Otherwise every key in a buffer would get the last key's total."""
     total = [0]
 
     def add(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
@@ -328,8 +328,8 @@ def test_a_combiner_may_use_its_total_again() -> None:
 
 
 @pytest.mark.parametrize("pairs", [[1], [({}, 1)]])
-def test_what_a_combiner_may_not_give_is_called_the_combiners(tmp_path: Path, pairs: list[Any]) -> None:
-    """The map function was blamed, or nobody: its user looks in the wrong place."""
+def test_invalid_combiner_output_is_attributed_to_combiner(tmp_path: Path, pairs: list[Any]) -> None:
+    """Blaming the map function would send the user to the wrong code."""
 
     def half(key: Any, values: Any) -> Any:
         return pairs

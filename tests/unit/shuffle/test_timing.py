@@ -1,4 +1,4 @@
-"""Where an attempt's time goes, and how people are told."""
+"""Measuring and reporting the phases of an attempt."""
 
 from jobrunner.cli.present import status_text
 from jobrunner.protocol.client import JobState, phases_of, without_phases
@@ -15,8 +15,8 @@ class Clock:
         return self.now
 
 
-def test_every_moment_belongs_to_one_phase() -> None:
-    """Phases that overlap would add up to more time than there was."""
+def test_phases_partition_elapsed_time() -> None:
+    """Overlapping phases would add up to more than the elapsed time."""
     clock = Clock()
     watch = Stopwatch(clock)
     watch.begin("map")
@@ -32,8 +32,8 @@ def test_every_moment_belongs_to_one_phase() -> None:
     assert watch.counters("reduce") == {}
 
 
-def test_phases_are_shown_apart_from_counters() -> None:
-    """Scripts that compare counters of two runs would find them different every time."""
+def test_phases_are_reported_separately_from_counters() -> None:
+    """Otherwise scripts that compare the counters of two runs would always find differences."""
     status = status_of(JobState.COMMITTED)
     status.counters.update({"jobrunner.phase.map.read.us": 2_500_000, "jobrunner.phase.map.read.bytes": 10})
     shown = job_view(status)

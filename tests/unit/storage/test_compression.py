@@ -1,4 +1,4 @@
-"""Compressed files of lines: every kind gives the lines that are in it, and what is damaged is named."""
+"""Compressed text files: every codec yields the original lines, and errors name corrupt files."""
 
 import bz2
 import gzip
@@ -40,8 +40,8 @@ def read(path: Path, shape: Any = Text(), line_bytes_max: int = 1 << 20) -> list
 
 
 @pytest.mark.parametrize("suffix", KINDS)
-def test_the_lines_of_a_compressed_file_are_read(tmp_path: Path, suffix: str) -> None:
-    """Logs are kept so; two members, as rotated files that were joined, are one file."""
+def test_compressed_lines_are_read(tmp_path: Path, suffix: str) -> None:
+    """Concatenated members, such as joined rotated logs, are read as one file."""
     lines = [f"line {number} é" for number in range(200_000)]
     data = "\n".join(lines).encode()
     path = tmp_path / f"x{suffix.upper()}"
@@ -59,8 +59,8 @@ def test_the_lines_of_a_compressed_file_are_read(tmp_path: Path, suffix: str) ->
     ("suffix", "how"),
     [*itertools.product(KINDS, ["cut off", "not compressed"]), *itertools.product([".gz", ".bz2", ".xz"], ["damaged"])],
 )
-def test_what_cannot_be_unpacked_is_named(tmp_path: Path, suffix: str, how: str) -> None:
-    """A truncated upload that counts as a whole one would be lost data without a word."""
+def test_decompression_error_names_file(tmp_path: Path, suffix: str, how: str) -> None:
+    """Treating a truncated upload as complete would silently lose data."""
     data = bytearray(KINDS[suffix](bytes(range(256)) * 2_000 + b"\n"))
     path = tmp_path / f"x{suffix}"
     if how == "damaged":
@@ -70,15 +70,15 @@ def test_what_cannot_be_unpacked_is_named(tmp_path: Path, suffix: str, how: str)
         read(path)
 
 
-def test_the_first_line_of_compressed_csv_names_the_columns(tmp_path: Path) -> None:
-    """It is read by itself, before the rows are."""
+def test_compressed_csv_header_names_columns(tmp_path: Path) -> None:
+    """The header is read separately, before the rows."""
     path = tmp_path / "x.csv.gz"
     path.write_bytes(gzip.compress(b"a,b\n1,2\n"))
     assert read(path, Csv()) == [{"a": "1", "b": "2"}]
 
 
-def test_a_compressed_file_is_never_cut() -> None:
-    """Nobody can begin to read one in its middle."""
+def test_compressed_file_is_never_split() -> None:
+    """Decompression cannot start in the middle of a file."""
     splits = plan_splits([250, 250, 10], split_bytes=100, files_max=10, uncut={1})
     assert [[(piece.file, piece.start, piece.length) for piece in split] for split in splits] == [
         [(0, 0, 100)], [(0, 100, 100)], [(0, 200, 50)], [(1, 0, 250)], [(2, 0, 10)],
@@ -87,8 +87,8 @@ def test_a_compressed_file_is_never_cut() -> None:
 
 @settings(deadline=None, max_examples=30)
 @given(st.lists(st.text(st.sampled_from("ab\té"), max_size=30), max_size=40), st.sampled_from([".gz", ".zst"]))
-def test_what_is_written_is_read_again_and_the_same_each_time(words: list[str], suffix: str) -> None:
-    """An attempt that runs again must write the same bytes; the time of day is in many a gzip file."""
+def test_compressed_output_round_trips_and_is_deterministic(words: list[str], suffix: str) -> None:
+    """A rerun must write the same bytes, although gzip headers often contain a timestamp."""
     pairs = [(word, number) for number, word in enumerate(words)]
     files = []
     with pytest.MonkeyPatch.context() as patch:

@@ -1,4 +1,4 @@
-"""What the user names as input, and what is wrong with it."""
+"""Listing input files and reporting invalid inputs."""
 
 import os
 import re
@@ -24,17 +24,17 @@ def names(root: Path, *inputs: str) -> list[str]:
     return [os.path.relpath(file.url, root.resolve()) for file in list_inputs(inputs).files]
 
 
-def test_a_directory_is_all_files_below_it_by_path(tmp_path: Path) -> None:
+def test_directory_is_listed_recursively_in_path_order(tmp_path: Path) -> None:
     make(tmp_path, "b.txt", "a/z.txt", "a/b/c.txt", "a.txt", "_SUCCESS", ".hidden", "_logs/x", "a/.y/z")
     assert names(tmp_path, str(tmp_path)) == ["a.txt", "a/b/c.txt", "a/z.txt", "b.txt"]
 
 
-def test_a_named_file_is_taken_whatever_its_name(tmp_path: Path) -> None:
+def test_explicitly_named_hidden_file_is_listed(tmp_path: Path) -> None:
     make(tmp_path, "_x", ".d/y")
     assert names(tmp_path, str(tmp_path / "_x"), str(tmp_path / ".d")) == ["_x", ".d/y"]
 
 
-def test_a_glob_is_what_matches_it(tmp_path: Path) -> None:
+def test_glob_lists_its_matches(tmp_path: Path) -> None:
     make(tmp_path, "a1.txt", "a0.txt", "_a.txt", "b.csv", "d/e.txt", "d/_f.txt", "_g/h.txt")
     assert names(tmp_path, f"{tmp_path}/*.txt") == ["a0.txt", "a1.txt"]
     assert names(tmp_path, f"{tmp_path}/**/*.txt") == ["a0.txt", "a1.txt", "d/e.txt"]
@@ -42,22 +42,22 @@ def test_a_glob_is_what_matches_it(tmp_path: Path) -> None:
     assert names(tmp_path, f"{tmp_path}/[d]") == ["d/e.txt"]
 
 
-def test_a_directory_of_hidden_files_alone_is_reported(tmp_path: Path) -> None:
-    """The output would be empty, and nobody would know why. That of a job which made nothing is an input."""
+def test_directory_with_only_hidden_files_is_reported(tmp_path: Path) -> None:
+    """It would silently produce empty output. Another job's empty output is still a valid input."""
     make(tmp_path, "in/.a", "in/_logs/b", "made/_SUCCESS")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(SpecError, match=r"in: all its files have names that begin with _ or \. \(as \.a\)"):
+    with pytest.raises(SpecError, match=r"in: all its files have names that begin with _ or \. \(such as \.a\)"):
         list_inputs([f"{tmp_path}/in"])
     assert names(tmp_path, f"{tmp_path}/made", f"{tmp_path}/empty") == []
 
 
-def test_a_file_whose_name_looks_like_a_glob_is_a_file(tmp_path: Path) -> None:
+def test_existing_path_with_glob_characters_is_literal(tmp_path: Path) -> None:
     make(tmp_path, "a[1].txt")
     assert names(tmp_path, str(tmp_path / "a[1].txt")) == ["a[1].txt"]
 
 
-def test_a_file_named_twice_comes_once_in_the_order_of_inputs(tmp_path: Path) -> None:
-    """Its records would count twice."""
+def test_duplicate_file_is_listed_once_in_input_order(tmp_path: Path) -> None:
+    """Otherwise its records would be counted twice."""
     make(tmp_path, "d/a", "d/b")
     (tmp_path / "link").symlink_to(tmp_path / "d")
     (tmp_path / "d" / "c").symlink_to(tmp_path / "d" / "a")
@@ -66,8 +66,8 @@ def test_a_file_named_twice_comes_once_in_the_order_of_inputs(tmp_path: Path) ->
     assert names(tmp_path, *inputs) == ["d/b", "d/a"]
 
 
-def test_everything_that_is_missing_is_reported_at_once(tmp_path: Path) -> None:
-    """The user would mend one path after another."""
+def test_all_missing_inputs_are_reported_at_once(tmp_path: Path) -> None:
+    """Otherwise the user would have to fix one path at a time."""
     make(tmp_path, "fine")
     os.mkfifo(tmp_path / "pipe")
     os.symlink(tmp_path / "nowhere", tmp_path / "dangling")
@@ -80,8 +80,8 @@ def test_everything_that_is_missing_is_reported_at_once(tmp_path: Path) -> None:
         list_inputs([str(tmp_path)])
 
 
-def test_a_name_that_is_not_utf8_is_reported_as_what_is_missing_is(tmp_path: Path) -> None:
-    """One such file deep in a directory would end the command in a traceback that names none."""
+def test_non_utf8_name_is_reported_like_missing_input(tmp_path: Path) -> None:
+    """Otherwise one such file deep in a directory would cause a traceback that does not name it."""
     make(tmp_path, "d/fine")
     (tmp_path / "d" / os.fsdecode(b"caf\xe9")).write_text("")
     with pytest.raises(SpecError, match=r"caf.udce9': the name is not UTF-8"):
@@ -89,7 +89,7 @@ def test_a_name_that_is_not_utf8_is_reported_as_what_is_missing_is(tmp_path: Pat
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_what_may_not_be_read_is_reported(tmp_path: Path) -> None:
+def test_unreadable_input_is_reported(tmp_path: Path) -> None:
     make(tmp_path, "d/secret", "closed/x")
     (tmp_path / "d/secret").chmod(0)
     (tmp_path / "closed").chmod(0)
@@ -108,7 +108,7 @@ def test_sizes_and_versions_are_listed(tmp_path: Path) -> None:
     assert stat_input(file.url).mtime_ns == file.mtime_ns
 
 
-def test_other_stores_are_listed_through_fsspec() -> None:
+def test_remote_stores_are_listed_through_fsspec() -> None:
     import fsspec
 
     store = fsspec.filesystem("memory")
@@ -127,8 +127,8 @@ def test_other_stores_are_listed_through_fsspec() -> None:
         store.rm("/listing", recursive=True)
 
 
-def test_one_place_has_one_name(tmp_path: Path) -> None:
-    """Two live jobs could write to one output under two names."""
+def test_equivalent_urls_have_one_canonical_form(tmp_path: Path) -> None:
+    """Otherwise two running jobs could write to the same output under different names."""
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
     want = str((tmp_path / "real" / "out").resolve())
@@ -138,8 +138,8 @@ def test_one_place_has_one_name(tmp_path: Path) -> None:
     assert canonical_url("S3://bucket/x/") == "s3://bucket/x"
 
 
-def test_a_home_directory_is_found_by_whoever_names_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job wrote to `~/out`, and `open_output("~/out")` looked for it below the working directory."""
+def test_tilde_is_expanded_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`open_output("~/out")` must find what a job wrote to `~/out`."""
     monkeypatch.setenv("HOME", str(tmp_path))
     make(tmp_path, "in/a")
     assert names(tmp_path, "~/in") == names(tmp_path, "~/in/*") == ["in/a"]
@@ -151,8 +151,8 @@ def test_a_home_directory_is_found_by_whoever_names_it(tmp_path: Path, monkeypat
     [("file:/a/b", "/a/b"), ("file:///a/b", "/a/b"), ("file://localhost/a", "/a"), ("hdfs:/a", "hdfs:///a"),
      ("hdfs://nn/a", "hdfs://nn/a"), ("s3://b/a%20b", "s3://b/a%20b"), ("/a%20b", "/a%20b"), ("a:b", "a:b")],
 )  # fmt: skip
-def test_urls_mean_what_hadoop_users_mean(url: str, path: str) -> None:
-    """Hadoop prints local paths as file:/a/b: an output was written to the directory `file:` here."""
+def test_urls_follow_hadoop_conventions(url: str, path: str) -> None:
+    """Hadoop prints local paths as file:/a/b, which must not create a directory named `file:`."""
     assert plain_url(url) == path
 
 
@@ -161,8 +161,8 @@ def test_urls_mean_what_hadoop_users_mean(url: str, path: str) -> None:
     [("s3:/b/a", "s3://b/a"), ("s3a:b", "s3a://b"), ("file://host/a", "file:///path on this machine"),
      ("file:a", "a path"), ("file:/a%20b", "/a b or /a%20b"), ("memory:/a", "memory://a")],
 )  # fmt: skip
-def test_urls_that_could_mean_two_places_are_refused(url: str, allowed: str, tmp_path: Path) -> None:
-    """Also where a command reads an output."""
+def test_ambiguous_urls_are_rejected(url: str, allowed: str, tmp_path: Path) -> None:
+    """This also applies when a command reads an output."""
     with pytest.raises(SpecError, match=f"found {re.escape(url)}, .*{re.escape(allowed)}"):
         plain_url(url)
     with pytest.raises(SpecError, match="found"):

@@ -1,4 +1,4 @@
-"""Block files: what is damaged is never taken for whole."""
+"""Block files: corruption is always detected."""
 
 import subprocess
 import sys
@@ -30,7 +30,7 @@ def make(root: Path, attempt: AttemptId = ATTEMPT, token: Token = TOKEN) -> Path
     return path
 
 
-def test_partitions_come_back_as_they_were_written(tmp_path: Path) -> None:
+def test_partitions_round_trip(tmp_path: Path) -> None:
     path = make(tmp_path)
     assert path == tmp_path / "j-x" / "map" / "3-1-99.jrb"
     assert [read_partition_bytes(path, r) for r in range(3)] == [b"first", b"", b"third" * 1000]
@@ -38,8 +38,8 @@ def test_partitions_come_back_as_they_were_written(tmp_path: Path) -> None:
     assert (index.attempt, index.token, index.digest, index.rows) == (ATTEMPT, TOKEN, 7, [5, 0, 5000])
 
 
-def test_every_damaged_byte_is_noticed(tmp_path: Path) -> None:
-    """The file is not synced: after a power cut any part of it may be zeros."""
+def test_every_corrupt_byte_is_detected(tmp_path: Path) -> None:
+    """The file is not synced, so any part of it may be zeros after a power failure."""
     path = make(tmp_path)
     whole = path.read_bytes()
     for at in [*range(8, 40), *range(len(whole) - 120, len(whole))]:
@@ -51,7 +51,7 @@ def test_every_damaged_byte_is_noticed(tmp_path: Path) -> None:
         check_partition(path, read_index(path), 2)
 
 
-def test_a_torn_file_is_noticed(tmp_path: Path) -> None:
+def test_truncated_file_is_detected(tmp_path: Path) -> None:
     path = make(tmp_path)
     whole = path.read_bytes()
     for size in (0, 5, 40, len(whole) - 1):
@@ -65,8 +65,8 @@ def _weights(path: Path) -> Weights:
     return Weights(heaviest_partitions(index.lengths, index.rows))
 
 
-def test_a_scan_offers_whole_files_and_deletes_the_rest(tmp_path: Path) -> None:
-    """An agent that starts again would offer output that nobody can read."""
+def test_scan_offers_complete_files_and_deletes_others(tmp_path: Path) -> None:
+    """Otherwise a restarted agent would offer unreadable output."""
     good = make(tmp_path)
     other = make(tmp_path, AttemptId(ATTEMPT.job, StageName("2-map"), 0, 0), Token(5))
     torn = make(tmp_path, AttemptId(ATTEMPT.job, ATTEMPT.stage, 4, 0))
@@ -90,8 +90,8 @@ def test_a_scan_offers_whole_files_and_deletes_the_rest(tmp_path: Path) -> None:
     assert scan(tmp_path / "nowhere") == []
 
 
-def test_a_file_that_is_not_finished_leaves_nothing(tmp_path: Path) -> None:
-    """Failed attempts would fill the disk."""
+def test_unfinished_file_is_deleted(tmp_path: Path) -> None:
+    """Otherwise failed attempts would fill the disk."""
     with (
         patch("jobrunner.shuffle.files.blocks.failpoint", side_effect=StorageFailed("full")),
         pytest.raises(StorageFailed),
@@ -100,8 +100,8 @@ def test_a_file_that_is_not_finished_leaves_nothing(tmp_path: Path) -> None:
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
-def test_the_agent_and_the_client_get_by_without_pyarrow() -> None:
-    """Importing it costs a quarter of a second and 58 MiB in every process."""
+def test_agent_and_client_do_not_import_pyarrow() -> None:
+    """Importing it costs a quarter of a second and 58 MiB per process."""
     program = (
         "import sys, jobrunner.shuffle.map_side.block_server, jobrunner.shuffle.files.blocks, "
         "jobrunner.functions.reducers, jobrunner.storage.listing; "

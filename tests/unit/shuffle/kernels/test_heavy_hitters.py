@@ -1,4 +1,4 @@
-"""Heavy keys from a sample, and parts of a partition merged beside the whole."""
+"""Heavy hitter sampling, and merging a partition in parts."""
 
 from collections import Counter
 from pathlib import Path
@@ -25,16 +25,16 @@ def zipf(rows: int, seed: int) -> list[str]:
     return [f"w{int(rng.paretovariate(1.0))}" for _ in range(rows)]
 
 
-def test_a_small_map_is_counted_exactly() -> None:
-    """A sample of what can be looked at whole would only be wrong."""
+def test_small_map_is_counted_exactly() -> None:
+    """Sampling a small input would only add error."""
     heavy = HeavyHitters()
     for _ in range(3):
         heavy.add(encode_keys(["a", "b", "a", 1]))
     assert [(one.key, one.rows) for one in heavy.heaviest()] == [("'a'", 6), ("1", 3), ("'b'", 3)]
 
 
-def test_the_heaviest_keys_of_much_data_are_found_and_about_as_heavy() -> None:
-    """`status` would blame a key that is not the one."""
+def test_heavy_hitters_are_found_with_approximate_counts() -> None:
+    """Otherwise `status` would report the wrong key."""
     heavy, true = HeavyHitters(), Counter[str]()
     for seed in range(4):
         keys = zipf(50_000, seed)
@@ -47,8 +47,8 @@ def test_the_heaviest_keys_of_much_data_are_found_and_about_as_heavy() -> None:
         assert abs(one.rows - rows) < rows / 5
 
 
-def test_keys_in_step_with_the_sample_are_not_all_of_it() -> None:
-    """A map that yields the same few keys for each record has a period; a sample in step with it sees one key."""
+def test_periodic_keys_do_not_bias_sample() -> None:
+    """A map that yields the same few keys per record is periodic, so a fixed stride could see only one key."""
     for period in (2, 3, 8, 12, 24):
         heavy = HeavyHitters()
         heavy.add(encode_keys(list(range(period)) * (100_000 // period)))
@@ -57,16 +57,16 @@ def test_keys_in_step_with_the_sample_are_not_all_of_it() -> None:
         assert all(abs(share - 1 / period) < 0.5 / period for share in shares), (period, shares)
 
 
-def test_long_keys_are_shortened_and_stay_apart() -> None:
-    """They go into the masters' log with every map; two keys with one beginning are still two."""
+def test_long_keys_are_truncated_but_stay_distinct() -> None:
+    """They are stored in the masters' log for every map, and keys with a common prefix must remain distinct."""
     heavy = HeavyHitters()
     heavy.add(encode_keys(["x" * 10_000, "x" * 10_000 + "y"]))
     found = [one.key for one in heavy.heaviest()]
     assert len(set(found)) == 2 and max(map(len, found)) < 100
 
 
-def test_what_a_map_says_of_its_partitions_is_bounded() -> None:
-    """With a million reducers it would fill the log."""
+def test_reported_partition_weights_are_bounded() -> None:
+    """Otherwise a million reducers would flood the log."""
     found = heaviest_partitions(list(range(1000)), [1] * 999 + [0])
     assert len(found) == PARTITIONS_MAX
     assert (found[0].partition, found[0].bytes) == (998, 998)
@@ -79,8 +79,8 @@ VALUES: dict[Any, Any] = {
 
 
 @pytest.mark.parametrize("reducer", VALUES, ids=lambda reducer: type(reducer).__name__)
-def test_a_partition_reduced_in_parts_is_the_same(reducer: Any, tmp_path: Path) -> None:
-    """Whether a partition is split must not be seen in the output: neither values, nor order, nor digests."""
+def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) -> None:
+    """Splitting a partition must not change the output's values, order or digests."""
     value = VALUES[reducer]
     maps = [[(f"k{(n * 3 + m) % 40}", value(n + m)) for n in range(200)] for m in range(5)]
     paths = [write(tmp_path, pairs, number=m, combine=reducer)[0] for m, pairs in enumerate(maps)]
@@ -100,16 +100,16 @@ def test_a_partition_reduced_in_parts_is_the_same(reducer: Any, tmp_path: Path) 
     assert list(reduce_partition(merged, reducer, PLAN, tmp_path)) == whole
 
 
-def test_a_part_without_rows_leaves_no_file(tmp_path: Path) -> None:
-    """Its reader goes by the 0 bytes, as with maps."""
+def test_empty_part_writes_no_file(tmp_path: Path) -> None:
+    """As with maps, readers skip outputs of 0 bytes."""
     attempt = AttemptId(JobId("j-x"), StageName("reduce-parts"), 0, 0)
     summary = write_block(tmp_path / "none.jrb", iter(()), PLAN, attempt, Token(3), 5)
     assert (summary.bytes, summary.digest) == (0, 0)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_heavy_key_at_the_end_of_the_rows_is_found() -> None:
-    """Steps that are rounded down reach only the first 512 of 1,000 rows."""
+def test_heavy_hitter_in_last_rows_is_found() -> None:
+    """A stride that is rounded down would reach only the first 512 of 1,000 rows."""
     heavy = HeavyHitters()
     heavy.add(encode_keys([*range(600), *["last"] * 400]))
     first = heavy.heaviest()[0]

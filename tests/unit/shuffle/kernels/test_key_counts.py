@@ -1,4 +1,4 @@
-"""Keys counted as sorted integers: what grouping gives, whatever the keys are."""
+"""Counting keys as sorted integers matches plain grouping for any keys."""
 
 from collections import Counter
 from typing import Any
@@ -46,24 +46,24 @@ def small(keys: Any) -> Any:
 @settings(deadline=None)
 @given(lists | mixed)
 def test_keys_are_counted_exactly(keys: list[Any]) -> None:
-    """A key cut at 8 bytes, or padded with a zero that it does not have, is another key."""
+    """Truncating a key at 8 bytes, or confusing padding with a real zero byte, would change it."""
     column = encode_keys(keys)
     assert counted(small(column)) == Counter(column.to_pylist())
 
 
 @settings(deadline=None)
 @given(st.lists(plain.map(str.encode)), st.integers(0, 5), st.integers(0, 5))
-@example([b"", b"", b"", b"a", b""], 4, 0)  # Empty keys only, behind text that is not theirs.
-def test_raw_text_and_parts_of_columns_are_counted_exactly(keys: list[bytes], start: int, end: int) -> None:
-    """Tables are counted before their text becomes keys: it has no tag, and may be empty."""
+@example([b"", b"", b"", b"a", b""], 4, 0)  # Only empty keys, in a slice after unrelated data.
+def test_raw_strings_and_column_slices_are_counted_exactly(keys: list[bytes], start: int, end: int) -> None:
+    """Table columns are counted before key encoding, so strings have no tag and may be empty."""
     column = pa.array(keys, pa.binary()).slice(start, max(0, len(keys) - start - end))
     assert counted(small(column)) == Counter(column.to_pylist())
 
 
 @settings(deadline=None)
 @given(st.lists(st.lists(texts) | st.lists(plain) | st.lists(texts.map(str.encode)) | st.lists(st.integers(0, 3))))
-def test_keys_of_many_tables_are_counted_exactly(tables: list[list[Any]]) -> None:
-    """They are counted over several tables, given out in parts, and a short text may be among longer ones."""
+def test_keys_across_tables_are_counted_exactly(tables: list[list[Any]]) -> None:
+    """Counts accumulate across tables and are emitted in parts, and short strings may be mixed with long ones."""
     counted_keys, found, expected = CountedKeys(4), Counter[bytes](), Counter[bytes]()
     with patch.object(key_counts, "_LONG_BYTES_MAX", 32):
         for keys in filter(None, tables):
@@ -76,32 +76,32 @@ def test_keys_of_many_tables_are_counted_exactly(tables: list[list[Any]]) -> Non
 
 
 @pytest.mark.parametrize("spelling", ["key {}", "{:016}", "user-{:x}"])
-def test_keys_that_count_up_are_counted_in_time(spelling: str) -> None:
-    """Their integers are alike, which Arrow's hash did not bear: 500,000 of them took longer than anyone waited."""
+def test_sequential_keys_are_counted_quickly(spelling: str) -> None:
+    """Their integers are similar and, unless scrambled, collide heavily in Arrow's hash table."""
     keys = [spelling.format(number) for number in range(1_000_000, 1_100_000)]
     assert counted(count_rows(encode_keys(keys))) == dict.fromkeys(map(encode_key, keys), 1)
 
 
 @pytest.mark.parametrize("keys", [["ab"] * 5, ["a" * 20] * 5, [""] * 3, ["x", "x", ""], ["", "abcdefghij", "b", "b"]])
-def test_keys_that_are_all_alike_are_counted(keys: list[str]) -> None:
+def test_identical_keys_are_counted(keys: list[str]) -> None:
     assert counted(small(pa.array([key.encode() for key in keys], pa.binary()))) == Counter(map(str.encode, keys))
     assert counted(small(encode_keys(keys))) == Counter(encode_keys(keys).to_pylist())
 
 
 @settings(deadline=None)
 @given(st.lists(plain, min_size=1), st.sampled_from([1, 0, -3, 255, 1 << 40, 1 << 61, (1 << 63) - 1, -(1 << 63)]))
-def test_a_sum_of_the_same_number_is_that_number_times_the_count(keys: list[str], number: int) -> None:
-    """It would wrap beyond 64 bits."""
+def test_sum_of_constant_equals_constant_times_count(keys: list[str], number: int) -> None:
+    """The product must not overflow 64 bits."""
     rows = make_rows(encode_keys(keys), value_column([number] * len(keys)))
     totals = counted(fold_rows(rows, Sum()))
     assert totals == {key: number * count for key, count in Counter(rows.column("key").to_pylist()).items()}
     assert all(type(total) is int for total in totals.values())
     if number >= 0:
-        assert counted(fold_rows(rows, Count())) == totals  # Of partial results, a count is their sum.
+        assert counted(fold_rows(rows, Count())) == totals  # Partial counts are summed.
 
 
 @pytest.mark.parametrize("values", [[1.0, 1.0], [True, True], [1, 1.0], [0.1, 0.1, 0.1]])
-def test_what_is_no_int_is_added_as_python_does(values: list[Any]) -> None:
-    """Three times 0.1 is not 0.1 three times added."""
+def test_non_int_values_are_added_as_in_python(values: list[Any]) -> None:
+    """Multiplying a float by the count can differ from repeated addition."""
     (total,) = counted(fold_rows(make_rows(encode_keys(["k"] * len(values)), value_column(values)), Sum())).values()
     assert total == sum(values) and type(total) is type(sum(values))

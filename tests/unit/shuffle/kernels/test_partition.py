@@ -1,4 +1,4 @@
-"""The key hash: fixed for ever, the same in every process, and spread evenly."""
+"""The key hash and row digest: stable across versions and processes, and evenly distributed."""
 
 import math
 import os
@@ -38,14 +38,14 @@ print(hash_column(encode_keys({KEYS!r})).tolist())
 """
 
 
-def test_the_hash_never_changes() -> None:
-    """Maps run by one version and re-run by another would send a key to two reducers."""
+def test_hash_matches_pinned_values() -> None:
+    """Otherwise a map rerun by another version would send a key to a different reducer."""
     assert HASH_VERSION == 1
     assert [hex(value) for value in hash_column(encode_keys(KEYS)).tolist()] == GOLDEN
 
 
-def test_two_processes_agree_whatever_their_hash_seed() -> None:
-    """Python's hash() differs from process to process: a key would reach two reducers."""
+def test_hash_is_independent_of_python_hash_seed() -> None:
+    """Python's hash() differs between processes, which would send a key to two reducers."""
     answers = {
         subprocess.run(
             [sys.executable, "-c", PROGRAM], env={**os.environ, "PYTHONHASHSEED": seed}, capture_output=True, check=True
@@ -55,20 +55,20 @@ def test_two_processes_agree_whatever_their_hash_seed() -> None:
     assert len(answers) == 1
 
 
-def test_the_place_of_a_row_in_its_column_does_not_matter() -> None:
+def test_hash_is_independent_of_row_position() -> None:
     column = encode_keys(KEYS * 3)
     assert hash_column(column.slice(11, 11)).tolist() == hash_column(encode_keys(KEYS)).tolist()
     assert hash_column(column.cast(pa.large_binary())).tolist() == hash_column(column).tolist()
 
 
-def test_keys_spread_over_reducers() -> None:
+def test_keys_are_spread_evenly_over_reducers() -> None:
     counts = np.bincount(partition_of(hash_column(encode_keys([f"user-{i}" for i in range(10_000)])), 7))
     assert len(counts) == 7
     assert counts.min() > 1200
 
 
-def test_a_digest_is_free_of_order_but_not_of_content() -> None:
-    """A map that ran again may write rows in another order, but not other rows."""
+def test_digest_depends_on_content_but_not_order() -> None:
+    """A rerun map may write its rows in a different order, but not different rows."""
     keys, values = encode_keys(["a", "b"]), pa.array([1, 2])
     swapped = rows_digest(encode_keys(["b", "a"]), pa.array([2, 1]))
     assert rows_digest(keys, values) == swapped
@@ -76,9 +76,8 @@ def test_a_digest_is_free_of_order_but_not_of_content() -> None:
     assert swapped not in [rows_digest(encode_keys(ks), pa.array(vs)) for ks, vs in others]
 
 
-def test_every_nan_is_one_to_a_digest() -> None:
-    """`a + b` of two NaNs has the sign of one in a new process, of the other in one that has run for a while: the
-    re-run of a map would be called not deterministic."""
+def test_all_nans_have_same_digest() -> None:
+    """The sign of NaN + NaN differs between new and warmed-up processes, so reruns would seem nondeterministic."""
     keys = encode_keys(["a", "b"])
     digests = {rows_digest(keys, pa.array([1.0, nan])) for nan in (math.nan, -math.nan)}
     totals = [pickle.dumps(reducer.merge(*map(reducer.first, nans)))
@@ -86,8 +85,8 @@ def test_every_nan_is_one_to_a_digest() -> None:
     assert len(digests) == 1 and len(set(totals)) == 2
 
 
-def test_a_digest_is_the_same_however_rows_are_cut_into_batches() -> None:
-    """A batch of records of one length is summed another way than one of text: both must be one sum."""
+def test_digest_is_independent_of_batching() -> None:
+    """Fixed-width and variable-width batches use different code paths, which must agree."""
     texts = ["", "a", "abcdefg", "abcdefgh", "abcdefgi", "x" * 99, "x" * 98 + "y", "x" * 300, "y" + "x" * 299]
     keys, values = encode_keys(texts), encode_keys(texts[::-1])
     whole = rows_digest(keys, values)
@@ -97,8 +96,8 @@ def test_a_digest_is_the_same_however_rows_are_cut_into_batches() -> None:
 
 
 @pytest.mark.parametrize("length", [1, 7, 8, 9, 16, 99, 256, 300])
-def test_every_byte_of_a_row_counts_in_its_digest(length: int) -> None:
-    """A byte that no word covers could differ from run to run without anybody knowing."""
+def test_digest_covers_every_byte(length: int) -> None:
+    """An uncovered byte could differ between runs undetected."""
     row = bytes(range(length % 251)) + bytes(length - length % 251)
     changed = [row] + [row[:at] + bytes([row[at] ^ bit]) + row[at + 1 :] for at in range(length) for bit in (1, 128)]
     zeros = pa.array(np.zeros(1, np.int64))
@@ -106,6 +105,6 @@ def test_every_byte_of_a_row_counts_in_its_digest(length: int) -> None:
     assert len(digests) == len(changed) + 2
 
 
-def test_the_digest_of_rows_never_changes() -> None:
-    """A map that is run again by another version would be called not deterministic."""
+def test_digest_matches_pinned_values() -> None:
+    """Otherwise a map rerun by another version would be reported as nondeterministic."""
     assert hex(rows_digest(encode_keys(KEYS), pa.array(np.arange(len(KEYS))))) == GOLDEN_DIGEST

@@ -1,4 +1,4 @@
-"""Pairs apart, quickly where all values are the same int: the quick way gives what the slow one gives, or nothing."""
+"""Pair buffers. The fast path for constant int values must match the slow path or decline."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -49,16 +49,16 @@ pairs = st.lists(
 
 
 @given(items)
-def test_a_pair_counts_its_key_and_anything_else_itself_whatever_is_beside_it(given: list[Any]) -> None:
-    """The quick way, for chunks of pairs only, would count other keys than the slow one."""
+def test_counted_key_is_independent_of_neighbors(given: list[Any]) -> None:
+    """The fast path, used for chunks that contain only pairs, must count the same keys as the slow path."""
     assert counted_keys(given) == [
         item[0] if isinstance(item, tuple | list) and len(item) == 2 else item for item in given
     ]
 
 
 @given(pairs.filter(bool))
-def test_pairs_of_the_same_value_come_apart_as_any_other(given: list[Any]) -> None:
-    """What is no pair would be counted, 1.0 and True would become 1, or an int of 65 bits would wrap."""
+def test_constant_value_fast_path_matches_unzip(given: list[Any]) -> None:
+    """It must not accept non-pairs, turn 1.0 or True into 1, or overflow on a 65-bit int."""
     same = unzip_same(given)
     if same is None:
         return
@@ -70,8 +70,8 @@ def test_pairs_of_the_same_value_come_apart_as_any_other(given: list[Any]) -> No
     assert quick.bytes == slow.bytes and quick.take() == slow.take()
 
 
-def test_most_pairs_of_the_same_value_take_the_quick_way() -> None:
-    """The property above would hold if nothing did."""
+def test_constant_value_pairs_take_fast_path() -> None:
+    """Otherwise the previous test would pass vacuously."""
     for value in (1, 0, -5, 255, 256, (1 << 63) - 1, -(1 << 63)):
         assert unzip_same([("a", value), ("b", value)]) == (["a", "b"], value)
 
@@ -81,8 +81,8 @@ def test_most_pairs_of_the_same_value_take_the_quick_way() -> None:
     ["a1", {"a": 0, 1: 0}, {"a", 1}, deque(("a", 1)), np.array(["a", 1], object), ("a",), ("a", 1, 1), (), 1, None],
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_what_only_looks_like_a_pair_is_no_pair(item: Any, place: int) -> None:
-    """Two things, the second of them 1, unpack as a pair does."""
+def test_pair_lookalike_is_rejected(item: Any, place: int) -> None:
+    """Any two-item iterable that ends in 1 unpacks like a pair."""
     given: list[Any] = [("a", 1), ("b", 1)]
     given.insert(place, item)
     assert unzip_same(given) is None
@@ -91,8 +91,8 @@ def test_what_only_looks_like_a_pair_is_no_pair(item: Any, place: int) -> None:
 
 
 @given(st.lists(st.lists(st.text(max_size=3) | st.sampled_from(["\x06", "\udc80", "é", 1, b"a"]), min_size=1)))
-def test_keys_come_back_as_they_were_given(chunks: list[list[Any]]) -> None:
-    """Joined keys are cut at the byte they are joined with: one that holds it would become two."""
+def test_keys_round_trip(chunks: list[list[Any]]) -> None:
+    """Joined keys are split at a separator byte, so a key that contains it must not become two."""
     buffer = KeyBuffer()
     for chunk in chunks:
         buffer.add(chunk)
@@ -102,8 +102,8 @@ def test_keys_come_back_as_they_were_given(chunks: list[list[Any]]) -> None:
     assert buffer.bytes == 0 and len(buffer.take()) == 0
 
 
-def test_values_of_several_kinds_come_back_in_order() -> None:
-    """The same value many times is kept beside what others left."""
+def test_mixed_values_round_trip_in_order() -> None:
+    """Runs of a constant value are stored alongside other values."""
     buffer = ValueBuffer(None)
     buffer.add_same(1, 3)
     buffer.add([1, 2], ["a", "b"])
@@ -112,8 +112,8 @@ def test_values_of_several_kinds_come_back_in_order() -> None:
     assert values_list(buffer.take()) == [1, 1, 1, 1, 2, -1, -1, 1 << 40]
 
 
-def test_a_list_that_is_filled_anew_for_every_pair_is_refused() -> None:
-    """All pairs of a chunk would be its last one."""
+def test_list_reused_as_pair_is_rejected() -> None:
+    """Otherwise all pairs of a chunk would equal the last one."""
     pair = ["k", 0]
 
     def given() -> Iterator[list[Any]]:

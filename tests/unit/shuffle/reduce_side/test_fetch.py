@@ -1,4 +1,4 @@
-"""Fetching from this worker's disk and over HTTP from another's, and what counts as lost."""
+"""Fetching map output from the local disk and over HTTP, and classifying lost output."""
 
 import asyncio
 import socket
@@ -38,7 +38,7 @@ def served(
     handler: Callable[[web.Request], Any],
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop,
 ) -> Iterator[str]:
-    """The handler on a port of its own, in a thread; gives its address."""
+    """Serve the handler on a free port in a thread, and yield its address."""
     loop = new_loop()
     sock = socket.create_server(("127.0.0.1", 0))
     app = web.Application()
@@ -63,7 +63,7 @@ def served(
 
 @pytest.fixture
 def outputs(tmp_path: Path) -> MapOutputs:
-    """MAPS map outputs: even ones on worker 0's disk, odd ones on worker 1's (whose address is to be set)."""
+    """Create MAPS map outputs: even ones on worker 0, odd ones on worker 1 (whose address the test sets)."""
     digests, sizes = [], []
     for number in range(MAPS):
         path = path_of(tmp_path, number)
@@ -99,7 +99,7 @@ def fetch(outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShuffleP
 
 @pytest.mark.parametrize("bytes_max", [1 << 20, 0])
 def test_local_and_remote_outputs_become_runs_in_map_order(outputs: MapOutputs, tmp_path: Path, bytes_max: int) -> None:
-    """Another order would change the order of values and the sums of floats."""
+    """A different order would change the order of values and the sums of floats."""
     plan = msgspec.structs.replace(PLAN, fetch_bytes_max=bytes_max)
     got = []
     with served(blocks_handler(tmp_path / "blocks-1")) as address:
@@ -114,7 +114,7 @@ def test_local_and_remote_outputs_become_runs_in_map_order(outputs: MapOutputs, 
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_deleted_block_is_missing(outputs: MapOutputs, tmp_path: Path, number: int) -> None:
+def test_deleted_block_is_reported_missing(outputs: MapOutputs, tmp_path: Path, number: int) -> None:
     path_of(tmp_path, number).unlink()
     with served(blocks_handler(tmp_path / "blocks-1")) as address, pytest.raises(LostOutput) as caught:
         fetch(at(outputs, address), tmp_path)
@@ -123,8 +123,8 @@ def test_a_deleted_block_is_missing(outputs: MapOutputs, tmp_path: Path, number:
 
 @pytest.mark.parametrize("where", [20, -60])
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_damaged_block_is_corrupt(outputs: MapOutputs, tmp_path: Path, number: int, where: int) -> None:
-    """Damage in the data and in the index."""
+def test_damaged_block_is_reported_corrupt(outputs: MapOutputs, tmp_path: Path, number: int, where: int) -> None:
+    """Covers corruption in both the data and the index."""
     path = path_of(tmp_path, number)
     data = bytearray(path.read_bytes())
     data[where] ^= 255
@@ -135,15 +135,15 @@ def test_a_damaged_block_is_corrupt(outputs: MapOutputs, tmp_path: Path, number:
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_output_with_another_digest_is_not_what_was_recorded(outputs: MapOutputs, tmp_path: Path, number: int) -> None:
-    """A reducer would seal a mixture of two runs of a map."""
+def test_output_with_wrong_digest_is_rejected(outputs: MapOutputs, tmp_path: Path, number: int) -> None:
+    """Otherwise a reducer could seal a mixture of two runs of one map."""
     outputs.digest[number] ^= 1
     with served(blocks_handler(tmp_path / "blocks-1")) as address, pytest.raises(LostOutput) as caught:
         fetch(at(outputs, address), tmp_path)
     assert (caught.value.lost, caught.value.kind) == ((attempt_of(number),), LossKind.CORRUPT)
 
 
-def test_a_worker_that_does_not_answer_is_out_of_reach(outputs: MapOutputs, tmp_path: Path) -> None:
+def test_unresponsive_worker_is_reported_unreachable(outputs: MapOutputs, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as sock:
         address = f"127.0.0.1:{sock.getsockname()[1]}"
     with pytest.raises(LostOutput) as caught:
@@ -152,8 +152,8 @@ def test_a_worker_that_does_not_answer_is_out_of_reach(outputs: MapOutputs, tmp_
     assert caught.value.kind == LossKind.UNREACHABLE
 
 
-def test_an_answer_that_is_cut_off_is_asked_for_again(outputs: MapOutputs, tmp_path: Path) -> None:
-    """What came whole is kept; a cut that looked like an end would lose rows."""
+def test_truncated_response_is_retried(outputs: MapOutputs, tmp_path: Path) -> None:
+    """Complete partitions are kept. Mistaking the truncation for the end would lose rows."""
     inner = blocks_handler(tmp_path / "blocks-1")
     asked: list[list[int]] = []
 
@@ -174,8 +174,8 @@ def test_an_answer_that_is_cut_off_is_asked_for_again(outputs: MapOutputs, tmp_p
     assert asked == [[1, 3], [1, 3]]
 
 
-def test_a_full_disk_here_is_not_taken_for_a_lost_worker_there(outputs: MapOutputs, tmp_path: Path) -> None:
-    """Its maps ran again, on healthy workers, for want of room on this one; and nobody was told which disk was full."""
+def test_full_local_disk_is_not_blamed_on_remote_worker(outputs: MapOutputs, tmp_path: Path) -> None:
+    """Otherwise maps would be rerun on healthy workers, and the full disk would go unreported."""
     (tmp_path / "fetch-1.run").symlink_to("/dev/full")
     plan = msgspec.structs.replace(PLAN, fetch_bytes_max=0)
     with (
@@ -185,7 +185,7 @@ def test_a_full_disk_here_is_not_taken_for_a_lost_worker_there(outputs: MapOutpu
         fetch(at(outputs, address), tmp_path, 0, plan)
 
 
-def test_a_wrong_token_is_told_as_such(outputs: MapOutputs, tmp_path: Path) -> None:
+def test_wrong_token_raises_denied(outputs: MapOutputs, tmp_path: Path) -> None:
     async def refuse(request: web.Request) -> web.Response:
         assert request.headers["Authorization"] == "Bearer secret"
         return web.Response(status=401)
@@ -194,7 +194,7 @@ def test_a_wrong_token_is_told_as_such(outputs: MapOutputs, tmp_path: Path) -> N
         fetch(at(outputs, address), tmp_path)
 
 
-def test_a_request_cannot_leave_the_blocks_directory(tmp_path: Path) -> None:
+def test_request_cannot_escape_blocks_directory(tmp_path: Path) -> None:
     import http.client
 
     with served(blocks_handler(tmp_path)) as address:
@@ -206,7 +206,7 @@ def test_a_request_cannot_leave_the_blocks_directory(tmp_path: Path) -> None:
 
 
 def write_large(directory: Path, number: int, size: int) -> tuple[bytes, int]:
-    """A block file whose partition 0 is `size` bytes (no stream of rows); those, and the file's size."""
+    """Write a block file whose partition 0 is `size` arbitrary bytes. Return those bytes and the file size."""
     data = bytes(range(256)) * (size >> 8)
     path = path_of(directory, number)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -220,11 +220,11 @@ def write_large(directory: Path, number: int, size: int) -> tuple[bytes, int]:
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("bytes_max", [1 << 30, 0])
-def test_large_partitions_arrive_whole_beside_small_ones(
+def test_large_and_small_partitions_arrive_intact(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop], bytes_max: int
 ) -> None:
-    """They go past the transport: what it has not written yet would come behind, or between, their bytes."""
-    sizes = [1 << 10, 12 << 20, 1 << 10, 1 << 19]  # More than sockets hold, so that the sender has to wait.
+    """sendfile bypasses the transport, whose buffered bytes could otherwise be reordered or interleaved."""
+    sizes = [1 << 10, 12 << 20, 1 << 10, 1 << 19]  # Exceeds the socket buffers, so the sender blocks.
     made = [write_large(tmp_path, 2 * number + 1, size) for number, size in enumerate(sizes)]
     maps = 2 * len(sizes)
     bytes_of = [made[number // 2][1] if number % 2 else 0 for number in range(maps)]
@@ -241,25 +241,25 @@ def test_large_partitions_arrive_whole_beside_small_ones(
             assert isinstance(run, BytesRun) and bytes(run.data) == data
 
 
-def test_a_file_that_ends_early_cuts_the_answer(tmp_path: Path) -> None:
-    """Whoever waited for the rest of it would wait until its time-out, and then ask again."""
+def test_truncated_file_aborts_response(tmp_path: Path) -> None:
+    """Otherwise the reducer would wait for its timeout before retrying."""
     _, size = write_large(tmp_path, 1, 1 << 20)
     with served(blocks_handler(tmp_path / "blocks-1")) as address:
         owner = BlockOwner(SessionId(2), "d1", address)
         outputs = MapOutputs(1, [owner], [0, 0], [0, 0], [10, 11], [0, 0], [0, size])
         assert len(fetch(outputs, tmp_path).runs) == 1
         with open(path_of(tmp_path, 1), "r+b") as file:
-            file.truncate(1 << 19)  # The server remembers its index.
+            file.truncate(1 << 19)  # The server has cached the index.
         with pytest.raises(LostOutput, match="IncompleteRead") as caught:
             fetch(outputs, tmp_path)
     assert caught.value.kind == LossKind.UNREACHABLE
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def test_a_reducer_that_reads_nothing_holds_up_nobody(
+def test_stalled_reducer_does_not_block_server(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
-    """It may be stopped in the middle: the agent goes on, and can end."""
+    """A reducer may be suspended mid-transfer; the agent must keep serving and be able to shut down."""
     write_large(tmp_path, 1, 64 << 20)
     body = msgspec.msgpack.encode(BlocksRequest(JOB, STAGE, 0, [(1, 0, 11)]))
     with served(blocks_handler(tmp_path / "blocks-1"), new_loop) as address:
