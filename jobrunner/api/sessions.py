@@ -157,7 +157,7 @@ class LockSession:
                 await self.ask(operation, deadline_s=self._lease.ttl_s)
                 return
             except (Unavailable, Refused):
-                await asyncio.sleep(self._lease.beat_s)
+                await asyncio.sleep(self._lease.keepalive_s)
 
     def abandon(self) -> None:
         """Stop sending keepalives, so that the masters release the session's locks when its lease expires."""
@@ -188,7 +188,7 @@ class LockSession:
 
     async def _keep(self) -> None:
         """Send keepalives until the session is closed or lost."""
-        await asyncio.sleep(self._lease.beat_s)
+        await asyncio.sleep(self._lease.keepalive_s)
         while self.state is not LeaseState.LOST:
             sent_at = lease_now()
             try:
@@ -201,7 +201,7 @@ class LockSession:
             else:
                 self._lease.confirmed(sent_at=sent_at, now=lease_now())
                 self._revoke(answer.gone)
-                await asyncio.sleep(self._lease.beat_s)
+                await asyncio.sleep(self._lease.keepalive_s)
 
     def _revoke(self, tokens: list[Token]) -> None:
         for token in tokens:

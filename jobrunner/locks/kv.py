@@ -147,14 +147,14 @@ class KvStore:
         if self._sorted is None:
             self._sorted = sorted(self.items)
         items: list[KeyValue] = []
-        room = bytes_max
+        budget = bytes_max
         first = max(bisect_left(self._sorted, prefix), bisect_right(self._sorted, after))
         for key in islice(self._sorted, first, None):
             if not key.startswith(prefix):
                 break
             item = self.items[key]
-            room -= _size(item) + CHANGE_BYTES
-            if room < 0 and items:
+            budget -= _size(item) + CHANGE_BYTES
+            if budget < 0 and items:
                 return Keys(self.revision, items, more=True)
             items.append(item)
         return Keys(self.revision, items, more=False)
@@ -168,20 +168,20 @@ class KvStore:
         revision, skipped = _parse_start(start)
         if revision <= self.compacted:
             raise Compacted(
-                f"changes from revision {revision} are asked for, those up to {self.compacted} are not kept",
+                f"revision {revision} was requested, but changes up to {self.compacted} have been compacted",
                 compacted=self.compacted,
             )
         wanted = (change for change in self._history_from(revision) if change.key.startswith(prefix))
         changes: list[KeyChange] = []
         whole = 0  # Number of changes that belong to complete revisions.
-        room = bytes_max
+        budget = bytes_max
         for change in islice(wanted, skipped, None):
             if changes and changes[-1].revision != change.revision:
                 whole = len(changes)
-            room -= _change_bytes(change)
-            if room < 0 and whole:
+            budget -= _change_bytes(change)
+            if budget < 0 and whole:
                 return changes[:whole], change.revision
-            if room < 0 and changes:
+            if budget < 0 and changes:
                 return changes, _start_within(change.revision, skipped + len(changes))
             changes.append(change)
         return changes, max(revision, self.revision + 1)

@@ -12,7 +12,7 @@ Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8 (jeopardy).
 from enum import StrEnum
 
 MARGIN = 0.1  # Fraction of the TTL.
-BEATS = 4  # Keepalives per TTL.
+KEEPALIVES_PER_TTL = 4
 
 
 class LeaseState(StrEnum):
@@ -36,8 +36,8 @@ class Lease:
         return self.ttl_s * (1 - MARGIN)
 
     @property
-    def beat_s(self) -> float:
-        return self.ttl_s / BEATS
+    def keepalive_s(self) -> float:
+        return self.ttl_s / KEEPALIVES_PER_TTL
 
     def state(self, now: float) -> LeaseState:
         if not self._ended and now >= self._until + self._grace_s:

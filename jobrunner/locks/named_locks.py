@@ -136,7 +136,7 @@ class NamedLocks:
         waited = lock.waiters.pop((client, ticket), None)
         if held is not None or waited is not None:
             self._forget_request((client, ticket))
-            self._pass_on(name, lock, at_ms)
+            self._grant_waiters(name, lock, at_ms)
         return held is not None
 
     def end_client(self, client: ClientId, at_ms: int, *, failed: bool) -> None:
@@ -150,7 +150,7 @@ class NamedLocks:
                 self._delay(name, lock, held, at_ms)
         # Grant only after all removals, so that the ended session cannot receive a lock it was waiting for.
         for name in dict.fromkeys(requests.values()):
-            self._pass_on(name, self.locks[name], at_ms)
+            self._grant_waiters(name, self.locks[name], at_ms)
 
     # --- delays, operators and jobs -----------------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class NamedLocks:
             return False
         lock = self.locks[name]
         del lock.delays[token]
-        self._pass_on(name, lock, at_ms)
+        self._grant_waiters(name, lock, at_ms)
         return True
 
     def force(self, name: str, token: Token, reason: str, at_ms: int) -> None:
@@ -178,7 +178,7 @@ class NamedLocks:
         self._forget_request(ticket)
         self.forced = [*self.forced, Forced(name, request.owner, token, reason, at_ms)][-FORCED_KEPT_MAX:]
         self._delay(name, lock, request, at_ms)
-        self._pass_on(name, lock, at_ms)
+        self._grant_waiters(name, lock, at_ms)
 
     def reserve(self, name: str, job: JobId) -> str:
         """Grant a lock to a job. Return "" on success, otherwise the current owner. Idempotent."""
@@ -194,7 +194,7 @@ class NamedLocks:
         lock = self.locks.get(name)
         if lock is not None and lock.job == job:
             lock.job = None
-            self._pass_on(name, lock, at_ms)
+            self._grant_waiters(name, lock, at_ms)
 
     # --- display ------------------------------------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ class NamedLocks:
             lock.delays[request.token] = msgspec.structs.replace(request, since_ms=at_ms)
             self.delayed[request.token] = name
 
-    def _pass_on(self, name: str, lock: NamedLock, at_ms: int) -> None:
+    def _grant_waiters(self, name: str, lock: NamedLock, at_ms: int) -> None:
         """Grant the lock to compatible waiters at the head of the queue. Delete the lock if it is unused."""
         while lock.waiters:
             ticket, request = next(iter(lock.waiters.items()))

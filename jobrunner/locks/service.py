@@ -40,13 +40,13 @@ class LockService:
         if known is not None:
             return known
         try:
-            answer = self._carry_out(client, sequence, operation, at_ms)
+            response = self._apply(client, sequence, operation, at_ms)
         except Refused as refusal:
-            answer = OperationRefused(str(refusal))
-        self.clients.save_response(client, sequence, answer)
-        return answer
+            response = OperationRefused(str(refusal))
+        self.clients.save_response(client, sequence, response)
+        return response
 
-    def _carry_out(self, client: ClientId, sequence: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
+    def _apply(self, client: ClientId, sequence: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
         if isinstance(operation, Acquire):
             owner = self.clients.live[client].owner
             return self.names.acquire(client, sequence, operation, owner=owner, at_ms=at_ms, limits=self.limits)

@@ -309,7 +309,7 @@ class HistoryView(View, frozen=True):
     next: int | None
 
 
-def history_view(of: str, story: JobHistory) -> HistoryView:
+def history_view(of: str, history: JobHistory) -> HistoryView:
     events = [
         EventView(
             at=rfc3339(event.at_ms),
@@ -319,9 +319,9 @@ def history_view(of: str, story: JobHistory) -> HistoryView:
             worker=event.worker or None,
             cause=event.cause or None,
         )
-        for event in story.events
+        for event in history.events
     ]
-    return HistoryView(of, story.now, events, story.dropped, story.events[-1].number if story.more else None)
+    return HistoryView(of, history.now, events, history.dropped, history.events[-1].number if history.more else None)
 
 
 class PartView(View, frozen=True):

@@ -58,7 +58,7 @@ def decode_backup(data: bytes, place: str) -> Backup:
     """Decode a backup file. Raises CorruptData if it is damaged, or LogTooNew if a newer version wrote it."""
     start = _HEAD.size + _DIGEST_BYTES
     if len(data) < start or not data.startswith(_MAGIC):
-        raise CorruptData(f"{place} is no backup of masters' state", path=place)
+        raise CorruptData(f"{place} is not a backup of the masters' state", path=place)
     _, version, meta_length, length = _HEAD.unpack_from(data)
     if version > VERSION:
         raise LogTooNew(f"{place}: backup version {version}; this program knows {VERSION}", path=place)
@@ -66,11 +66,11 @@ def decode_backup(data: bytes, place: str) -> Backup:
     digest = hashlib.sha256(data[: _HEAD.size])
     digest.update(body)
     if len(body) != meta_length + length or digest.digest() != data[_HEAD.size : start]:
-        raise CorruptData(f"{place}: the backup is damaged or cut off", path=place)
+        raise CorruptData(f"{place}: the backup is damaged or truncated", path=place)
     try:
         about = msgspec.msgpack.decode(body[:meta_length], type=BackupInfo)
     except msgspec.MsgspecError as error:
-        raise LogTooNew(f"{place}: the backup is of a newer form ({error})", path=place) from None
+        raise LogTooNew(f"{place}: the backup has a newer format ({error})", path=place) from None
     return Backup(about, bytes(body[meta_length:]))
 
 
@@ -90,12 +90,12 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
     """
     floor = now_ms // 1000 * TOKENS_A_SECOND
     if not 0 < floor < TOKEN_MAX - TOKENS_A_SECOND:
-        raise Refused(f"the clock of this machine cannot be right: it says {now_ms} ms since 1970")
+        raise Refused(f"the system clock is implausible: it reads {now_ms} ms since 1970")
     state.locks.last_token = max(state.locks.last_token, floor)
     state.at_ms = now_ms  # The timestamp of the resulting events in job histories.
     for session in list(state.sessions.live.values()):
         state.sessions.end(session.id)
-        worker_lost(state, session, "the masters began anew")
+        worker_lost(state, session, "the masters were restored as a new group")
     state.sessions.lost.clear()
     state.sessions.draining.clear()
     for client in list(state.service.clients.live):

@@ -35,8 +35,8 @@ from jobrunner.rpc.tls import certificates_of
 logger = logging.getLogger(__name__)
 
 PATH = "/testimony/"
-_ANSWER_S = 0.5
-_ANSWER_BYTES_MAX = 4096
+_RESPONSE_S = 0.5
+_RESPONSE_BYTES_MAX = 4096
 _POLL_S = 0.1
 _WAIT_FOR_ALL_S = 10.0  # How long a new group waits for all its masters before a majority suffices.
 _REMIND_S = 10.0
@@ -72,10 +72,10 @@ async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str
 
     async def one(address: str) -> PeerStatus | None:
         try:
-            body = await fetch(http, address, PATH + member, bytes_max=_ANSWER_BYTES_MAX, timeout_s=_ANSWER_S)
+            body = await fetch(http, address, PATH + member, bytes_max=_RESPONSE_BYTES_MAX, timeout_s=_RESPONSE_S)
             return msgspec.json.decode(body, type=PeerStatus)
         except (JobrunnerError, msgspec.MsgspecError) as error:
-            logger.debug("%s says nothing: %s", address, error)
+            logger.debug("no peer status from %s: %s", address, error)
             return None
 
     answers = await asyncio.gather(*(one(address) for address in others.values()))
@@ -88,15 +88,15 @@ async def check_promises(config: MasterConfig, store: Store) -> None:
     others = {one: address for one, address in named.items() if one != config.member}
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
-        said = await ask(http, config.member, others)
+        statuses = await ask(http, config.member, others)
     finally:
         await http.close()
     check_not_outdated(
-        str(config.directory), config.slot, said.values(), term=store.state.term, last_index=store.log.last_index
+        str(config.directory), config.slot, statuses.values(), term=store.state.term, last_index=store.log.last_index
     )
 
 
-class Witness:
+class PeerStatusHandler:
     """Serves peer status requests on a running master."""
 
     def __init__(self, config: MasterConfig, driver: Driver) -> None:
@@ -109,11 +109,11 @@ class Witness:
         term, index = self._driver.acknowledged_by(member)
         # A joining master has no log yet.
         new = self._config.member if self._driver.status().last_index == 0 else ""
-        said = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
-        return web.Response(body=msgspec.json.encode(said))
+        statuses = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
+        return web.Response(body=msgspec.json.encode(statuses))
 
 
-class _Nobody:
+class _NullHandler:
     """The handler for a server that rejects all connections."""
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
@@ -142,12 +142,14 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     if founding.heard:  # The process exited before writing its first log record.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
-    said: dict[MemberId, PeerStatus] = {}
+    statuses: dict[MemberId, PeerStatus] = {}
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 
     def waits_for() -> str:
-        missing = [f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in said]
+        missing = [
+            f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in statuses
+        ]
         waits = f" and waits for {', '.join(missing)}" if missing else ""
         return f"master {config.slot} is new{waits}: a new group begins when its masters have found each other"
 
@@ -156,7 +158,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         return web.Response(body=msgspec.json.encode(PeerStatus(new=founding.directory, heard=heard)))
 
     server = RpcServer(
-        cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=_Nobody(),
+        cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=_NullHandler(),
         identity=config.member, name=f"master-{config.slot}", host_names=[split_address(config.address)[0]],
         admit=lambda _: waits_for(),
     )  # fmt: skip
@@ -166,11 +168,13 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     try:
         began = reminded = time.monotonic()
         while not stop.is_set():
-            said |= await ask(http, config.member, others)
+            statuses |= await ask(http, config.member, others)
             wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_S
-            admission = admit_new(founding.directory, said.values(), others=len(others), wait_for_all=wait_for_all)
+            admission = admit_new(founding.directory, statuses.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
-                Founding(founding.directory, {one: answer.new for one, answer in said.items()}).write(config.directory)
+                Founding(founding.directory, {one: answer.new for one, answer in statuses.items()}).write(
+                    config.directory
+                )
             if admission is not Admission.WAIT:
                 return admission
             if time.monotonic() - reminded >= _REMIND_S:

@@ -62,22 +62,22 @@ def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cu
 
     The cursor wraps to START after the last row, or if the job of `start` no longer exists.
     """
-    pieces: list[bytes] = []
-    room, row = rows, start.row
+    chunks: list[bytes] = []
+    budget, row = rows, start.row
     for source in _sources(state, start.source):
         done = 0
         for block in _blocks(state, source):
             while row < done + block.rows:
-                if room <= 0:
-                    return b"".join(pieces), Cursor(source, row)
+                if budget <= 0:
+                    return b"".join(chunks), Cursor(source, row)
                 first = row - done
-                count = min(block.rows - first, max(1, room // block.cost))
-                pieces.append(_encoder.encode(block.values(first, first + count)))
-                room -= count * block.cost
+                count = min(block.rows - first, max(1, budget // block.cost))
+                chunks.append(_encoder.encode(block.values(first, first + count)))
+                budget -= count * block.cost
                 row += count
             done += block.rows
         row = 0
-    return b"".join(pieces), START
+    return b"".join(chunks), START
 
 
 def _sources(state: MasterState, first: str) -> Iterator[str]:

@@ -25,7 +25,7 @@ from jobrunner.raft.core.messages import Member
 logger = logging.getLogger(__name__)
 
 _PAUSES_S = (0.0, 0.05, 0.2, 0.8)  # Delay before each request, because a follower may be lagging.
-_ANSWER_BYTES_MAX = 4096
+_RESPONSE_BYTES_MAX = 4096
 
 Fetch = Callable[[str, str, int], Awaitable[bytes]]  # Called with address, path and bytes_max. Raises JobrunnerError.
 
@@ -54,7 +54,7 @@ class CorruptionMonitor:
         if isinstance(command, HashState) and not (
             command.source or command.row
         ):  # The injected corruption is in the first part.
-            _corrupt_if_asked(state)
+            _inject_corruption(state)
         self._check.applied(index, command, state)
 
     def restored(self) -> None:
@@ -91,33 +91,33 @@ class CorruptionMonitor:
 
     async def _compare(self, own: StateHash) -> None:
         members = list(self._members())
-        found = await asyncio.gather(*(self._ask(member, own) for member in members))
-        answers = {member.id: answer for member, answer in zip(members, found, strict=True) if answer is not None}
-        comparison = compare_hashes(len(members), answers, own)
+        found = await asyncio.gather(*(self._fetch_hash(member, own) for member in members))
+        hashes = {member.id: answer for member, answer in zip(members, found, strict=True) if answer is not None}
+        comparison = compare_hashes(len(members), hashes, own)
         if comparison.undecided and not self._undecided:
-            logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, answers)
+            logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, hashes)
         self._undecided = comparison.undecided
-        if comparison.undecided or len(answers) < len(members):
+        if comparison.undecided or len(hashes) < len(members):
             self._check.mark_inconclusive()
         for member in comparison.differing:
-            reason = f"its hash is {answers[member].hash[:12]}, a majority of masters has another"
+            reason = f"its hash is {hashes[member].hash[:12]}, a majority of masters has another"
             logger.critical("master %s must stop: %s (entry %d)", member, reason, own.index)
             await self._propose(StopMaster(member, own.index, reason))
 
-    async def _ask(self, member: Member, own: StateHash) -> StateHash | None:
+    async def _fetch_hash(self, member: Member, own: StateHash) -> StateHash | None:
         if member.id == self._member:
             return own
         for pause_s in _PAUSES_S:
             await asyncio.sleep(pause_s)
             try:
-                body = await self._fetch(member.address, f"/state-hash/{own.index}", _ANSWER_BYTES_MAX)
+                body = await self._fetch(member.address, f"/state-hash/{own.index}", _RESPONSE_BYTES_MAX)
                 return msgspec.json.decode(body, type=StateHash)
             except (JobrunnerError, msgspec.MsgspecError) as error:
                 logger.debug("%s: %s", member.address, error)
         return None
 
 
-def _corrupt_if_asked(state: MasterState) -> None:
+def _inject_corruption(state: MasterState) -> None:
     """Corrupt this master's state if a test has set the failpoint."""
     try:
         failpoint("master.state.altered")

@@ -33,7 +33,7 @@ from jobrunner.rpc.client import MasterClient
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 1.0  # Time between checks for lost masters.
+_CHECK_S = 1.0  # Time between checks for lost masters.
 _SILENT_S = 1.0  # A member that is unreachable for this long is lost if another one listens at its address.
 _ALONE_S = 3.0  # After this long without a leader, a master checks with its peers whether it is still a member.
 
@@ -42,7 +42,7 @@ def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
     """Return events for the masters that joined, were promoted or were removed."""
     known, found = ({one.member: one for one in group.masters} for group in (before, after))
     new = [one for id, one in found.items() if known.get(id) != one]
-    came = [(one, "votes" if one.votes else "joined, and learns the log") for one in new]
+    came = [(one, "votes" if one.votes else "joined as a learner") for one in new]
     gone = [(one, "removed") for id, one in known.items() if id not in found]
     return [RecordEvent(f"master {one.id} ({one.address})", what) for one, what in came + gone]
 
@@ -69,7 +69,7 @@ class GroupMembership:
         self._on_fatal = on_fatal
         self._replacing: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._looked_at = 0.0
+        self._checked_at = 0.0
         self._group: MasterList | None = None  # The membership at this leader's last check.
         self._led_since: float | None = None
 
@@ -115,7 +115,7 @@ class GroupMembership:
                 raise Refused(f"slot {wanted.id} has a learner, member {one.id}: remove that first", member=one.id)
             if one.address == wanted.address and one.slot != wanted.id:
                 raise Refused(f"{wanted.address} is the address of master {one.slot}", member=one.id)
-        logger.info("master %d (member %s at %s) is to join", wanted.id, wanted.member, wanted.address)
+        logger.info("adding master %d (member %s at %s)", wanted.id, wanted.member, wanted.address)
         return master_list(await self._driver.add_learner(Member(MemberId(wanted.member), wanted.id, wanted.address)))
 
     async def promote(self, member: MemberId) -> MasterList:
@@ -125,7 +125,7 @@ class GroupMembership:
             return await self.masters()
         if any(one.member == member and not one.caught_up for one in self._driver.status().followers):
             raise Unavailable(f"{member} has not caught up yet")
-        await self._check_answers(lambda voters: voters | {member}, member)
+        await self._check_quorum(lambda voters: voters | {member}, member)
         try:
             return master_list(await self._driver.promote(member))
         except MemberBehind as error:
@@ -139,10 +139,10 @@ class GroupMembership:
         self._leading()
         if not self._belongs(member):
             return await self.masters()
-        await self._check_answers(lambda voters: voters - {member}, member)
+        await self._check_quorum(lambda voters: voters - {member}, member)
         if not self._belongs(member):  # A concurrent request removed it.
             return await self.masters()
-        logger.info("member %s is to leave", member)
+        logger.info("removing member %s", member)
         return master_list(await self._driver.remove(member))
 
     def _votes(self, member: MemberId) -> bool:
@@ -152,7 +152,7 @@ class GroupMembership:
         members = self._driver.status().members
         return any(one.id == member for one in (*members.voters, *members.learners))
 
-    async def _check_answers(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
+    async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
         """Raise QuorumAtRisk unless a majority of the voters after the change is responsive.
 
         Only responses received from now on count, because a master may have just died. Without a majority, the group
@@ -173,7 +173,7 @@ class GroupMembership:
                 return
         self._leading()
         raise QuorumAtRisk(
-            f"of the {len(voters)} masters that would vote then, {answering} answer now: no majority",
+            f"of the {len(voters)} voters after this change, {answering} can be reached: no majority",
             member=member, voters=len(voters), answering=answering,
         )  # fmt: skip
 
@@ -187,9 +187,9 @@ class GroupMembership:
         """
         if self._led_since is None:
             self._led_since = now
-        if now - self._looked_at < _LOOK_S:
+        if now - self._checked_at < _CHECK_S:
             return []
-        self._looked_at = now
+        self._checked_at = now
         before, members = self._group, self._driver.status().members
         if members.committed:
             self._group = master_list(members)
@@ -205,7 +205,7 @@ class GroupMembership:
         if lost is not None:
             self._replacing = asyncio.get_running_loop().create_task(self._replace(*lost))
 
-    def leads_no_longer(self) -> None:
+    def on_leadership_lost(self) -> None:
         self._led_since = self._group = None
 
     async def _replace(self, old: Member, new: Member) -> None:
@@ -252,7 +252,7 @@ class GroupMembership:
             named = any(one.id == config.member for one in status.members.reachable)
             if named and status.leader is not None:
                 continue
-            group = await self._ask_group()
+            group = await self._fetch_group()
             if group is None or group.index < status.members.index:
                 continue
             if not any(one.member == config.member for one in group.masters):
@@ -265,7 +265,7 @@ class GroupMembership:
                 )
                 return
 
-    async def _ask_group(self) -> MasterList | None:
+    async def _fetch_group(self) -> MasterList | None:
         if not self._addresses():
             return None
         others = self._others()
@@ -306,10 +306,10 @@ def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member
         silent_s = led_s if found.answered_ms is None else found.answered_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
             if new.slot == old.slot and new.id != old.id and new.id in known:
-                patience_s = min(after_s, _SILENT_S) if new.address == old.address else after_s
+                timeout_s = min(after_s, _SILENT_S) if new.address == old.address else after_s
                 answered = known[new.id].answered_ms
-                answers = answered is not None and answered / 1000 < patience_s
-                if silent_s >= patience_s and answers and known[new.id].caught_up:
+                answers = answered is not None and answered / 1000 < timeout_s
+                if silent_s >= timeout_s and answers and known[new.id].caught_up:
                     return old, new
     return None
 

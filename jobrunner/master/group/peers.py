@@ -134,7 +134,7 @@ class Roster:
         for one in self.committed.masters:
             if one.id == slot and one.votes:
                 return MemberId(one.member)
-        raise Refused(f"there is no master {slot} that votes")
+        raise Refused(f"master {slot} is not a voter")
 
     # --- member status ---
 

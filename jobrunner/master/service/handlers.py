@@ -157,7 +157,7 @@ class Requests:
         self._page_bytes = master.settings.limits.frame_bytes_max // 2
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
-            WorkerHeartbeat: self._beat,
+            WorkerHeartbeat: self._heartbeat,
             LeaveCluster: self._leave,
             Report: self._report,
             OfferBlocks: self._offer,
@@ -212,7 +212,7 @@ class Requests:
         beat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
         return Registered(session, controller.epoch, times.ttl_ms, beat_ms)
 
-    async def _beat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
+    async def _heartbeat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
         controller = self._master.leading()
         await self._check_session(message.session)
         controller.on_heartbeat(message, self._master.now())
@@ -341,9 +341,9 @@ class Requests:
         await self._master.propose(PutChunk(message.hash, message.offset, message.total, message.data))
         return Ack()
 
-    def _check_blob(self, total_bytes: int, piece: bytes) -> None:
+    def _check_blob(self, total_bytes: int, chunk: bytes) -> None:
         limits = self._master.settings.limits
-        if total_bytes > limits.job_bytes_max or len(piece) > limits.frame_bytes_max:
+        if total_bytes > limits.job_bytes_max or len(chunk) > limits.frame_bytes_max:
             raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
 
     async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
@@ -381,10 +381,10 @@ class Requests:
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
             raise Refused(f"queue: found {message.queue}, allowed: {', '.join(queues)}")
-        if text := views.misfit(state, message.needs):
+        if text := views.explain_unsatisfiable(state, message.needs):
             raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
-            raise Refused(f"{len(state.active)} jobs run already: limits.jobs_running_max")
+            raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")
         # Older clients create no sentinel, so a worker could commit the job to its local disk.
         is_unproved = not message.hosts and state.level >= HOSTS_LEVEL and "://" not in message.output
         if is_unproved and len({session.host for session in state.sessions.live.values()}) > 1:
@@ -463,7 +463,7 @@ class Requests:
         self._locks.not_leading(leader)
         for waiter in list(self._waiters):
             if not waiter.future.done():
-                waiter.future.set_exception(NotLeader("this master no longer leads", leader=leader))
+                waiter.future.set_exception(NotLeader("this master is no longer the leader", leader=leader))
 
     async def _list_jobs(self, message: ListJobs) -> JobList:
         if not message.stale:
@@ -493,12 +493,12 @@ class Requests:
     async def _get_history(self, message: GetHistory) -> JobHistory:
         if not message.stale:
             await self._master.barrier()
-        return views.story(self._master.state, message, bytes_max=self._page_bytes)
+        return views.job_history(self._master.state, message, bytes_max=self._page_bytes)
 
     async def _get_cluster_events(self, message: GetClusterEvents) -> ClusterEventLog:
         if not message.stale:
             await self._master.barrier()
-        return views.chronicle(self._master.state, message, bytes_max=self._page_bytes)
+        return views.cluster_events(self._master.state, message, bytes_max=self._page_bytes)
 
     async def _get_cluster(self, message: GetCluster) -> msgspec.Struct:
         if not message.stale:
@@ -523,7 +523,7 @@ class Requests:
 # computed from stale input is rejected because of its digest.
 
 _ITEMS_MAX = 16  # For larger instructions, the round trips are negligible.
-_ANSWER_BYTES = 4_096
+_RESPONSE_BYTES = 4_096
 
 
 def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int) -> Instruct:
@@ -532,8 +532,8 @@ def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int)
         return instruct
     blobs: list[bytes] = []
     answers: dict[Token, MapOutputs | Winners] = {}
-    asked = set()
-    room = bytes_max - sum(len(item.schema.encode()) for item in instruct.items if isinstance(item, Start))
+    seen = set()
+    budget = bytes_max - sum(len(item.schema.encode()) for item in instruct.items if isinstance(item, Start))
     for start in instruct.items:
         if not isinstance(start, Start):
             continue
@@ -541,30 +541,30 @@ def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int)
             submit = state.jobs[start.attempt.job].submit
             found = [blob for blob in map(state.blobs.get, (submit.plan, submit.code)) if blob is not None]
             size = sum(map(len, found))
-            if size <= room:
+            if size <= budget:
                 blobs += found
-                room -= size
+                budget -= size
             continue
-        question = (start.attempt.job, start.kind is TaskKind.PUBLISH, start.reads, start.version)
-        if question not in asked and room >= _ANSWER_BYTES:
-            asked.add(question)
-            answer = _answer(state, start)
+        request = (start.attempt.job, start.kind is TaskKind.PUBLISH, start.reads, start.version)
+        if request not in seen and budget >= _RESPONSE_BYTES:
+            seen.add(request)
+            answer = _first_response(state, start)
             if answer is not None:
                 answers[start.token] = answer
-                room -= _ANSWER_BYTES
+                budget -= _RESPONSE_BYTES
     return msgspec.structs.replace(instruct, blobs=tuple(blobs), answers=answers) if blobs or answers else instruct
 
 
-def _answer(state: MasterState, start: Start) -> MapOutputs | Winners | None:
+def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | None:
     """Return the response to the attempt's first request, if it is small."""
     job = start.attempt.job
     try:
         if start.reads:
-            outputs = jobs.map_outputs(state, job, start.reads, start.version, bytes_max=_ANSWER_BYTES)
+            outputs = jobs.map_outputs(state, job, start.reads, start.version, bytes_max=_RESPONSE_BYTES)
             return None if outputs.more else outputs
         if start.kind is TaskKind.PUBLISH:
-            winners = jobs.winners(state, job, bytes_max=_ANSWER_BYTES)
-            return None if winners.more or len(big_integers.encode(winners)) > 2 * _ANSWER_BYTES else winners
+            winners = jobs.winners(state, job, bytes_max=_RESPONSE_BYTES)
+            return None if winners.more or len(big_integers.encode(winners)) > 2 * _RESPONSE_BYTES else winners
     except (Refused, Unavailable):  # The worker gets the same error from its own request.
         pass
     return None

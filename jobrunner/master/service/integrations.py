@@ -23,8 +23,8 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
         except NotLeader:
             return False
 
-    async def record(notice: Notification, problem: str) -> None:
-        await master.propose(RecordNotification(notice.job, notice.sink, notice.event, problem))
+    async def record(notification: Notification, problem: str) -> None:
+        await master.propose(RecordNotification(notification.job, notification.sink, notification.event, problem))
 
     sender = NotificationSender(
         master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, ask=requests.answer, record=record,
@@ -58,27 +58,27 @@ class LockHolders:
         for guard in [guard for guard in self._lock_holders if guard not in guards]:
             self._lock_holders.pop(guard).stop()
         for guard in guards:
-            keeper = self._lock_holders.get(guard)
-            if keeper is None:
-                keeper = self._lock_holders[guard] = LockHolder(guard, partial(self._tell, guard))
-            keeper.want(table.sessions.get(guard, ""), table.of(guard))
+            holder = self._lock_holders.get(guard)
+            if holder is None:
+                holder = self._lock_holders[guard] = LockHolder(guard, partial(self._forward_report, guard))
+            holder.want(table.sessions.get(guard, ""), table.of(guard))
 
     def stop(self) -> None:
         """Detach from all sessions, so that the next leader can resume them."""
-        for keeper in self._lock_holders.values():
-            keeper.stop()
+        for holder in self._lock_holders.values():
+            holder.stop()
         self._lock_holders.clear()
         for task in self._recording.values():
             task.cancel()
 
-    def _tell(self, guard: str, report: ExternalLockReport) -> None:
+    def _forward_report(self, guard: str, report: ExternalLockReport) -> None:
         """Forward a report from the holder's thread to the event loop."""
         try:
-            self._loop.call_soon_threadsafe(self._heard, guard, report)
+            self._loop.call_soon_threadsafe(self._on_report, guard, report)
         except RuntimeError:  # The loop is closed, so the process is exiting.
             self._lock_holders.clear()
 
-    def _heard(self, guard: str, report: ExternalLockReport) -> None:
+    def _on_report(self, guard: str, report: ExternalLockReport) -> None:
         table = self._master.state.guards
         news = [answer for answer in report.answers if table.is_news(answer)]
         has_news = bool(news) or report.session != table.sessions.get(guard, "")

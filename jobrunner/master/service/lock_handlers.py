@@ -137,10 +137,10 @@ class LockRequests:
     async def _ask(self, message: Ask) -> Answered:
         self._master.leading()
         if isinstance(message.operation, Transact):
-            self._check_answer(message, message.operation)
-        return _answered(await self._master.propose(_operation(message)))
+            self._check_response_size(message, message.operation)
+        return _to_response(await self._master.propose(_operation(message)))
 
-    def _check_answer(self, message: Ask, request: Transact) -> None:
+    def _check_response_size(self, message: Ask, request: Transact) -> None:
         """Raise Refused if a transaction's response would not fit in a frame. This must precede applying it."""
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.answers:
@@ -149,7 +149,7 @@ class LockRequests:
         for steps in (request.then, request.otherwise):
             size = sum(_FOUND_BYTES + self._service.keys.result_bytes(step) for step in steps)
             if size > most:
-                raise Refused(f"what these {len(steps)} steps find has {size} bytes; a message holds {most}")
+                raise Refused(f"the results of these {len(steps)} steps take {size} bytes; the message limit is {most}")
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
@@ -190,7 +190,7 @@ class LockRequests:
     async def _force(self, message: ForceRelease) -> Ack:
         self._master.leading()
         if not message.reason.strip() or len(message.reason.encode()) > self._service.limits.name_bytes_max:
-            raise Refused(f"a reason has 1 to {self._service.limits.name_bytes_max} bytes")
+            raise Refused(f"the reason must have 1 to {self._service.limits.name_bytes_max} bytes")
         try:
             await self._master.propose(TakeLock(message.name, message.token, message.reason))
         except Refused:
@@ -234,24 +234,24 @@ class LockRequests:
         """Wake the requests affected by the entry that was just applied."""
         service = self._service
         for ticket in service.names.granted:
-            _tell(self._grants.get(ticket, ()))
+            _wake(self._grants.get(ticket, ()))
         seen = (service.keys.revision, service.clients.version)
         if seen == self._seen:
             return
         before, self._seen = self._seen, seen
         if seen[0] != before[0]:
-            _tell(self._watchers)
+            _wake(self._watchers)
         if seen[1] != before[1]:
             for (client, _), futures in self._grants.items():
                 if client not in service.clients.live:
-                    _tell(futures)
+                    _wake(futures)
 
     def not_leading(self, leader: str) -> None:
         """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
         for futures in [*self._grants.values(), self._watchers]:
             for future in list(futures):
                 if not future.done():
-                    future.set_exception(NotLeader("this master no longer leads", leader=leader))
+                    future.set_exception(NotLeader("this master is no longer the leader", leader=leader))
 
 
 def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
@@ -268,7 +268,7 @@ def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
 
     def done(outcome: Any) -> None:
         try:
-            answer(outcome if isinstance(outcome, JobrunnerError) else _answered(outcome))
+            answer(outcome if isinstance(outcome, JobrunnerError) else _to_response(outcome))
         except Refused as refusal:
             answer(refusal)
 
@@ -283,14 +283,14 @@ def _operation(message: Ask) -> RunOperation:
     return RunOperation(message.client, message.sequence, message.lowest, message.operation)
 
 
-def _answered(outcome: AnyOutcome) -> Answered:
+def _to_response(outcome: AnyOutcome) -> Answered:
     """Convert an operation's outcome to a response. Raises Refused."""
     if isinstance(outcome, OperationRefused):
         raise Refused(outcome.reason)
     return Answered(outcome)
 
 
-def _tell(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:
+def _wake(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:
     for future in futures:
         if not future.done():
             future.set_result(None)

@@ -27,7 +27,7 @@ from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
 from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
-from jobrunner.master.group.bootstrap import Witness, check_promises
+from jobrunner.master.group.bootstrap import PeerStatusHandler, check_promises
 from jobrunner.master.group.corruption_monitor import CorruptionMonitor
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.group.peers import Roster
@@ -168,7 +168,7 @@ class MasterServer:
         self._epoch, self._awake = 0, False
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
-        self._guards: Any = None  # LockHolders, created on the leader once a job needs an external lock.
+        self._lock_holders: Any = None  # LockHolders, created on the leader once a job needs an external lock.
         self._beacon_at = 0.0
         self._failure_logged_at = -math.inf  # When a failed tick was last logged.
         self._tasks: set[asyncio.Task[None]] = set()
@@ -184,7 +184,7 @@ class MasterServer:
         self._server.add_get("/member", self._get_member)
         self._server.add_get("/backup", self._get_backup)
         self._http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
-        self._roster = Roster(config, self._links, self._http, on_change=self._tell_clients, on_removed=self._removed)
+        self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
         self._corruption = CorruptionMonitor(
             config.member, check_s=self.settings.raft.check_ms / 1000, propose=self.propose,
             members=self._voters,
@@ -196,7 +196,7 @@ class MasterServer:
             clock=self._clock, rng=random.Random(), on_fatal=self._fatal, on_members=self._roster.on_members,
             on_answered=self._server.outbox.flush,
         )  # fmt: skip
-        self._server.add_get(PEER_STATUS_PATH + "{member}", Witness(config, self._driver).answer)
+        self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).answer)
         self.membership = GroupMembership(
             config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
         )
@@ -228,7 +228,7 @@ class MasterServer:
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
         return address
 
-    def _tell_clients(self, message: msgspec.Struct) -> None:
+    def _broadcast(self, message: msgspec.Struct) -> None:
         """Push a message to all workers and clients."""
         for connection in list(self._server.connections):
             if connection.peer.role in ("worker", "client"):
@@ -238,8 +238,8 @@ class MasterServer:
         return self._driver.status().members.voters
 
     def _removed(self) -> None:
-        logger.warning("this master was removed from the group: it stops")
-        self.ask_to_stop()
+        logger.warning("this master was removed from the group: stopping")
+        self.request_stop()
 
     async def stop(self) -> None:
         if self._timer is not None:
@@ -264,9 +264,9 @@ class MasterServer:
             try:
                 await self._driver.transfer()
             except JobrunnerError as error:
-                logger.info("stops while it leads: %s", error)
+                logger.info("stopping without transferring leadership: %s", error)
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Request a graceful shutdown, after which `serve_master` returns 0."""
         if not self.stopped.done():
             self.stopped.set_result(None)
@@ -310,7 +310,7 @@ class MasterServer:
                          master=f"master {self._config.slot} ({self._roster.own_address})",
                          sinks={name: events_of(sink) for name, sink in self.settings.notify.items()}),
         )  # fmt: skip
-        logger.info("leads from epoch %d", epoch)
+        logger.info("became the leader in epoch %d", epoch)
         if self.state.level < LEVEL:
             self._start_task(self._agree_on_level(self._controller))
         self._announce(epoch, self._roster.own_address)
@@ -342,18 +342,18 @@ class MasterServer:
 
     def _stop_leading(self) -> None:
         if self._controller is not None:
-            logger.info("leads no longer")
+            logger.info("is no longer the leader")
             self._controller = None
-            if self._guards is not None:
-                self._guards.stop()
-                self._guards = None
-            self.membership.leads_no_longer()
+            if self._lock_holders is not None:
+                self._lock_holders.stop()
+                self._lock_holders = None
+            self.membership.on_leadership_lost()
             self._requests.not_leading("")
 
     def _announce(self, epoch: int, address: str) -> None:
         """Announce the leader to all workers and clients."""
         self._epoch, self._leader_address = epoch, address
-        self._tell_clients(LeaderChanged(Epoch(epoch), address))
+        self._broadcast(LeaderChanged(Epoch(epoch), address))
 
     # --- the leader's tick -------------------------------------------------------------------------------------------
 
@@ -365,7 +365,7 @@ class MasterServer:
 
     def leading(self) -> Controller:
         if self._controller is None:
-            raise NotLeader("this master does not lead", leader=self._leader_address)
+            raise NotLeader("this master is not the leader", leader=self._leader_address)
         return self._controller
 
     def wake(self) -> None:
@@ -378,7 +378,7 @@ class MasterServer:
         elapsed = now - self._ticked_at
         self._ticked_at = now
         if elapsed > GAP_S and self._controller is not None:
-            logger.warning("did not run for %.1f s: leases are prolonged by that", elapsed)
+            logger.warning("event loop stalled for %.1f s: extending leases accordingly", elapsed)
         if self._controller is not None and now - self._beacon_at >= self.settings.session.beacon_ms / 1000:
             self._beacon_at = now
             self._announce(self._controller.epoch, self._leader_address)
@@ -393,11 +393,11 @@ class MasterServer:
             return
         try:
             self._corruption.tick(self.state, self.now())
-            if self._guards is not None or self.state.guards.locks:
+            if self._lock_holders is not None or self.state.guards.locks:
                 from jobrunner.master.service.integrations import LockHolders  # Lazy: rarely needed.
 
-                self._guards = self._guards or LockHolders(self)
-                self._guards.update(self.state.guards)
+                self._lock_holders = self._lock_holders or LockHolders(self)
+                self._lock_holders.update(self.state.guards)
             for event in self.membership.tick(self.now()):
                 self._propose_for(controller, Proposal(event.who, event))
             proposals, instructs = controller.tick(self.state, self.now())
@@ -579,9 +579,9 @@ class MasterServer:
         """Return the workers with overdue heartbeats. Only the leader tracks them."""
         if self._controller is None:
             return set()
-        worried_s = (self.settings.session.ttl_ms - 2 * self.settings.session.beat_ms) / 1000
+        suspect_s = (self.settings.session.ttl_ms - 2 * self.settings.session.beat_ms) / 1000
         leases, now = self._controller.leases, self.now()
-        return {id for id in self.state.sessions.live if leases.remaining(id, now) < worried_s}
+        return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
 
     async def cluster_info(self) -> ClusterInfo:
         infos = await self._roster.infos(self._own_info())
@@ -615,7 +615,7 @@ async def serve_master(config: MasterConfig, sock: socket | None, host: str, por
     server = MasterServer(config, store)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, *((signal.SIGINT,) if handle_sigint else ())):
-        loop.add_signal_handler(number, server.ask_to_stop)
+        loop.add_signal_handler(number, server.request_stop)
     address = await server.start(sock, host, port)
     logger.info("master %d (member %s) listens on %s, pid %d", config.slot, config.member, address, os.getpid())
     error = await server.stopped

@@ -137,9 +137,9 @@ def _check_job_with_blobs(message: SubmitWithBlobs) -> None:
         _check_lengths(_ID_CHARS_MAX, {"hash": name})
 
 
-def _check_chunk(piece: PutBlob) -> None:
-    _check_lengths(_ID_CHARS_MAX, {"hash": piece.hash})
-    _check_range("offset", piece.offset, 0, piece.total - len(piece.data))
+def _check_chunk(chunk: PutBlob) -> None:
+    _check_lengths(_ID_CHARS_MAX, {"hash": chunk.hash})
+    _check_range("offset", chunk.offset, 0, chunk.total - len(chunk.data))
 
 
 def _check_master(master: AddMaster) -> None:
@@ -165,11 +165,11 @@ def _check_worker(worker: RegisterWorker) -> None:
     _check_lengths(NAME_CHARS_MAX, {"address": worker.address, **msgspec.structs.asdict(worker.host)})
 
 
-def _without_invalid_load(beat: WorkerHeartbeat) -> WorkerHeartbeat | None:
+def _without_invalid_load(heartbeat: WorkerHeartbeat) -> WorkerHeartbeat | None:
     """Drop an invalid load. Rejecting the heartbeat instead would cost the worker its session."""
-    if beat.load is None or all(0 <= number < math.inf for number in msgspec.structs.astuple(beat.load)):
+    if heartbeat.load is None or all(0 <= number < math.inf for number in msgspec.structs.astuple(heartbeat.load)):
         return None
-    return replace(beat, load=None)
+    return replace(heartbeat, load=None)
 
 
 def _check_report(report: Report) -> Report | None:

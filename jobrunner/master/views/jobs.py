@@ -84,7 +84,7 @@ PAGE_BYTES = 524_288
 _ROW_BYTES = 33  # Maximum size of a MapOutputs row: 3 bytes each for attempt and owner, 9 for each other column.
 _OWNER_BYTES = 160
 _ROWS_MAX = 6_144  # Rows per response, so that the event loop is not blocked for long.
-_LOOKED_MAX = 5_000  # Jobs scanned per list request.
+_SCANNED_MAX = 5_000  # Jobs scanned per list request.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _FOUND_MAX = 10  # Ids per response to FindJobs.
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
@@ -122,7 +122,7 @@ def job_status(
     if error is not None and job.cleanup_error:
         message = f"{error.message} (and clean-up was given up: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
-    untidy = (f"clean-up was given up: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
+    cleanup_warnings = (f"clean-up was given up: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
     return JobStatus(
         job.submit.job,
         job.submit.name,
@@ -136,7 +136,7 @@ def job_status(
         error,
         job.cleaned_up,
         job.version,
-        (*job.submit.not_promised, *untidy),
+        (*job.submit.not_promised, *cleanup_warnings),
         None if in_list else _skew(job),
         user=job.submit.user,
         params=job.submit.params,
@@ -205,14 +205,14 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
     ids = list(state.jobs)
     if request.after is not None:
         ids = ids[: ids.index(request.after)] if request.after in state.jobs else []
-    looked_at = ids[-_LOOKED_MAX:]
+    scanned = ids[-_SCANNED_MAX:]
     wanted = _job_filter(request)
-    found = [job for id in reversed(looked_at) if wanted(job := state.jobs[id])]
+    found = [job for id in reversed(scanned) if wanted(job := state.jobs[id])]
     page, more = _page((job_status(state, job, in_list=True) for job in found), bytes_max,
                        min(request.limit or _JOBS_MAX, _JOBS_MAX))  # fmt: skip
     if more:
         return JobList(page, more, page[-1].id)
-    return JobList(page, len(looked_at) < len(ids), looked_at[0] if looked_at else None)
+    return JobList(page, len(scanned) < len(ids), scanned[0] if scanned else None)
 
 
 def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
@@ -240,7 +240,7 @@ def jobs_found(state: MasterState, prefix: str) -> JobsFound:
 # --- event history ---------------------------------------------------------------------------------------------------
 
 
-def story(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
+def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
     """Return a page of events, and the job's or task's current activity. Raises UnknownJob, UnknownTask."""
     job, task = state.job(request.job), request.task
     now = _job_now(state, job) if task is None else _task_now(state, job, task)
@@ -250,7 +250,7 @@ def story(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTE
     return JobHistory(page, job.story.dropped, now, more)
 
 
-def chronicle(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
+def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
     """Return a page of the cluster event log."""
     log = state.chronicle
     page, more = _page((event for event in log.events if event.number > request.after), bytes_max)
@@ -303,7 +303,7 @@ def map_outputs(
     if stage is None:
         raise Refused(f"job {job_id} has no stage {name}", job=job_id)
     if not stage.complete or stage.version < version:
-        raise Unavailable(f"map output of {job_id}/{name} is being made: {stage.done} of {stage.spec.tasks}")
+        raise Unavailable(f"map output of {job_id}/{name} is incomplete: {stage.done} of {stage.spec.tasks}")
     # With few workers, rows share owners. In the worst case each row has its own.
     most = (bytes_max - _OWNER_BYTES * len(state.sessions.live)) // _ROW_BYTES
     size = min(_ROWS_MAX, max(1, most, bytes_max // (_ROW_BYTES + _OWNER_BYTES)))
@@ -354,7 +354,7 @@ def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[W
 # --- the cluster ------------------------------------------------------------------------------------------------------
 
 
-def misfit(state: MasterState, needs: ResourceRequest) -> str:
+def explain_unsatisfiable(state: MasterState, needs: ResourceRequest) -> str:
     """Explain why no live or recently lost worker can satisfy the resource request, or return "".
 
     Any request is accepted while no worker is known.

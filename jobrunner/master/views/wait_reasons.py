@@ -23,13 +23,13 @@ from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
 IMPORTS = "its workers: they import its modules, or install what it requires"
-NO_MAJORITY = "a majority of the masters: none of them leads"
-_LOOKED_MAX = 100  # Attempts scanned per job to determine whether any is running.
+NO_MAJORITY = "a majority of the masters: there is no leader"
+_SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200
 _COMMIT_TASKS = {
     TaskKind.SETUP: "set-up of the output's staging directory",
     TaskKind.PUBLISH: "publication of the sealed output",
-    TaskKind.RETRACT: "a worker that finds out whether the output was published",
+    TaskKind.RETRACT: "a worker to determine whether the output was published",
 }
 
 
@@ -68,13 +68,15 @@ def wait_reason(
     needs, shapes = job.submit.needs, state.assigned.shapes
     if not fits_any(needs, shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
-    room = _capacity_for(job) if needs != DEFAULT_REQUEST and needs_more(job, shapes) else ""
-    room = _whole_worker_for(job) or room
+    resource = _capacity_for(job) if needs != DEFAULT_REQUEST and needs_more(job, shapes) else ""
+    resource = _whole_worker_for(job) or resource
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
-            room = f"{room or _slot_of(job)} on a worker that is not excluded"
-        return _behind_others(state, room or _slot_of(job), since_ms, queue="" if room else _full_queue(state, job))
-    return WaitReason(_progress(job, room or _slot_of(job)))
+            resource = f"{resource or _slot_of(job)} on a worker that is not excluded"
+        return _behind_others(
+            state, resource or _slot_of(job), since_ms, queue="" if resource else _full_queue(state, job)
+        )
+    return WaitReason(_progress(job, resource or _slot_of(job)))
 
 
 def waiting_for(state: MasterState, job: JobRecord) -> str | None:
@@ -132,7 +134,7 @@ def _failures(job: JobRecord, stage: Stage) -> str:
         return ""
     failed = (one for one in reversed(job.unsuccessful) if one.attempt.stage == stage.spec.name)
     message = next((" ".join(one.message.split())[:_MESSAGE_CHARS_MAX] for one in failed), "")
-    return f", which has failed {count} time{'s' if count > 1 else ''} and is tried again: {message}"
+    return f", which has failed {count} time{'s' if count > 1 else ''} and is being retried: {message}"
 
 
 # --- map and reduce tasks --------------------------------------------------------------------------------------------
@@ -144,7 +146,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
         return False
     running = (one for stage in job.stages.values() for one in stage.running.values())
     waiting = state.assigned.waiting
-    begun = (one for one in islice(running, _LOOKED_MAX) if not state.assigned.follows(one))
+    begun = (one for one in islice(running, _SCANNED_MAX) if not state.assigned.follows(one))
     in_slots = [one for one in begun if one.token not in waiting.get(one.session, ())]
     held = [workers[one.session].held.get(one.token) for one in in_slots if one.session in workers]
     return bool(held) and all(one is not None and not one.running for one in held)
@@ -167,7 +169,7 @@ def _capacity_for(job: JobRecord) -> str:
 def _whole_worker_for(job: JobRecord) -> str:
     """Describe an open task that must run alone on a worker, or return ""."""
     for name, stage in job.stages.items():
-        for partition in islice(job.losses.get(name, ()), _LOOKED_MAX):
+        for partition in islice(job.losses.get(name, ()), _SCANNED_MAX):
             if job.runs_alone(stage, partition) and stage.state_of(partition) == TaskState.OPEN:
                 return f"an idle worker: {name}/{partition} runs alone, because workers were lost while it ran"
     return ""
@@ -197,7 +199,7 @@ def _progress(job: JobRecord, wanted: str) -> str:
             parts.append(f"{stage.spec.name}: waits for {stage.spec.reads}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
-        text += f" ({len(stage.extra)} of them slow, so at a second worker too)" if stage.extra else ""
+        text += f" ({len(stage.extra)} of them slow, with a speculative attempt)" if stage.extra else ""
         waiting = job.assignable(stage)
         if waiting:
             text += f", {waiting} waiting for {wanted}"

@@ -138,7 +138,7 @@ class FuzzedMaster:
         pass
 
     async def transfer(self, slot: int) -> int:
-        raise Refused(f"there is no master {slot} that votes")
+        raise Refused(f"master {slot} is not a voter")
 
     async def _group(self, message: object) -> MasterList:
         return MasterList(0, [])

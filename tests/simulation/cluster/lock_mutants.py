@@ -136,7 +136,7 @@ def dead_client_stays_in_line(patch: Patch) -> None:
                 del places[ticket]
                 if failed:
                     self._delay(name, self.locks[name], held, at_ms)
-                self._pass_on(name, self.locks[name], at_ms)
+                self._grant_waiters(name, self.locks[name], at_ms)
         if not places:
             self.of_client.pop(client, None)
 
@@ -146,7 +146,7 @@ def dead_client_stays_in_line(patch: Patch) -> None:
 def last_in_line_is_served_first(patch: Patch) -> None:
     """Somebody waits for ever."""
 
-    def pass_on(self: NamedLocks, name: str, lock: NamedLock, at_ms: int) -> None:
+    def grant_waiters(self: NamedLocks, name: str, lock: NamedLock, at_ms: int) -> None:
         while lock.waiters:
             ticket, place = next(reversed(lock.waiters.items()))
             if not lock.is_free(shared=place.shared):
@@ -157,7 +157,7 @@ def last_in_line_is_served_first(patch: Patch) -> None:
         if not lock.holders and not lock.delays and lock.job is None:
             del self.locks[name]
 
-    patch.setattr(NamedLocks, "_pass_on", pass_on)
+    patch.setattr(NamedLocks, "_grant_waiters", grant_waiters)
 
 
 def eviction_by_a_clock_of_its_own(patch: Patch) -> None:

@@ -130,7 +130,7 @@ class LockUser(Actor):
             for token in answer.gone:
                 if self.held.pop(token, None) is not None:
                     self.world.lock_history.told_gone(token)
-            self.later(int(self.lease.beat_s * 1_000_000), lambda: self._keep(number))
+            self.later(int(self.lease.keepalive_s * 1_000_000), lambda: self._keep(number))
 
         def refused(error: JobrunnerError) -> None:
             if isinstance(error, SessionEnded):

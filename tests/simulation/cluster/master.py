@@ -298,7 +298,7 @@ class Master(Node):
 
     def leading_now(self) -> Controller:
         if self.leader is None:
-            raise NotLeader("this master does not lead", leader=str(self.engine.leader or ""))
+            raise NotLeader("this master is not the leader", leader=str(self.engine.leader or ""))
         return self.leader
 
     def wake_tick(self) -> None:
@@ -322,7 +322,7 @@ class Master(Node):
         pending = Pending()
 
         def served(ok: bool) -> None:
-            lost = NotLeader("this master no longer leads", leader="")
+            lost = NotLeader("this master is no longer the leader", leader="")
             result = None if ok and self.leader is not None else lost
             self.world.later(self, 0, lambda node: pending.resume(result) if pending.resume else None)
 

@@ -15,7 +15,7 @@ from jobrunner import Client, LockBusy, LockInDoubt, LockLost, Refused, SpecErro
 from jobrunner.cli.app import make_app
 from jobrunner.cli.present import change_object, locks_text
 from jobrunner.ids import ClientId, Token
-from jobrunner.locks.lease import BEATS, LeaseState
+from jobrunner.locks.lease import KEEPALIVES_PER_TTL, LeaseState
 from jobrunner.protocol.cluster import locks_view
 from jobrunner.protocol.locks import (
     Acquire,
@@ -243,8 +243,8 @@ def test_a_keepalive_that_failed_is_sent_again_at_once(masters: FakeMasters, cli
 
     masters.call = call  # type: ignore[method-assign]
     with client.lock("x", ttl=TTL) as lock:
-        wait_for(lambda: tries > 2 * BEATS or lock.state is not LeaseState.HELD)
-        assert tries > 2 * BEATS
+        wait_for(lambda: tries > 2 * KEEPALIVES_PER_TTL or lock.state is not LeaseState.HELD)
+        assert tries > 2 * KEEPALIVES_PER_TTL
 
 
 def test_the_body_hears_of_a_session_that_the_masters_ended(masters: FakeMasters, client: Client) -> None:

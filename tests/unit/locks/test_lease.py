@@ -64,4 +64,4 @@ def test_it_says_when_silence_will_change_it(lease: Lease) -> None:
     assert lease.left_s(100.0) == pytest.approx(9.0)
     assert lease.left_s(110.0) == pytest.approx(4.0)
     assert lease.left_s(114.0) == 0.0
-    assert lease.beat_s * 3 < 9.0  # Two keepalives may be lost.
+    assert lease.keepalive_s * 3 < 9.0  # Two keepalives may be lost.

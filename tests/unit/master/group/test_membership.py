@@ -144,7 +144,7 @@ def test_no_change_leaves_a_group_without_an_answering_majority() -> None:
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         driver.silent.add(C)
-        with pytest.raises(QuorumAtRisk, match="2 masters that would vote then, 1 answer"):
+        with pytest.raises(QuorumAtRisk, match="2 voters after this change, 1 can be reached"):
             await changes.remove(B)
         await changes.remove(C)
 

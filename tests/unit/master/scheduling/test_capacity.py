@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.state.resources import slots_for
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import misfit
+from jobrunner.master.views.jobs import explain_unsatisfiable
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, ResourceRequest
@@ -102,15 +102,17 @@ def test_a_task_that_ran_out_of_memory_gets_twice_as_much(cluster: FakeCluster) 
 def test_a_job_that_fits_no_worker_says_so(cluster: FakeCluster) -> None:  # noqa: F811
     """It would wait for ever, and look as if it were next."""
     needs = ResourceRequest(memory_bytes=64 * GIB)
-    assert misfit(cluster.state, needs) == "", "no worker is known"
+    assert explain_unsatisfiable(cluster.state, needs) == "", "no worker is known"
     cluster.register(0, slots=4, capacity=WORKER)
     start(cluster, needs=needs)
     reason = wait_reason(cluster.state, cluster.state.jobs[JOB])
     assert reason is not None and reason.text == "a worker with 64 GiB for each task"
     assert reason.behind == "the workers have 4 cpus and 8 GiB"
-    assert misfit(cluster.state, needs) == "each task needs 64 GiB, but the workers have 4 cpus and 8 GiB"
+    assert (
+        explain_unsatisfiable(cluster.state, needs) == "each task needs 64 GiB, but the workers have 4 cpus and 8 GiB"
+    )
     cluster.register(1, slots=1, capacity=Capacity(1_000, 64 * GIB))
-    assert misfit(cluster.state, needs) == ""
+    assert explain_unsatisfiable(cluster.state, needs) == ""
     cluster.run()
     assert cluster.job == JobState.COMMITTED
 

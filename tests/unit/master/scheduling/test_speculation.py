@@ -58,7 +58,7 @@ def test_a_slow_task_gets_one_second_attempt_at_an_idle_worker(race: tuple[FakeC
     run_slowly(masters, slow, 60_000)
     assert attempts(masters) == running, "never a third one"
     status = job_status(masters.state, masters.state.jobs[JOB])
-    assert "1 running (1 of them slow, so at a second worker too)" in str(status.waiting_for)
+    assert "1 running (1 of them slow, with a speculative attempt)" in str(status.waiting_for)
 
 
 @pytest.mark.parametrize("winner", ["first", "second"])

@@ -363,7 +363,7 @@ def test_a_transaction_whose_answer_cannot_be_sent_is_refused_before_it_is_done(
 
     for number, key in enumerate(keys):
         ask(number + 1, Put(key, bytes(65_000)))
-    with pytest.raises(Refused, match=r"20 steps find has \d+ bytes"):
+    with pytest.raises(Refused, match=r"20 steps take \d+ bytes"):
         ask(100, *(Delete(key) for key in keys))
     assert list(front.state.service.keys.items) == keys
     found = ask(101, *(Delete(key) for key in keys[:16]))

@@ -7,7 +7,7 @@ from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, ClientId, TaskId, Token
 from jobrunner.master.state.commands import EndSession, RaiseLevel
 from jobrunner.master.state.jobs import JobEventLog
-from jobrunner.master.views.jobs import story
+from jobrunner.master.views.jobs import job_history
 from jobrunner.protocol.client import GetHistory, JobHistory
 from jobrunner.protocol.locks import Forced, LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import EndCause
@@ -33,7 +33,7 @@ def test_a_story_tells_every_transition_with_its_cause(cluster: FakeCluster) -> 
     finish_maps(cluster)
     cluster.propose(EndSession(sessions[0], "silent for 5.0 s"))
     cluster.run()
-    told = story(cluster.state, GetHistory(JOB))
+    told = job_history(cluster.state, GetHistory(JOB))
     lost = next(event for event in told.events if event.what == "worker lost")
     assert "silent for 5.0 s" in lost.cause and lost.worker == "worker 0 (w0)"
     assert whats(told)[0] == "submitted" and whats(told)[-1] == "cleaned up"
@@ -46,7 +46,7 @@ def test_a_story_of_a_task_leaves_other_tasks_out(cluster: FakeCluster) -> None:
     """Of 10,000 tasks, one is asked about."""
     start_job(cluster, maps=2, reduces=1)
     task = TaskId(JOB, MAP, 1)
-    events = story(cluster.state, GetHistory(JOB, task)).events
+    events = job_history(cluster.state, GetHistory(JOB, task)).events
     assert {event.partition for event in events if event.stage == MAP} == {1}
     assert any(event.what == "submitted" for event in events)
 
@@ -54,13 +54,13 @@ def test_a_story_of_a_task_leaves_other_tasks_out(cluster: FakeCluster) -> None:
 def test_the_present_of_a_task_says_what_it_waits_for(cluster: FakeCluster) -> None:
     """A task that does not run looks like a fault until it is known what it waits for."""
     start_job(cluster, maps=2, reduces=1)
-    now = story(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now
+    now = job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now
     assert now == "waits for all of map: 0 of 2 are done"
-    assert "assigned at worker" in story(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 0))).now
+    assert "assigned at worker" in job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 0))).now
     with pytest.raises(Refused, match="no task"):
-        story(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 9)))
+        job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 9)))
     cluster.run()
-    assert story(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now == "done"
+    assert job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now == "done"
 
 
 def test_failures_stay_in_the_story_of_a_large_job() -> None:
@@ -79,10 +79,10 @@ def test_failures_stay_in_the_story_of_a_large_job() -> None:
 def test_a_story_comes_in_pages(cluster: FakeCluster) -> None:
     """A thousand events are more than a frame."""
     start_job(cluster, maps=4, reduces=1)
-    whole = story(cluster.state, GetHistory(JOB))
-    first = story(cluster.state, GetHistory(JOB), bytes_max=1)
+    whole = job_history(cluster.state, GetHistory(JOB))
+    first = job_history(cluster.state, GetHistory(JOB), bytes_max=1)
     assert len(first.events) == 1 and first.more
-    rest = story(cluster.state, GetHistory(JOB, after=first.events[-1].number))
+    rest = job_history(cluster.state, GetHistory(JOB, after=first.events[-1].number))
     assert [*first.events, *rest.events] == whole.events
 
 
@@ -92,13 +92,13 @@ def test_an_attempt_is_told_with_its_own_end(cluster: FakeCluster) -> None:
     running = cluster.state.jobs[JOB].stages[MAP].running[0]
     failed = Failed(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
     cluster.state.jobs[JOB].add_attempt_event(failed.attempt, 5, failed.cause, cause=failed.message)
-    told = of_attempt(story(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
+    told = of_attempt(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
     assert told.now == "ended: exception" and sessions
     text = history_text(str(running.attempt), told)
     assert "map/0/0 exception" in text and "ValueError: boo" in text
     assert history_view("x", told).now == "ended: exception"
     unknown = AttemptId(JOB, MAP, 0, 7)
-    assert "nothing is known" in of_attempt(story(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
+    assert "nothing is known" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
 
 
 def test_a_lock_s_story_has_the_reason_of_a_forced_release() -> None:

@@ -11,7 +11,7 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, RegisterSession
 from jobrunner.master.state.model import KEPT_MAX, EventLog
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import chronicle, job_status, time_left, worker_infos
+from jobrunner.master.views.jobs import cluster_events, job_status, time_left, worker_infos
 from jobrunner.master.views.tasks import attempt_list, task_columns
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, OutputTotals
 from jobrunner.protocol.cluster import MasterList, MasterMember
@@ -143,14 +143,14 @@ def test_the_chronicle_tells_who_came_and_went_and_why(cluster: FakeCluster) -> 
     cluster.propose(DrainWorkers([session], True, "again"))
     cluster.propose(DrainWorkers([session], False, ""))
     cluster.propose(EndSession(session, "no heartbeat for 5 s"))
-    found = chronicle(cluster.state, GetClusterEvents())
+    found = cluster_events(cluster.state, GetClusterEvents())
     assert [(event.who, event.what, event.cause) for event in found.events] == [
         ("worker 0 (w0)", "joined", ""),
         ("worker 0 (w0)", "draining", "new kernel"),
         ("worker 0 (w0)", "working again", ""),
         ("worker 0 (w0)", "lost", "no heartbeat for 5 s"),
     ]
-    assert [event.number for event in chronicle(cluster.state, GetClusterEvents(after=3)).events] == [4]
+    assert [event.number for event in cluster_events(cluster.state, GetClusterEvents(after=3)).events] == [4]
     assert [info.reason for info in worker_infos(cluster.state, set())] == ["no heartbeat for 5 s"]
 
 
@@ -170,7 +170,7 @@ def test_the_chronicle_names_changes_of_the_group_of_masters() -> None:
     steps = [MasterList(0, [old]), MasterList(1, [old, learner]), MasterList(2, [old, new]), MasterList(3, [new])]
     changes = [event for pair in pairwise(steps) for event in group_changes(*pair)]
     assert [(event.who, event.what) for event in changes] == [
-        ("master 1 (b:1)", "joined, and learns the log"),
+        ("master 1 (b:1)", "joined as a learner"),
         ("master 1 (b:1)", "votes"),
         ("master 1 (a:1)", "removed"),
     ]

@@ -52,7 +52,7 @@ def test_a_set_up_that_fails_says_why(cluster: FakeCluster) -> None:  # noqa: F8
     cluster.register(0)
     assert reason(cluster).text == "set-up of the output's staging directory"
     fail_commit_task(cluster, "no space\nleft")
-    assert reason(cluster).text.endswith("directory, which has failed 1 time and is tried again: no space left")
+    assert reason(cluster).text.endswith("directory, which has failed 1 time and is being retried: no space left")
 
 
 def test_a_job_behind_another_one_says_who_has_the_slots(cluster: FakeCluster) -> None:  # noqa: F811
@@ -84,9 +84,9 @@ def test_a_publication_that_fails_says_why(cluster: FakeCluster, event: str) -> 
         done = CommitTaskDone(start.attempt, start.token, "refused", "foreign files")
         cluster.propose(EndAttempts(session, [done]))
         cluster.held[session].pop(start.token, None)
-        assert "finds out whether the output was published" in reason(cluster).text
+        assert "to determine whether the output was published" in reason(cluster).text
     fail_commit_task(cluster, "denied")
-    assert reason(cluster).text.endswith("which has failed 1 time and is tried again: denied")
+    assert reason(cluster).text.endswith("which has failed 1 time and is being retried: denied")
 
 
 def test_a_job_waits_for_map_output_that_was_lost(cluster: FakeCluster) -> None:  # noqa: F811
