@@ -1,29 +1,27 @@
-"""Simulated clusters in one thread, each drawn from one seed: the real cores under faults that no test could stage.
+"""Deterministic simulations: the real cores in one thread, under random faults drawn from a seed.
 
-    raft_world.py      Raft alone: engine, store, faulty disks and network         test_raft_seeds.py
-    control_world.py   the whole control plane on it: masters, workers, clients    test_control_seeds.py
-    team_day.py        a day of a team: who gets the slots                         test_team_day.py
+    raft/      Raft alone: engine, store, faulty disks and network
+    cluster/   the control plane on top of it: masters, workers, clients, and a day of fair sharing (team_day.py)
 
-A failure prints its seed and the command that repeats it. Bugs are planted, one at a time, to show that they would be
-found: `raft_findings.py`, `control_planted.py` (both print in how many seeds, when run).
+A failure prints its seed and the command that reproduces it. Mutants show that the checks detect real bugs; run
+`raft/mutation_report.py` or `cluster/mutants.py` to see how many seeds detect each.
 
-What holds of Raft after every event, as in openraft's fuzzer (tests-turmoil); `raft_findings.INVARIANTS` names for each
-a planted bug that breaks it first:
+The Raft invariants below are checked after every event, as in openraft's fuzzer (tests-turmoil). `INVARIANTS` in
+raft/mutation_report.py names a mutant for each. `History` is in raft/history.py, and `Order` in raft/order.py.
 
-    election safety          one leader a term                                         History._check_leader
-    log matching             index and term name one entry with one before it          History.saving, check_logs
-    leader completeness      a leader has what was committed in terms before its own   History._check_leader
-    state machine safety     equal applied index, equal state                          History.applied
+    election safety          at most one leader per term                               History._check_leader
+    log matching             index and term identify an entry and its predecessor      History.saving, check_logs
+    leader completeness      a leader has all entries committed in earlier terms       History._check_leader
+    state machine safety     equal applied index implies equal state                   History.applied
     committed on a quorum    synced by a majority of voters when first committed       History._check_committed
-    committed is immutable   what one member committed, no other commits otherwise     History._check_committed
+    committed is immutable   no two members commit different entries at one index      History._check_committed
     state ordering           compacted ≤ snapshot ≤ applied ≤ committed ≤ last         Order._check_indexes
-    monotonic term           of a process; over restarts, what was synced              Order.check, History.started
-    monotonic commit         of a process                                              Order.check
-    monotonic applied        of a process; over restarts, its durable snapshot         Order.check
-    monotonic vote           within a term, and over restarts                          Order.check, History.voted
-    monotonic machine keys   no key goes away, or back to an older entry               Order.check_keys
+    monotonic term           per process; across restarts, as far as it was synced     Order.check, History.started
+    monotonic commit         per process                                               Order.check
+    monotonic applied        per process; across restarts, from its durable snapshot   Order.check
+    monotonic vote           within a term, and across restarts                        Order.check, History.voted
+    monotonic machine keys   no key disappears or reverts to an older entry            Order.check_keys
 
-(`History` is in raft_history.py, `Order` in raft_order.py.) Beside them: who counts is the newest configuration in the
-log, one voter changes at a time, a snapshot names the members of its index, no read is older than its question; and
-those of jobs, workers, output, locks and values in control_history.py and control_lock_history.py.
+Also checked: quorums follow the latest configuration in the log, one voter changes at a time, a snapshot holds the
+membership at its index, and no read is stale. Control plane invariants are in cluster/history.py and lock_history.py.
 """

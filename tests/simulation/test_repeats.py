@@ -1,4 +1,4 @@
-"""A seed repeats its run exactly, in any process: what a failure prints can be looked at again."""
+"""A seed reproduces its run exactly in any process, so that failures can be debugged."""
 
 import os
 import subprocess
@@ -17,8 +17,8 @@ def traces(runs: list[str], *, hash_seed: int) -> "subprocess.Popen[str]":
     return subprocess.Popen(command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True)
 
 
-def test_a_seed_repeats_its_run_exactly() -> None:
-    """No set order, clock, hash, or run before it may leak into a run: here both orders, under two hash seeds."""
+def test_seed_reproduces_run_exactly() -> None:
+    """Set order, clocks, hashes and earlier runs must not leak in, so use both orders and two hash seeds."""
     ones, others = traces(RUNS, hash_seed=1), traces(RUNS[::-1], hash_seed=2)
     found = [dict(line.split() for line in process.communicate()[0].splitlines()) for process in (ones, others)]
     assert (ones.returncode, others.returncode) == (0, 0)

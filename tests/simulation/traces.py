@@ -1,9 +1,9 @@
-"""What a run was, as one number: equal for two runs of one seed, or a clock, a hash or an address leaks into it.
+"""Run digests for detecting nondeterminism: two runs of one seed must have the same digest.
 
     python -m tests.simulation.traces raft:1 raft:2 control:1
 
-prints one line a run. The number is of all that was noted and counted, of what every machine holds in the end, and of
-the next number that chance would have drawn, which differs after any draw more or less.
+This prints one line per run. The digest covers all recorded events and counts, every machine's final state, and the
+next random number, which changes if the number of draws does.
 """
 
 import logging
@@ -19,7 +19,7 @@ from tests.simulation.raft.world import MS, RaftWorld
 
 
 def play_raft(seed: int) -> RaftWorld:
-    """A random life of a group, and that it then makes progress."""
+    """Simulate a Raft group under faults, then check that it makes progress."""
     world = RaftWorld(seed)
     world.play(2_000 * MS)
     world.settle()
@@ -27,7 +27,7 @@ def play_raft(seed: int) -> RaftWorld:
 
 
 def play_control(seed: int, *, notices: bool = False, level: int = 0) -> ControlWorld:
-    """A random life of the control plane, and that every job then ends. Every fourth has the oldest log level."""
+    """Simulate the control plane, then check that every job ends. Every fourth seed uses the oldest log level."""
     world = ControlWorld(seed, notices=notices)
     world.level = level or (LEVEL if seed % 4 else 1)
     world.play_all()
@@ -37,7 +37,7 @@ def play_control(seed: int, *, notices: bool = False, level: int = 0) -> Control
 
 
 def play_hosts(seed: int) -> ControlWorld:
-    """A random life on separate hosts, some of which lack paths or links for ever."""
+    """Simulate separate hosts, some of which permanently lack paths or links."""
     world = ControlWorld(seed, hosts=True)
     world.level = LEVEL
     world.play_all()
@@ -46,14 +46,14 @@ def play_hosts(seed: int) -> ControlWorld:
 
 
 def play_notices(seed: int) -> ControlWorld:
-    """A random life in which other programs are told about jobs, at least once."""
+    """Simulate a cluster that delivers job notifications at least once."""
     return play_control(seed, notices=True)
 
 
 def play_seeds(play: Callable[[int], RaftWorld], seeds: range) -> Counter[str]:
-    """Play a life for each seed. Returns what happened in all; a failure names its seed and how to repeat it."""
+    """Run each seed and return the total event counts. A failure reports its seed and how to reproduce it."""
     marks: Counter[str] = Counter()
-    logging.disable(logging.WARNING)  # Stores remark on every torn record that they repair.
+    logging.disable(logging.WARNING)  # Stores log a warning for every torn record that they repair.
     try:
         for seed in seeds:
             marks.update(play(seed).marks)

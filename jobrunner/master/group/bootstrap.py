@@ -88,11 +88,11 @@ async def check_promises(config: MasterConfig, store: Store) -> None:
     others = {one: address for one, address in named.items() if one != config.member}
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
-        statuses = await ask(http, config.member, others)
+        peers = await ask(http, config.member, others)
     finally:
         await http.close()
     check_not_outdated(
-        str(config.directory), config.slot, statuses.values(), term=store.state.term, last_index=store.log.last_index
+        str(config.directory), config.slot, peers.values(), term=store.state.term, last_index=store.log.last_index
     )
 
 
@@ -109,8 +109,8 @@ class PeerStatusHandler:
         term, index = self._driver.acknowledged_by(member)
         # A joining master has no log yet.
         new = self._config.member if self._driver.status().last_index == 0 else ""
-        statuses = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
-        return web.Response(body=msgspec.json.encode(statuses))
+        peers = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
+        return web.Response(body=msgspec.json.encode(peers))
 
 
 class _NullHandler:
@@ -142,13 +142,13 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     if founding.heard:  # The process exited before writing its first log record.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
-    statuses: dict[MemberId, PeerStatus] = {}
+    peers: dict[MemberId, PeerStatus] = {}
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 
     def waits_for() -> str:
         missing = [
-            f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in statuses
+            f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in peers
         ]
         waits = f" and waits for {', '.join(missing)}" if missing else ""
         return f"master {config.slot} is new{waits}: a new group begins when its masters have found each other"
@@ -158,9 +158,9 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         return web.Response(body=msgspec.json.encode(PeerStatus(new=founding.directory, heard=heard)))
 
     server = RpcServer(
-        cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=_NullHandler(),
-        identity=config.member, name=f"master-{config.slot}", host_names=[split_address(config.address)[0]],
-        admit=lambda _: waits_for(),
+        cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings,
+        handler=_NullHandler(), identity=config.member, name=f"master-{config.slot}",
+        host_names=[split_address(config.address)[0]], admit=lambda _: waits_for(),
     )  # fmt: skip
     server.add_get(PATH + "{member}", answer)
     await server.start(sock, host, port)
@@ -168,13 +168,11 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     try:
         began = reminded = time.monotonic()
         while not stop.is_set():
-            statuses |= await ask(http, config.member, others)
+            peers |= await ask(http, config.member, others)
             wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_S
-            admission = admit_new(founding.directory, statuses.values(), others=len(others), wait_for_all=wait_for_all)
+            admission = admit_new(founding.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
-                Founding(founding.directory, {one: answer.new for one, answer in statuses.items()}).write(
-                    config.directory
-                )
+                Founding(founding.directory, {one: answer.new for one, answer in peers.items()}).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
             if time.monotonic() - reminded >= _REMIND_S:

@@ -1,11 +1,11 @@
-"""One run of the fuzzer: honest workers and clients run jobs, and extreme messages come in between.
+"""One fuzzer run: well-behaved workers and clients run jobs, interleaved with extreme messages.
 
-An extreme message is either drawn from its type, or is an honest message with a few fields drawn anew.
+An extreme message is either generated from its type, or is a valid message with a few fields mutated.
 
-    mode      extreme values enter as                     what must hold after each step
+    mode      extreme values enter as                     invariants after each step
     --------  ------------------------------------------  --------------------------------------------------------------
-    requests  requests, which the leader validates        all of the next row; the invariants; no contained exception;
-                                                          every view can be made, fits a frame and can be formatted
+    requests  requests, which the leader validates        those below; the state's invariants; no contained exception;
+                                                          every view can be built, fits in a frame and can be formatted
     commands  log entries, as an older version may have   nothing raises in apply or in a tick; snapshots restore the
               written them without validation             state; a restored replica stays equal
 """
@@ -72,17 +72,17 @@ from tests.support.master_invariants import check_state
 
 REQUESTS = [kind for kind in variants(AnyMessage) if kind in FuzzedMaster().requests._handlers]
 COMMANDS = variants(AnyCommand)
-_UNSENDABLE = (SpecError, UnicodeEncodeError, msgspec.ValidationError)  # No master ever gets such a message.
+_UNSENDABLE = (SpecError, UnicodeEncodeError, msgspec.ValidationError)  # Such a message never reaches a master.
 # These routes need other processes.
 _ROUTES = [route for route in rest.TABLE.routes if route.handler not in (rest.submit_job, rest.get_log)]
 STEPS = 150
 _PIPELINES = ("m", "mr", "mr", "mr", "mm", "mrmr")
-_DRAWS_MAX = 200  # Until a message can be sent.
-_WORKERS, _JOBS = 3, 3  # At once.
+_DRAWS_MAX = 200  # Attempts to generate a sendable message.
+_WORKERS, _JOBS = 3, 3  # Concurrently.
 
 
 def live_values(state: MasterState) -> Live:
-    """Return what a message must name to get past the first lookup."""
+    """Return the ids that a message must reference to get past the first lookup."""
     live: dict[object, list[Any]] = defaultdict(list)
     live[SessionId], live[ClientId] = list(state.sessions.live), list(state.service.clients.live)
     live[JobId], live[Hash] = list(state.jobs), state.blobs.names()
@@ -99,7 +99,7 @@ def live_values(state: MasterState) -> Live:
 
 
 class HonestPeers:
-    """Makes the messages that correct workers and clients would send next."""
+    """Generates the messages that correct workers and clients would send next."""
 
     def __init__(self, master: FuzzedMaster, rng: Random) -> None:
         self._master, self._rng = master, rng
@@ -228,7 +228,7 @@ class Campaign:
     def _tick(self) -> None:
         try:
             self.master.tick()
-        except Exception as error:  # A real leader goes on, and has killed such jobs when it was elected.
+        except Exception as error:  # A real leader continues, and kills such jobs when it is elected.
             kills = list(kills_of_invalid_jobs(self.master.state))
             if not kills or _has_left_apply(error):
                 raise
@@ -251,7 +251,7 @@ class Campaign:
             assert any(self._apply(self._values.draw(COMMANDS[step % len(COMMANDS)])) for _ in range(_DRAWS_MAX))
 
     def _apply(self, command: AnyCommand) -> bool:
-        """Return False if the command cannot get into a log."""
+        """Apply a command. Return False if it could never appear in a log."""
         self._last = command
         if isinstance(command, RaiseLevel):  # A master must stop at a level that it does not know.
             command = RaiseLevel(min(command.level, LEVEL))
@@ -266,7 +266,7 @@ class Campaign:
         return self.master.index > index
 
     async def _send(self, message: msgspec.Struct) -> bool:
-        """Return False if the message cannot get to a master."""
+        """Send a request. Return False if it could never reach a master."""
         self._last = message
         try:
             message = through_wire(message, to_master=True)
@@ -275,7 +275,7 @@ class Campaign:
         self.asked.add(type(message))
         answer = asyncio.ensure_future(self.master.requests.answer(message))
         await asyncio.sleep(0)
-        if answer.cancel():  # It waits for a change.
+        if answer.cancel():  # A long poll.
             await asyncio.wait([answer])
         elif (error := answer.exception()) is None:
             if self._validated:
@@ -290,7 +290,7 @@ class Campaign:
         return through_wire(await self.master.requests.answer(message), to_master=False)
 
     async def _call_route(self, route: Any, **known: Any) -> None:
-        """Call a route of REST, with `known` parameters or else with extreme ones."""
+        """Call a REST route, using `known` parameters and extreme values for the rest."""
         parameters = route.parameters(**known) if known else self._values.draw(route.parameters)
         self._last = route.path, parameters
         try:

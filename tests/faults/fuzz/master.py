@@ -35,13 +35,13 @@ def state_hash(state: MasterState) -> bytes:
 
 
 def through_wire(message: msgspec.Struct, *, to_master: bool) -> Any:
-    """Return a message as its receiver gets it. Raises SpecError if it does not fit a frame."""
+    """Round-trip a message through its wire encoding. Raises SpecError if it does not fit in a frame."""
     Channel(frame_bytes_max=FRAME_BYTES, queue_bytes_max=FRAME_BYTES, calls_max=1).push(message)
     return message_decoder(strict=to_master).decode(big_integers.encode(message))
 
 
 class _WorkerConnections:
-    """Stands for the connection to each worker, and keeps the instructions."""
+    """A fake for all worker connections that records instructions."""
 
     def __init__(self) -> None:
         self.pushed: list[Instruct] = []
@@ -54,7 +54,7 @@ class _WorkerConnections:
 
 
 class FuzzedMaster:
-    """`replica` applies the same entries as `state`, and is replaced by a snapshot of it at each `check_replica`."""
+    """A master under test. `replica` applies the same entries as `state`; `check_replica` reloads it."""
 
     def __init__(self, level: int = LEVEL) -> None:
         self.settings, self._level = SETTINGS, level
@@ -68,14 +68,14 @@ class FuzzedMaster:
         self.elect()
 
     def elect(self) -> None:
-        """Let a new leader begin."""
+        """Start a new leader term."""
         self.epoch += 1
         limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, sharing=sharing_rules(SETTINGS), gap_s=60)
         self.controller = Controller(Epoch(self.epoch), self.seconds, limits)
         self.controller.level = self._level
 
     def apply(self, command: AnyCommand) -> object:
-        """Apply a command on both masters. Return its result or its refusal."""
+        """Apply a command to both replicas. Return its result or error."""
         data = encode_entry(CommandEntry(self.state.level, self.wall_ms(), Epoch(self.epoch), command))
         if len(data) > self.settings.raft.bulk_bytes_max:
             return Refused("the proposal is too large")
@@ -89,7 +89,7 @@ class FuzzedMaster:
         return result
 
     def tick(self) -> list[Instruct]:
-        """Run a tick, and apply what it proposes. Return the instructions that it has sent."""
+        """Run a tick and apply its proposals. Return the instructions that it sent."""
         self._proposals, instructs = self.controller.tick(self.state, self.seconds)
         self._workers.pushed = []
         for instruct in instructs:
@@ -113,7 +113,7 @@ class FuzzedMaster:
         assert encode_state(self.replica) == snapshot, "the snapshot does not restore the state"
         assert state_hash(self.replica) == hashed, "the restored state has another hash"
 
-    # --- what Requests needs of a master -----------------------------------------------------------------------------
+    # --- interface for Requests --------------------------------------------------------------------------------------
 
     def now(self) -> float:
         return self.seconds

@@ -1,4 +1,4 @@
-"""More seeds of the fuzzer than the quick tests have. See campaign.py."""
+"""Fuzzer seeds beyond those in the quick tests. See campaign.py."""
 
 import os
 
@@ -12,5 +12,5 @@ SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "3"))
 
 @pytest.mark.parametrize("mode", ["requests", "commands"])
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
-def test_no_value_makes_a_master_fail(seed: int, mode: str) -> None:
+def test_extreme_values_do_not_crash_master(seed: int, mode: str) -> None:
     Campaign(seed, validated=mode == "requests").run()

@@ -1,6 +1,6 @@
-"""Draws extreme values from type annotations, so that new messages and fields are fuzzed without a change here.
+"""Generation of extreme values from type annotations, so that new messages and fields are fuzzed automatically.
 
-A field whose type or name stands for something in the state, such as a Token, often gets a live value. Otherwise most
+A field whose type or name refers to something in the state, such as a Token, often gets a live value. Otherwise most
 messages would not get past the first lookup.
 """
 
@@ -37,7 +37,7 @@ TEXTS = (
 )  # fmt: skip
 BYTES = (b"", b"\0", b"\xff" * 100, b"x" * 70_000, zlib.compress(b"\x91" * 100_000))
 _LENGTHS = (0, 1, 1, 1, 2, 2, 3, 17)
-_LONG = 3_000  # Items of a long list. They repeat one value, which is cheap to draw.
+_LONG = 3_000  # Length of a long list. It repeats one value, which is cheap to generate.
 
 Live = Mapping[object, Sequence[Any]]  # Values by type, or by the name of a field.
 
@@ -58,19 +58,19 @@ def _is_struct(kind: Any) -> bool:
 
 
 class ExtremeValues:
-    """`live` returns the values that the state has now."""
+    """A generator of extreme values. `live` returns the values currently in the state."""
 
     def __init__(self, rng: Random, live: Callable[[], Live] = dict) -> None:
         self._rng, self._find_live = rng, live
         self._live: Live = {}
 
     def draw(self, kind: Any) -> Any:
-        """Return any value of a type."""
+        """Return a random value of a type."""
         self._live = self._find_live()
         return self._draw(kind)
 
     def mutate(self, message: msgspec.Struct) -> Any:
-        """Return a valid message with one to three parts drawn anew."""
+        """Return a copy of a valid message with one to three parts regenerated."""
         self._live = self._find_live()
         for _ in range(self._rng.choice((1, 1, 2, 3))):
             message = self._mutate(message, type(message))
@@ -123,7 +123,7 @@ class ExtremeValues:
         rng = self._rng
         if isinstance(value, msgspec.Struct) and value.__struct_fields__ and (not name or rng.random() < 0.9):
             fields = _fields(type(value))
-            # A field is chosen by the number of its parts, so that deep fields get their share.
+            # Weight fields by their number of parts, so that nested fields are mutated too.
             field = rng.choices(list(fields), [_parts(getattr(value, field)) for field in fields])[0]
             changed = self._mutate(getattr(value, field), fields[field], field)
             return msgspec.structs.replace(value, **{field: changed})

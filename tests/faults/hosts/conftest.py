@@ -45,6 +45,6 @@ def deploy(tmp_path: Path) -> Iterator[Deployer]:
 
 @pytest.fixture(scope="module")
 def deploy_for_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployer]:
-    """For a cluster that the tests of a file share."""
+    """Like `deploy`, for a cluster shared by a module's tests."""
     with Deployer(tmp_path_factory.mktemp("hosts")) as deployer:
         yield deployer

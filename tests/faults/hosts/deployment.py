@@ -44,7 +44,7 @@ _STAND_INS = {
 
 
 def page_block(title: str) -> str:
-    """Return the block of docs/deploy.md that begins with the comment `title`."""
+    """Return the code block of docs/deploy.md that starts with the comment `title`."""
     (text,) = [text for _, text in blocks(ROOT / "docs/deploy.md") if text.startswith(f"# {title}")]
     return text
 
@@ -53,7 +53,7 @@ class Machine(Host):
     """A host with the units of a master, a worker, or both."""
 
     def start(self, role: Role, *, env: Mapping[str, str] = {}, restart: bool = False) -> None:
-        """Start the unit. `env`: more variables, such as JOBRUNNER_FAILPOINTS. `restart`: obey the unit's Restart."""
+        """Start the unit, with extra `env` such as JOBRUNNER_FAILPOINTS. With `restart`, honour its Restart policy."""
         assert not self.is_running(role), f"the {role} of {self.name} is running"
         name, _, instance = self._units()[role].partition("@")
         text = (self.disk / f"etc/systemd/system/{name}{'@' if instance else ''}.service").read_text()
@@ -88,13 +88,13 @@ class Machine(Host):
         self.run(f"kill -{name} $(cat /tmp/{role}.pid)")
 
     def kill(self, role: Role, name: str = "KILL") -> None:
-        """Send a signal that ends the daemon, and wait for its exit."""
+        """Send a terminating signal to the daemon, and wait for it to exit."""
         exits = self.exits(role)
         self.signal(role, name)
         wait_until(lambda: self.exits(role) != exits, what=f"the exit of the {role} on {self.name}")
 
     def exits(self, role: Role) -> list[int]:
-        """Return the status of each exit of the daemon so far. Signal N gives 128 + N."""
+        """Return the daemon's exit statuses so far. Signal N yields 128 + N."""
         return [int(status) for status in re.findall(r"=== exit status (\d+)\n", self.log(role))]
 
     def power_on(self) -> None:
@@ -109,7 +109,7 @@ class Machine(Host):
             self.start(role, env=env, restart=restart)
 
     def block_worker_port(self, *sources: Host, drop: bool = False) -> None:
-        """Make the worker unreachable for `sources`, or for all other hosts. It still reaches them. See `unblock`."""
+        """Block inbound connections to the worker from `sources`, or from all other hosts. See `unblock`."""
         self.block(f"tcp dport {WORKER_PORT}", sources=sources, drop=drop)
 
     def block_master_port(self, *sources: Host, drop: bool = False) -> None:
@@ -143,11 +143,11 @@ class Deployment:
         restart: bool = False,
         env: Mapping[str, str] = {},
     ) -> None:
-        """Follow the page, and wait until all workers are live.
+        """Follow docs/deploy.md, and wait until all workers are live.
 
-        `masters` is "abc" as on the page, or "a", which is cheaper. Worker N is on `workers[N]`. `unmounted`: hosts
-        without the shared directory. `restart`: restart daemons that exit, as systemd does. `env`: more variables
-        for the daemons.
+        `masters` is "abc" as documented, or the cheaper "a". Worker N runs on `workers[N]`. `unmounted` lists hosts
+        without the shared directory. `restart` restarts daemons that exit, as systemd does. `env` adds variables for
+        the daemons.
         """
         assert masters in ("a", "abc")
         self.masters, self.workers = masters, workers
@@ -202,7 +202,7 @@ class Deployment:
         return json.loads(self.jobrunner(*(("status", job) if job else ("cluster", "status")), "--json").stdout)
 
     def wait(self, job: str, timeout_s: float = 150) -> Any:
-        """Wait until a job has ended in any way, or until the timeout. Return its status."""
+        """Wait until a job reaches any final state or the timeout expires. Return its status."""
         self.jobrunner("wait", job, "--timeout", str(timeout_s), check=False)
         return self.status(job)
 
@@ -220,7 +220,7 @@ class Deployment:
         wait_until(are_live, timeout_s=150, what=f"live workers on {names!r}")
 
     def logs(self) -> str:
-        """Return the end of each daemon's log."""
+        """Return the tail of each daemon's log."""
         logs = [(name, role, host.log(role)) for name, host in self.hosts.items() for role in ("master", "worker")]
         return "".join(f"--- {role} on {name}\n{text[-_LOG_CHARS:]}" for name, role, text in logs if text)
 
@@ -237,7 +237,7 @@ def write_text(directory: Path, *, files: int = 60) -> dict[str, int]:
     counts: collections.Counter[str] = collections.Counter()
     for source in sorted(Path(sysconfig.get_path("stdlib")).glob("[a-z]*.py"))[:files]:
         shutil.copy(source, directory / f"{source.stem}.txt")
-        counts.update(source.read_text(encoding="utf-8").replace("\\", "\\\\").split())  # Text output escapes.
+        counts.update(source.read_text(encoding="utf-8").replace("\\", "\\\\").split())  # As escaped in text output.
     return dict(counts)
 
 

@@ -1,7 +1,7 @@
-"""Runs on the client's host: submits one replacement of an output for each line of stdin, and prints how it ended.
+"""A driver for the client host: for each line of stdin, runs a job that replaces an output, and prints the outcome.
 
-A line is a number N. The job writes the rows `0` to `5`, each with the value N. One process serves all jobs, because
-the start of a command would take longer than a job.
+A line is a number N. The job writes the rows `0` to `5`, each with the value N. One process runs all jobs, because
+starting a command would take longer than a job.
 """
 
 import json

@@ -1,11 +1,11 @@
-"""Hosts on one machine, each in its own network, mount, UTS and PID namespaces. Nothing here knows jobrunner.
+"""Simulated hosts on one machine, each in its own network, mount, UTS and PID namespaces. Independent of jobrunner.
 
     test --> switch: user and network namespaces, with a bridge
                |-- a: eth0 10.77.0.1, its own /etc, /opt, /mnt, /tmp and /usr/local/bin, a firewall
                '-- b: eth0 10.77.0.2 ...
 
-All other paths are those of the machine. The first process of each namespace reads a pipe from the test, so the
-kernel removes all processes, mounts and links when the test ends, even by SIGKILL.
+All other paths are shared with the machine. The first process of each namespace reads a pipe from the test, so the
+kernel removes all processes, mounts and links when the test exits, even on SIGKILL.
 """
 
 import os
@@ -32,7 +32,7 @@ _PROBE = "ip link add name probe type bridge && nft add table inet probe && moun
 
 
 class NoNamespaces(Exception):
-    """This machine cannot run hosts."""
+    """This machine does not support the required namespaces."""
 
 
 @cache
@@ -86,7 +86,7 @@ class Switch:
 
 
 class Host:
-    """A host. Its disk survives `power_off`, and so does the choice whether it mounts the shared directory."""
+    """A host. Its disk and its mount configuration survive `power_off`."""
 
     def __init__(self, switch: Switch, name: str, *, mounted: bool = True) -> None:
         self.name, self.address, self.mounted = name, switch.addresses[name], mounted
@@ -123,12 +123,12 @@ class Host:
     # --- faults ---
 
     def mount(self) -> None:
-        """Mount the shared directory, also for the processes that already run."""
+        """Mount the shared directory, including for running processes."""
         self.run(f"mount --bind {_MACHINE}/shared {SHARED}")
         self.mounted = True
 
     def unmount(self) -> None:
-        """Lose the shared directory. Open files stay usable, and an empty directory remains."""
+        """Unmount the shared directory. Open files stay usable, and an empty directory remains."""
         self.run(f"umount --lazy {SHARED}")
         self.mounted = False
 
@@ -145,7 +145,7 @@ class Host:
         self.run("nft flush chain inet firewall faults")
 
     def power_off(self) -> None:
-        """Kill all processes. The link goes first, so that other hosts get no reset and notice only silence."""
+        """Kill all processes. The link goes down first, so that other hosts see timeouts rather than resets."""
         if self._init is not None:
             self._switch.run(f"ip link delete dev to-{self.name}")
             self._init.communicate()

@@ -12,7 +12,7 @@ from tests.faults.hosts.deployment import Deploy, Deployment, Machine, write_tex
 from tests.faults.hosts.namespaces import SHARED
 from tests.support.crash_cluster import read_counts
 
-# Each map waits until every worker has begun one, so that reducers must fetch from all of them.
+# Each map waits until every worker has started one, so that reducers must fetch from all of them.
 EVERYWHERE_JOB = f"""
 import os, time
 from jobrunner import Job, Sum, param
@@ -59,7 +59,7 @@ def set_environment(host: Machine, number: int, **variables: str) -> None:
 
 
 def live_workers(cluster: Deployment) -> dict[str, int]:
-    """Return the number of each live worker by its address."""
+    """Return the id of each live worker by address."""
     return {one["address"]: one["id"] for one in cluster.status()["workers"] if one["state"] == "live"}
 
 
@@ -98,13 +98,13 @@ def test_daemons_wait_for_dns_and_workers_find_their_own_addresses(cluster: Depl
     check_shuffle(cluster, "late")
 
 
-def test_shuffle_passes_a_firewall_nat_and_ipv6(cluster: Deployment) -> None:
+def test_shuffle_works_through_firewall_nat_and_ipv6(cluster: Deployment) -> None:
     a, b, c = (cluster[name] for name in "abc")
     for number, host in enumerate((a, b, c), 1):
         host.kill("worker")
         host.run(f"ip address add fd00::{number}/64 dev eth0 nodad")
         host.block("ct direction original tcp dport != { 7100, 7200 }")
-    # Others reach b at an address that is not its own, and at another port.
+    # Other hosts reach b through NAT, at a different address and port.
     for host in (a, b, c):
         rule = f"ip daddr 10.77.0.200 tcp dport 17200 dnat to {b.address}:7200"
         host.run(["nft", f"table ip nat {{ chain out {{ type nat hook output priority -100; {rule}; }}; }}"])
@@ -121,7 +121,7 @@ def test_shuffle_passes_a_firewall_nat_and_ipv6(cluster: Deployment) -> None:
         host.unblock()
 
 
-def test_clone_gets_its_own_identity_and_a_restart_keeps_it(cluster: Deployment) -> None:
+def test_clone_gets_new_identity_and_restart_keeps_it(cluster: Deployment) -> None:
     b, c = cluster["b"], cluster["c"]
     for host in (b, c):
         host.kill("worker")

@@ -6,9 +6,9 @@ from tests.faults.hosts.namespaces import SHARED
 from tests.support.crash_cluster import read_counts
 
 
-def test_word_count_is_right_after_the_leaders_host_loses_power(deploy: Deploy) -> None:
+def test_word_count_is_correct_after_leader_host_loses_power(deploy: Deploy) -> None:
     cluster = deploy(masters="abc", workers="abcd", settings={"input.split_files_max": 5})
-    for host in cluster.hosts.values():  # The ports of the page are enough.
+    for host in cluster.hosts.values():  # The documented ports must suffice.
         host.block(f"ct direction original tcp dport != {{ {MASTER_PORT}, {WORKER_PORT} }}", drop=True)
     counts = write_text(cluster.shared / "books")
     (cluster.shared / "hold.txt").write_text("HOLD\n")
@@ -25,7 +25,7 @@ def test_word_count_is_right_after_the_leaders_host_loses_power(deploy: Deploy) 
     assert cluster.wait(job)["state"] == "committed"
     assert read_counts(cluster.shared / "out") == {**counts, "HOLD": counts.get("HOLD", 0) + 1}
 
-    # After a reboot the host takes part again: the page's `doctor` finds no problem.
+    # After a reboot the host rejoins, and the documented `doctor` command finds no problem.
     leader.power_on()
     cluster.wait_for_workers("abcd")
     wait_until(lambda: all(one["role"] != "down" for one in cluster.status()["masters"]), what="three masters")

@@ -1,4 +1,4 @@
-"""A worker frees its disk: after it was full, and after a restart."""
+"""Reclaiming a worker's disk space after it fills up, and after a restart."""
 
 from collections.abc import Iterator
 
@@ -24,7 +24,7 @@ job = Job(map=count, reduce=Sum())
 
 @pytest.fixture(scope="module")
 def shared_cluster(deploy_for_module: Deploy) -> Deployment:
-    """One host. The worker's directory is short of inodes, so that not even a mkdir succeeds when it is full."""
+    """One host, whose worker directory has few inodes, so that even mkdir fails when it is full."""
     cluster = deploy_for_module(masters="a", workers="a", settings={"input.split_bytes": 5})
     cluster["a"].kill("worker")
     cluster["a"].run(
@@ -51,15 +51,15 @@ def files(cluster: Deployment, directories: str) -> list[str]:
     return cluster["a"].run(f"cd /etc/jobrunner; find {directories} -mindepth 1 || true").stdout.split()
 
 
-def test_disk_that_map_output_has_filled_is_freed(cluster: Deployment) -> None:
+def test_disk_filled_by_map_output_is_freed(cluster: Deployment) -> None:
     status = cluster.wait(submit(cluster, "large", 100))
     assert status["state"] == "failed" and "No space left" in status["error"]["message"]
     wait_until(lambda: not files(cluster, "worker-0/*/"), what="an empty directory")
     assert cluster.wait(submit(cluster, "small", 2))["state"] == "committed"
 
 
-def test_disk_that_logs_have_filled_is_freed(cluster: Deployment) -> None:
-    cluster["a"].run("rm -rf /etc/jobrunner/jobs/*")  # Deleting the logs of earlier tests could make enough room.
+def test_disk_filled_by_logs_is_freed(cluster: Deployment) -> None:
+    cluster["a"].run("rm -rf /etc/jobrunner/jobs/*")  # Evicting earlier tests' logs could free enough space.
     noisy = submit(cluster, "noisy", 3, "--param", "noise=2000000")
     assert cluster.wait(noisy)["state"] == "committed"
     wait_until(lambda: f"jobs/{noisy}" not in files(cluster, "jobs"), what="the deletion of the logs")

@@ -1,4 +1,4 @@
-"""`jobrunner doctor` finds each kind of problem on separate hosts, once, and leaves nothing behind."""
+"""`jobrunner doctor` on separate hosts reports each kind of problem once, and leaves no files behind."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def cluster(deploy_for_module: Deploy) -> Deployment:
 
 @pytest.fixture(autouse=True)
 def undo(request: pytest.FixtureRequest) -> Iterator[ExitStack]:
-    """Repairs the shared cluster after a test."""
+    """Collect cleanups that repair the shared cluster after a test."""
     with ExitStack() as stack:
         if "cluster" in request.fixturenames:
             cluster = request.getfixturevalue("cluster")
@@ -57,7 +57,7 @@ def undo(request: pytest.FixtureRequest) -> Iterator[ExitStack]:
 
 
 def doctor(cluster: Deployment, *arguments: str) -> Any:
-    """Return the report, after checking that the shared directory is as it was."""
+    """Return the report, after checking that the shared directory is unchanged."""
     before = tree(cluster.shared)
     done = cluster.jobrunner("doctor", *arguments, "--json", check=False)
     assert done.returncode in (0, 1) and "Traceback" not in done.stderr, done.stderr
@@ -103,7 +103,7 @@ def test_healthy_cluster_has_no_problem(cluster: Deployment) -> None:
     assert (cluster.shared / "counts").stat().st_mtime_ns == output_changed_ns  # A marker there would fail a replace.
 
 
-def test_unreachable_worker_is_one_line_with_its_fix(cluster: Deployment) -> None:
+def test_unreachable_worker_is_reported_once_with_fix(cluster: Deployment) -> None:
     cluster["d"].block_worker_port()
     done = cluster.jobrunner("doctor", check=False)
     (line,) = done.stdout.splitlines()
@@ -114,7 +114,7 @@ def test_unreachable_worker_is_one_line_with_its_fix(cluster: Deployment) -> Non
     assert (done.returncode, done.stderr) == (1, "checked 3 masters and 3 workers: 1 problem\n")
 
 
-def test_links_that_drop_packets_in_one_direction_are_named(cluster: Deployment, undo: ExitStack) -> None:
+def test_one_way_link_failures_are_reported(cluster: Deployment, undo: ExitStack) -> None:
     follower = next(name for name in "ab" if name != cluster.leader().name)
     cluster[follower].block_master_port(cluster["e"], drop=True)
     undo.callback(cluster[follower].unblock)
@@ -126,10 +126,10 @@ def test_links_that_drop_packets_in_one_direction_are_named(cluster: Deployment,
     ]
 
 
-def test_missing_and_read_only_mounts_are_named(cluster: Deployment, undo: ExitStack) -> None:
+def test_missing_and_read_only_mounts_are_reported(cluster: Deployment, undo: ExitStack) -> None:
     cluster["d"].unmount()
     undo.callback(cluster["d"].mount)
-    # An identical copy is still another storage.
+    # An identical copy is still different storage.
     shutil.copytree(cluster.shared / "books", cluster["d"].disk / "mnt/shared/books")
     undo.callback(shutil.rmtree, cluster["d"].disk / "mnt/shared/books")
     mount(undo, cluster["e"], f"--bind -o ro {SHARED}", SHARED)
@@ -161,7 +161,7 @@ def test_read_only_input_is_compared_by_its_files(cluster: Deployment, undo: Exi
     ]
 
 
-def test_path_of_the_client_alone_and_empty_glob_are_one_line_each(cluster: Deployment) -> None:
+def test_client_only_path_and_empty_glob_are_reported_once(cluster: Deployment) -> None:
     private, empty = problems(cluster, "out", f"{BOOKS}/*.csv")
     assert private[1] == [0, 1, 2] and "/tmp/home/out is not the same storage" in private[2]
     assert empty == ("storage", [], f"this machine cannot read {BOOKS}/*.csv (nothing matches)")
@@ -184,13 +184,13 @@ def test_hung_mount_blocks_no_worker_and_killed_doctor_leaves_no_marker(cluster:
     waiting.communicate("\n")
     wait_until(lambda: not list(cluster.shared.glob("books/.*")), what="the deletion of the marker")
 
-    # The first check still hangs there, and the worker answers all the others.
+    # The first check is still hanging, but the worker responds to all others.
     assert problems(cluster, BOOKS, *SHORT) == [
         ("storage", [1], f"worker 1 on d cannot read {BOOKS} (no response within 5 s)")
     ]
 
 
-def test_wrong_version_wrong_clock_and_full_disk_are_named(cluster: Deployment, undo: ExitStack) -> None:
+def test_version_mismatch_clock_skew_and_full_disk_are_reported(cluster: Deployment, undo: ExitStack) -> None:
     site = cluster["d"].disk / "tmp/site"
     (site / "cloudpickle-2.0.0.dist-info").mkdir(parents=True)
     (site / "cloudpickle-2.0.0.dist-info/METADATA").write_text("Name: cloudpickle\nVersion: 2.0.0\n")
@@ -212,7 +212,7 @@ def test_wrong_version_wrong_clock_and_full_disk_are_named(cluster: Deployment, 
     assert found["disk"][1] == "worker 1 on d: only 0.06 GiB of 0.06 GiB is free in /etc/jobrunner/worker-1"
 
 
-def test_stopped_worker_and_dead_master_are_one_line_each(cluster: Deployment, undo: ExitStack) -> None:
+def test_stopped_worker_and_dead_master_are_reported_once(cluster: Deployment, undo: ExitStack) -> None:
     follower = next(name for name in "ab" if name != cluster.leader().name)
     cluster[follower].kill("master")
     undo.callback(wait_until, lambda: all(one["role"] != "down" for one in cluster.status()["masters"]))
@@ -226,7 +226,7 @@ def test_stopped_worker_and_dead_master_are_one_line_each(cluster: Deployment, u
     ]
 
 
-def test_lost_worker_is_a_problem_until_it_is_forgotten(deploy: Deploy) -> None:
+def test_lost_worker_is_reported_until_forgotten(deploy: Deploy) -> None:
     cluster = deploy(masters="a", workers="b")
     refused = cluster.jobrunner("workers", "forget", "0", check=False)
     assert (refused.returncode, refused.stderr) == (2, "jobrunner: worker 0 is live: drain it and stop it first\n")
@@ -249,9 +249,7 @@ def test_bad_input_gets_one_line_and_status_2(cluster: Deployment, arguments: li
     assert "secret" not in done.stderr
 
 
-def test_object_store_with_another_endpoint_or_without_credentials_is_named(
-    cluster: Deployment, undo: ExitStack
-) -> None:
+def test_object_store_with_wrong_endpoint_or_no_credentials_is_reported(cluster: Deployment, undo: ExitStack) -> None:
     pytest.importorskip("moto")
     pytest.importorskip("s3fs")
     for name in "ab":  # Two stores with the same bucket and object.

@@ -42,7 +42,7 @@ def cluster(deploy_for_module: Deploy) -> Deployment:
     return cluster
 
 
-def test_word_count_is_right_while_the_leader_and_a_worker_are_killed(cluster: Deployment) -> None:
+def test_word_count_is_correct_when_leader_and_worker_are_killed(cluster: Deployment) -> None:
     counts = write_text(cluster.shared / "books")
     (cluster.shared / "books" / "zz.txt").write_text("HOLD\n")
     (cluster.shared / "held.py").write_text(HELD_JOB)
@@ -64,7 +64,7 @@ def test_word_count_is_right_while_the_leader_and_a_worker_are_killed(cluster: D
 
 
 @pytest.mark.parametrize("private", ["input", "output"])
-def test_path_that_only_the_submitter_sees_fails_the_job_before_any_work(cluster: Deployment, private: str) -> None:
+def test_submitter_only_path_fails_job_before_any_work(cluster: Deployment, private: str) -> None:
     home = cluster.client.disk / "tmp/home" / private
     home.mkdir()
     for directory in (home, cluster.shared):
@@ -80,7 +80,7 @@ def test_path_that_only_the_submitter_sees_fails_the_job_before_any_work(cluster
     wait_until(lambda: not [*cluster.shared.glob(".never*"), *home.glob(".never*")], what="no temporary files")
 
 
-def test_input_on_one_hosts_disk_and_output_that_one_host_may_not_write(cluster: Deployment) -> None:
+def test_host_local_input_and_output_unwritable_on_one_host(cluster: Deployment) -> None:
     counts = write_text(cluster["b"].disk / "tmp/home/own", files=12)
     cluster["c"].run(f"mount -o remount,bind,ro {SHARED}")
     try:
@@ -110,7 +110,7 @@ def test_rest_never_submits_a_job_on_the_host_without_the_mount(cluster: Deploym
 
 
 def pause_at(cluster: Deployment, step: str, submit: "subprocess.Popen[str]", number: int) -> Machine:
-    """Submit a replacement, and return the host whose process has stopped at a step of its commit."""
+    """Submit a replacing job, and return the host whose process paused at the given commit step."""
     points = {host: host.disk / POINTS.lstrip("/") / f"commit.{step}" for host in map(cluster.__getitem__, "bcde")}
     for point in points.values():
         point.write_text("pause")
@@ -122,7 +122,7 @@ def pause_at(cluster: Deployment, step: str, submit: "subprocess.Popen[str]", nu
             point.unlink()
         except FileNotFoundError:
             paused.append(host)
-    for other in paused[1:]:  # Reduces run side by side.
+    for other in paused[1:]:  # Reduces run concurrently.
         other.kill("worker")
     return paused[0]
 

@@ -1,6 +1,6 @@
-"""A simulated client: submits jobs under ids of its own, asks again when it must, kills some, waits for all.
+"""A simulated client that submits jobs, retries requests, kills some jobs and waits for all.
 
-It remembers what it was told: a job that was acknowledged is there for ever, an end that was told never changes.
+It checks its responses: an acknowledged job is never lost, and a reported final state never changes.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ GIB = 1 << 30
 
 @dataclass(frozen=True)
 class SimJob:
-    """What is asked. A fickle job's maps make now this, now that."""
+    """A job description. The maps of a `fickle` job are nondeterministic."""
 
     id: JobId
     output: str
@@ -55,12 +55,12 @@ class SimJob:
     reduces: int
     fickle: bool
     faults_max: int
-    replace: bool = False  # Another job's output may be there.
-    empty: float = 0.0  # Of its maps: they make nothing.
+    replace: bool = False  # May replace another job's output.
+    empty: float = 0.0  # Fraction of maps with empty output.
     is_located: bool = False
 
     def hosts(self, partition: int) -> list[DataHost]:
-        """Where a split lies: nowhere, on two hosts that may have no worker, or where only worker 0 sees it."""
+        """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
         number = crc32(f"hosts {self.id}/{partition}".encode())
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
         return ([], replicas, [DataHost("w0", is_private=True)])[number % 3] if self.is_located else []
@@ -79,12 +79,12 @@ class SimJob:
 
     @property
     def split(self) -> bool:
-        """Its partition 0 is far above the others; decided by its id, so that chance goes on as it would without."""
+        """True if partition 0 is heavily skewed. Derived from the id, so that it consumes no random numbers."""
         return self.reduces > 1 and crc32(self.id.encode()) % 3 == 0
 
     @property
     def chained(self) -> int:
-        """How many stages its two steps have, 3 if the second only maps; 0 for a job of one step."""
+        """Number of stages of a two-step job (3 if the second step is map-only), or 0 for a one-step job."""
         return 3 + crc32(b"chain" + self.id.encode()) % 2 if self.reduces and crc32(self.id.encode()) % 3 == 1 else 0
 
     @property
@@ -104,7 +104,7 @@ class SimJob:
         ]
 
     def schema_of(self, partition: int) -> str:
-        """What the values of a partition alone would make of its table; "" if the job writes text."""
+        """Return the schema inferred from one partition's values, or "" if the job writes text."""
         is_table = crc32(b"table" + self.id.encode()) % 2
         return f'["str","{("null", "int", "float")[partition % 3]}"]' if is_table else ""
 
@@ -112,18 +112,18 @@ class SimJob:
         return any(spec.final for spec in self.stages if spec.name == stage)
 
     def made(self, stage: StageName, partition: int, input_digest: int) -> int:
-        """The digest of what a task of a later stage makes: another one if what it read is another."""
+        """Return the output digest of a task in a later stage, which depends on its input digest."""
         return crc32(f"{self.id}/{stage}/{partition}/{input_digest}".encode()) << 20 | 1
 
     def digest(self, partition: int, token: int, rng: Random) -> int:
-        """Of one map's output: a function of the input, as it should be, or not."""
+        """Return a map's output digest, which is deterministic unless the job is fickle."""
         number = crc32(f"{self.id}/{partition}".encode())
         digest = 0 if number % 1000 < 1000 * self.empty else number << 20
         return digest + (rng.randint(0, 2) if self.fickle else 0)
 
     @property
     def needs(self) -> ResourceRequest:
-        """What each task needs: worker 0 has it."""
+        """The resource request of each task. Worker 0 can always satisfy it."""
         number = crc32(b"needs" + self.id.encode())
         return (
             ResourceRequest(number % 4 * 1_000, number // 7 % 3 * GIB, number // 11 % 3)
@@ -133,7 +133,7 @@ class SimJob:
 
     @property
     def sharing(self) -> dict[str, Any]:
-        """Whose share it gets, and how much of it."""
+        """The job's fair-share options."""
         number = crc32(b"share" + self.id.encode())
         return {
             "queue": ("default", *QUEUES)[number % 3],
@@ -177,9 +177,9 @@ class SimClient(Actor):
         self.caller.ask(message, then, refused)
 
     def _put(self, job: SimJob) -> None:
-        """Blobs in two pieces each, then the job; from the start again if a blob is not there by then.
+        """Upload each blob in two chunks, then submit. Start over if a blob is missing by then.
 
-        Half of the jobs bring their blobs along instead.
+        Half of the jobs send their blobs with the submission instead.
         """
         if crc32(b"blobs" + job.id.encode()) % 2:
             self._submit(job, {blob_hash(data): data for data in filter(None, (CODE, job.plan, job.locations))})
@@ -207,8 +207,10 @@ class SimClient(Actor):
         self.later(50 * MS, lambda: self._put_again(job))
 
     def _put_again(self, job: SimJob) -> None:
-        """A real client cannot know that a job is over and forgotten whose acceptance it never heard of, and has it run
-        again (limits.jobs_kept_max says so); all that is held against one life of a job would be held against two."""
+        """Retry a submission, unless the job has already finished and been evicted.
+
+        A real client would run it again (see limits.jobs_kept_max), but the history cannot check two runs of one id.
+        """
         if job.id in self.world.control.forgotten:
             self.world.mark("forgotten before its client heard of it")
             self.tidy.add(job.id)
@@ -233,7 +235,7 @@ class SimClient(Actor):
         self._put_later(job)
 
     def kill(self, job: SimJob) -> None:
-        """Ask; "too late" is an answer like any other."""
+        """Request a kill. A "too late" response is acceptable."""
         self.world.note(f"{self.name} kills {job.id}")
         self._ask(KillJob(job.id, "enough"), lambda answer: self._learned(job, answer), lambda error: None)
 

@@ -1,4 +1,4 @@
-"""A guard that gives and takes locks at random, and what the leader's keeper would write about it."""
+"""A simulated lock service that grants and revokes at random, and the entries that the leader would log for it."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ GUARD = "etcd://guard/jobs"
 
 
 class SimGuard:
-    """`share`: of jobs that have it. Chance goes on for the others as it would without."""
+    """`share` is the fraction of jobs that use it. It does not affect the world's random sequence."""
 
     def __init__(self, seed: int, share: float) -> None:
         self._rng, self._share = Random(f"guard {seed}"), share
         self._sessions = 0
-        self.is_calm = False  # It gives every lock, and keeps its sessions.
+        self.is_calm = False  # If set, every lock is granted and no session expires.
 
     def protect(self, command: AnyCommand) -> AnyCommand:
-        """Give some jobs the guard, as the masters' settings would."""
+        """Add an external lock to some jobs, as the masters' settings would."""
         if isinstance(command, Submit) and crc32(b"guard" + command.job.job.encode()) % 100 < 100 * self._share:
             return replace(command, job=replace(command.job, guard=GUARD))
         return command

@@ -1,7 +1,7 @@
-"""How much goes wrong in a simulated control plane, what is asked of it, and with which settings: drawn from the seed.
+"""Faults, workload and settings of a simulated control plane, all drawn from the seed.
 
-Each seed draws first how many kinds of faults and features it has at all, then how much of each: what always happens
-together hides what happens alone. Source: Groce et al., Swarm testing, ISSTA 2012.
+Each seed first selects a subset of faults and features, then their intensity, because features that always occur
+together can mask bugs. Source: Groce et al., Swarm testing, ISSTA 2012.
 """
 
 from dataclasses import dataclass, fields, replace
@@ -22,39 +22,39 @@ from tests.simulation.raft.world import MS, Faults
 
 @dataclass(frozen=True)
 class ControlFaults(Faults):
-    """Beside those of Raft. Rates are per second for all workers together, shares are of attempts."""
+    """Faults in addition to Raft's. Rates are per second across all workers; fractions are of attempts by default."""
 
     worker_crashes: float = 0.0
     worker_pauses: float = 0.0
-    worker_cuts: float = 0.0  # A worker is isolated from all masters, not from other workers, for more than its lease.
+    worker_cuts: float = 0.0  # Partition a worker from all masters, but not from workers, for longer than its lease.
     worker_joins: float = 0.0
-    wipes: float = 0.0  # Of crashes of a worker: its disk is empty after it; masters lose theirs for ever at this rate.
+    wipes: float = 0.0  # Fraction of worker crashes that wipe the disk; also the rate of master disk loss.
     kills: float = 0.0
     failures: float = 0.0
-    corruption: float = 0.0  # Of blocks read.
-    refusals: float = 0.0  # Of publications.
-    write_crashes: float = 0.0  # Of writes to a master's log.
-    failed_syncs: float = 0.0  # Of a master's syncs.
-    damage: float = 0.0  # A bit of a master's log flips while it is down; at most one master is lost so.
-    user_crashes: float = 0.0  # Of programs that use locks.
+    corruption: float = 0.0  # Fraction of block reads.
+    refusals: float = 0.0  # Fraction of publications.
+    write_crashes: float = 0.0  # Fraction of writes to a master's log.
+    failed_syncs: float = 0.0  # Fraction of a master's syncs.
+    damage: float = 0.0  # Flip a bit in a stopped master's log. At most one master is lost this way.
+    user_crashes: float = 0.0  # Crashes of lock clients.
     user_pauses: float = 0.0
-    forces: float = 0.0  # An operator takes a lock.
-    clock_jumps: float = 0.0  # Of masters' wall clocks.
-    drift: float = 0.0  # Clocks run faster or slower by up to this share.
-    slow: float = 0.0  # Of attempts: they take longer than a lease.
-    fickle: float = 0.0  # Of jobs: their maps are not deterministic.
-    half_open: float = 0.0  # Of isolations: those outside see closed connections at once, those inside nothing.
-    cut_us: tuple[int, int] = (1, 1_000 * MS)  # How long an isolation lasts.
-    # Faults of separate hosts, which need log level 3: see control_hosts.py.
-    missing_mounts: float = 0.0  # Of workers: they never see the outputs.
-    unmounts: float = 0.0  # A worker loses that mount for a while.
-    missing_inputs: float = 0.0  # Of pairs of a worker and a split.
-    closed_ports: float = 0.0  # Of workers: no other worker reaches them.
-    broken_links: float = 0.0  # Of ordered pairs of workers.
-    deadly: float = 0.0  # Of jobs: one task kills each worker that runs it.
+    forces: float = 0.0  # An operator force-releases a lock.
+    clock_jumps: float = 0.0  # Jumps of the masters' wall clocks.
+    drift: float = 0.0  # Maximum relative clock drift.
+    slow: float = 0.0  # Fraction of attempts that outlast a lease.
+    fickle: float = 0.0  # Fraction of jobs with nondeterministic maps.
+    half_open: float = 0.0  # Fraction of partitions in which only the outside sees its connections close.
+    cut_us: tuple[int, int] = (1, 1_000 * MS)  # Duration of a partition.
+    # Multi-host faults, which require log level 3. See hosts.py.
+    missing_mounts: float = 0.0  # Fraction of workers that never have the output mount.
+    unmounts: float = 0.0  # A worker temporarily loses the output mount.
+    missing_inputs: float = 0.0  # Fraction of (worker, split) pairs.
+    closed_ports: float = 0.0  # Fraction of workers that no other worker can reach.
+    broken_links: float = 0.0  # Fraction of ordered worker pairs.
+    deadly: float = 0.0  # Fraction of jobs with a task that kills every worker it runs on.
 
     def with_hosts(self, rng: Random) -> "ControlFaults":
-        """Return these faults, and some of those of separate hosts."""
+        """Return these faults plus some multi-host faults."""
         most = {"missing_mounts": 0.6, "unmounts": 2, "missing_inputs": 0.5, "closed_ports": 0.6, "broken_links": 0.6,
                 "deadly": 0.3}  # fmt: skip
         return replace(self, **{name: rng.choice((0, rate / 2, rate)) for name, rate in most.items()})
@@ -78,7 +78,7 @@ class ControlFaults(Faults):
         )  # fmt: skip
 
     def some(self, rng: Random, always: tuple[str, ...] = ()) -> "ControlFaults":
-        """Some kinds of these, and all that are named."""
+        """Return a random subset of these faults, including those in `always`."""
         share = rng.choice((0.3, 0.6, 1.0))
         off = {
             field.name: field.default
@@ -90,21 +90,21 @@ class ControlFaults(Faults):
 
 @dataclass(frozen=True)
 class Load:
-    """What clients and programs do."""
+    """The workload of job and lock clients."""
 
     jobs: tuple[int, int] = (3, 6)
     maps: tuple[int, ...] = (1, 2, 3, 4, 5, 6)
     reduces: tuple[int, ...] = (0, 1, 2, 3, 4)
-    outputs: int = 6  # Paths that jobs write to; one that is taken refuses the next.
-    empty: float = 0.2  # Of map outputs: no row, no byte, digest 0.
+    outputs: int = 6  # Number of output paths. A job is rejected if its path is in use.
+    empty: float = 0.2  # Fraction of map outputs that are empty, with digest 0.
     users: tuple[int, int] = (3, 5)
     locks: tuple[str, ...] = ("a", "b", "output:/out0")
-    delays_ms: tuple[int, ...] = (0, 150)  # For which a lock stays closed after a failure.
-    locking: float = 0.55  # Of what a program does; the rest is writing of small values.
+    delays_ms: tuple[int, ...] = (0, 150)  # Lock delays.
+    locking: float = 0.55  # Fraction of client operations on locks; the rest are key-value writes.
     reading: float = 0.15
     sharing: float = 0.3
-    holds: int = 6  # Steps of work under a lock, at most.
-    guarded: float = 0.0  # Of jobs: a guard has a lock for their output.
+    holds: int = 6  # Maximum steps of work under a lock.
+    guarded: float = 0.0  # Fraction of jobs with an external lock.
 
     @classmethod
     def draw(cls, rng: Random) -> "Load":
@@ -120,8 +120,8 @@ class Load:
         return replace(drawn, **BUSY) if rng.random() < 0.05 else drawn  # type: ignore[arg-type]
 
 
-TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}  # Each job may be assigned whole, as a chain.
-BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More jobs at once than are set up.
+TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}  # Each job can be assigned as a single chain.
+BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More concurrent jobs than are set up.
 
 
 def draw_raft(rng: Random) -> RaftSettings:
@@ -139,7 +139,7 @@ QUEUES = {"etl": QueueSection(0.5), "web": QueueSection(0.2, share_max=0.5)}
 
 
 def draw_settings(rng: Random) -> Settings:
-    """Small limits, so that they are met."""
+    """Draw settings with limits small enough to be reached."""
     ttl_ms = rng.choice((400, 800))
     return Settings(
         session=SessionSection(ttl_ms=ttl_ms, beat_ms=rng.choice((50, 100))),

@@ -1,8 +1,8 @@
-"""What must hold of masters, workers and output, seen over the whole run and at every entry that is applied.
+"""Invariants of masters, workers and output, checked at every applied entry and over the whole run.
 
-`raft_history` says that all masters apply the same entries; this, that they come to the same state, and that the state
-keeps its promises: to workers (who won), to clients (what was acknowledged, how it ended), and about tokens, charges
-and output. The first master to apply an entry is checked in full, the others are compared with it.
+`raft/history.py` checks that all masters apply the same entries. This module checks that they reach the same state, and
+that the state upholds its guarantees on winners, acknowledgements, final job states, tokens, failure counts and output.
+The first master to apply an entry is checked in full; the others are compared with it.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 _SETUP = StageName(TaskKind.SETUP.value)
-COMPARE_EVERY = 8  # A difference stays, so a look at some entries finds it.
-# Caches, what follows from the rest, and what one entry leaves for its own sake.
+COMPARE_EVERY = 8  # Divergence persists, so sampling entries is enough to detect it.
+# Caches, derived fields, and transient results of a single entry.
 _NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "_number_counts", "queued", "lines", "begun")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
 _NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
 
 
 def state_bytes(state: MasterState) -> bytes:
-    """All of a state as bytes: equal exactly if the states are, the order of every dict included."""
+    """Serialize a state so that the bytes are equal if and only if the states are, including dict order."""
     return _encoder.encode(_Parts(state))
 
 
@@ -57,22 +57,22 @@ def _has_followers(state: MasterState, session: SessionId) -> bool:
 
 
 class _Parts:
-    """An object that is to be encoded by its fields."""
+    """A wrapper for an object that is encoded field by field."""
 
     def __init__(self, of: object) -> None:
         self.of = of
 
 
 def _plain(value: Any) -> Any:
-    """What msgpack does not know. Sets are not among it: their order is nobody's."""
+    """Convert types that msgpack does not support. Sets are excluded, because their order is undefined."""
     assert not isinstance(value, set | frozenset), value
     if isinstance(value, array | deque):
         return list(value)
     of = value.of if isinstance(value, _Parts) else value
     if isinstance(of, AssignmentIndex):
-        return _pairs(of.by_session)  # The rest follows from it, but for what a leader has not looked at.
+        return _pairs(of.by_session)  # The rest is derived, apart from changes that a leader has not processed.
     if isinstance(of, PackedWinners):
-        return bytes(of.pack()), list(of.items())  # How much room it has is no state.
+        return bytes(of.pack()), list(of.items())  # Allocated capacity is not part of the state.
     fields = vars(of) if hasattr(of, "__dict__") else {name: getattr(of, name) for name in type(of).__slots__}
     return [(name, _pairs(field)) for name, field in fields.items() if name not in _NO_STATE and not callable(field)]
 
@@ -87,32 +87,32 @@ _encoder = msgspec.msgpack.Encoder(enc_hook=_plain)
 class ControlHistory:
     def __init__(self, world: ControlWorld) -> None:
         self._world = world
-        self.comparing = True  # False: leave it to the masters.
+        self.comparing = True  # False: rely on the masters' own corruption check.
         self._encoded: dict[int, bytes] = {}  # Snapshots, by index.
-        self._states: dict[int, bytes] = {}  # By index of the entry that made it.
+        self._states: dict[int, bytes] = {}  # By entry index.
         self._results: dict[int, str] = {}
         self.newest_index = 0
-        self.newest: dict[JobId, JobPhase] = {}  # By the newest entry that anybody has applied.
+        self.newest: dict[JobId, JobPhase] = {}  # As of the latest entry applied by any master.
         self.forgotten: set[JobId] = set()
-        self._winners: dict[TaskId, int] = {}  # Token of each, for ever, unless its table is written again.
-        self._schemas: dict[TaskId, str] = {}  # Of their tables.
-        self._rewritten: set[int] = set()  # Tokens of those that were.
+        self._winners: dict[TaskId, int] = {}  # Winning tokens, permanent unless a table is rewritten.
+        self._schemas: dict[TaskId, str] = {}  # Schemas of the winners' tables.
+        self._rewritten: set[int] = set()  # Tokens of winners whose tables were rewritten.
         self._issued: dict[int, tuple[AttemptId, SessionId]] = {}
         self._token_peak = 0
-        self._sessions: set[SessionId] = set()  # That have ever been live.
-        self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts that failed by their own fault.
+        self._sessions: set[SessionId] = set()  # All sessions that were ever live.
+        self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts whose failure counts against the task.
         self._hopeless: set[JobId] = set()
         self._damaged: set[JobId] = set()
         self._acknowledged: set[JobId] = set()
-        self._ends: dict[JobId, JobState] = {}  # As some client was told.
-        self._outputs: dict[TaskId, int] = {}  # Token of the map output that counts.
-        self._refused: set[int] = set()  # Tokens of results whose workers were told to delete them.
+        self._ends: dict[JobId, JobState] = {}  # Final states as reported to clients.
+        self._outputs: dict[TaskId, int] = {}  # Token of each accepted map output.
+        self._refused: set[int] = set()  # Tokens of results that workers were instructed to delete.
         self._late: list[OutputDone] = []
 
     # --- masters -----------------------------------------------------------------------------------------------------
 
     def before(self, master: Master, index: int, command: AnyCommand) -> bool:
-        """An entry is about to be applied; whether this master is the first to."""
+        """Prepare for an entry to be applied. Return whether this master is the first to apply it."""
         newest = index > self.newest_index
         self._late = []
         if newest:
@@ -134,7 +134,7 @@ class ControlHistory:
         return newest
 
     def _mark_races(self, state: MasterState, command: EndAttempts | EndSession) -> None:
-        """Note which of two attempts of a task ends first, and how."""
+        """Record which of two attempts of a task ends first, and how."""
         ends = dict.fromkeys(state.attempts.get(command.session, ()), "lost")
         if isinstance(command, EndAttempts):
             ends = {item.token: "failed" if isinstance(item, Failed) else "finished" for item in command.items}
@@ -163,7 +163,7 @@ class ControlHistory:
             self._mark(state)
 
     def encoded(self, master: Master, index: int, data: bytes) -> None:
-        """A snapshot is taken: the same bytes on every master, and all of the state is in them."""
+        """Check that a snapshot is identical on every master and contains the entire state."""
         if self._encoded.setdefault(index, data) != data and self.comparing:
             raise Broken(f"{master.name} writes another snapshot after entry {index} than another did")
         restored = state_bytes(decode_state(data))
@@ -171,7 +171,7 @@ class ControlHistory:
             raise Broken(f"{master.name}: its snapshot after entry {index} does not restore its state")
 
     def leads(self, master: Master) -> None:
-        """A new leader: it must know all that was ever acknowledged."""
+        """Check that a new leader knows everything that was ever acknowledged."""
         known = set(master.state.jobs) | {id for id, state in self.newest.items() if is_cleaned_up(state)}
         lost = sorted(self._acknowledged - known)
         if lost:
@@ -183,16 +183,16 @@ class ControlHistory:
             self._world.mark("leader changed during a chain")
 
     def silent(self, master: str, who: str, heard_us: int, ttl_ms: int) -> None:
-        """A leader gives a session up for silence."""
+        """Check a leader's decision to expire a session."""
         if heard_us < ttl_ms * 1000:
             raise Broken(f"{master} gives up {who} after {heard_us} us of listening, the lease is {ttl_ms} ms")
 
-    # --- the newest state --------------------------------------------------------------------------------------------
+    # --- latest state ------------------------------------------------------------------------------------------------
 
     def _check_queue(self, state: MasterState) -> None:
-        """Jobs that wait cost workers nothing."""
+        """Check that queued jobs use no worker resources."""
         ahead = [job for job in state.active.values() if job.awaits_first_task or job.commit_stages[_SETUP].running]
-        # A worker with a new directory has a second session, until the masters miss the first one.
+        # A worker with a new directory has a second session until the first one expires.
         workers = max(len(self._world.workers), len(state.sessions.live))
         if len(ahead) > 2 * JOBS_AHEAD * workers:
             raise Broken(f"{len(ahead)} jobs are set up ahead of their turn, for {workers} workers")
@@ -226,7 +226,7 @@ class ControlHistory:
             raise Broken(f"{again} were forgotten, and begin again after {after}")
 
     def _check_tokens(self, state: MasterState) -> None:
-        """Never the same twice, and always above all before."""
+        """Check that tokens are unique and strictly increasing."""
         running = sorted((token, each) for attempts in state.attempts.values() for token, each in attempts.items())
         fresh = [(int(token), each) for token, each in running if token not in self._issued]
         for token, each in running:
@@ -242,7 +242,7 @@ class ControlHistory:
             raise Broken(f"the counter of tokens fell to {state.locks.last_token}")
 
     def _check_rewritten(self, state: MasterState, job: JobRecord) -> None:
-        """Winners may go when every partition has one, and only those whose table has another schema than all."""
+        """Check that winners are removed only after all are sealed, and only if their schema is not the merged one."""
         won = [task for task in self._winners if task.job == job.submit.job]
         gone = [task for task in won if task.partition not in state.locks.winners.get((task.job, task.stage), {})]
         if gone and len(won) != sum(table.spec.tasks for table in job.final_stages()):
@@ -280,7 +280,7 @@ class ControlHistory:
             raise Broken(f"{job.submit.job}: its partitions were made of different map outputs: {sorted(input_digest)}")
 
     def _check_chain(self, job: JobRecord) -> None:
-        """What a later step is recorded to have made was made of what the steps before it are recorded to have made."""
+        """Check that each step's recorded output derives from the recorded output of the preceding steps."""
         for table in job.stages.values() if self._world.job(job.submit.job).chained else ():
             if table.spec.final or not table.spec.reads:
                 continue
@@ -303,7 +303,7 @@ class ControlHistory:
                     raise Broken(f"{task}: {faults} faults are charged, {len(self._charges.get(task, ()))} happened")
 
     def _check_step(self, state: MasterState, job: JobRecord) -> None:
-        """A job's commit went a step."""
+        """Check a transition of a job's commit phase."""
         id, published = job.submit.job, self._world.outputs.published
         if job.phase in _COMMITTED:
             if id not in published:
@@ -330,14 +330,14 @@ class ControlHistory:
             raise Broken(f"{id} ended {self._ends[id]}, and now is {job.state}")
 
     def _check_failure(self, state: MasterState, job: JobRecord) -> None:
-        """A job fails only for what was done to it."""
+        """Check that a job fails only because of injected faults."""
         assert job.error is not None
         kind, id = job.error.kind, job.submit.job
         fitting = {one.address for one in state.sessions.live.values() if size_at(job.submit.needs, one)}
         is_stranded = id in self._world.hosts.hindered and fitting <= self._world.hosts.hindered[id]
         allowed = {
             "commit_refused": True,
-            "killed": bool(job.submit.guard) and state.level < LATE_KILL_LEVEL,  # Its publication waited for the lock.
+            "killed": bool(job.submit.guard) and state.level < LATE_KILL_LEVEL,  # Publication was awaiting the lock.
             "not_deterministic": self._world.job(id).fickle,
             "corrupt": id in self._damaged,
             "lost_worker": len(self._sessions) - len(state.sessions.live) >= job.submit.rules.losses_max,
@@ -351,7 +351,7 @@ class ControlHistory:
             raise Broken(f"{id} failed with {job.error}, and nothing of the kind had happened")
 
     def _mark(self, state: MasterState) -> None:
-        """Note rare events that a run is to have met."""
+        """Record rare events, for coverage assertions."""
         for item in self._late:
             if self._winners.get(item.attempt.task) == item.token:
                 self._world.mark("late seal by a lost attempt")
@@ -372,12 +372,12 @@ class ControlHistory:
     # --- workers -----------------------------------------------------------------------------------------------------
 
     def started(self, worker: str, start: Start) -> None:
-        """A worker accepted an instruction: of an attempt that the log knows."""
+        """Check that a started attempt exists in the log."""
         if start.token not in self._issued or self._issued[start.token][0] != start.attempt:
             raise Broken(f"{worker} is told to run {start.attempt} under token {start.token}: never assigned")
 
     def told(self, report: Ended, verdict: Verdict) -> None:
-        """A worker hears what became of a result."""
+        """Check the verdict that a worker receives for a result."""
         if not isinstance(report, OutputDone) or report.token in self._rewritten:
             return
         winner = self._winners.get(report.attempt.task)
@@ -396,7 +396,7 @@ class ControlHistory:
             raise Broken(f"{report.attempt} (token {report.token}) won, and is told {verdict}")
 
     def injected(self, attempt: AttemptId, token: int, cause: EndCause) -> None:
-        """The simulation makes an attempt fail by its own fault."""
+        """Record an injected failure that counts against the task."""
         self._charges.setdefault(attempt.task, set()).add(token)
         if cause in (EndCause.FATAL, EndCause.INPUT_CHANGED):
             self._hopeless.add(attempt.job)
@@ -405,7 +405,7 @@ class ControlHistory:
         self._damaged.add(attempt.job)
 
     def no_stage(self, attempt: AttemptId) -> None:
-        """An attempt finds no stage to write to: only after the job has ended."""
+        """Check that an attempt finds its staging directory missing only after the job has ended."""
         state = self.newest[attempt.job]
         if state is JobPhase.RUNNING:
             raise Broken(f"{attempt}: no staging directory while the job is {state}")
@@ -416,7 +416,7 @@ class ControlHistory:
         self._acknowledged.add(job)
 
     def shown(self, status: JobStatus) -> None:
-        """A client reads a status."""
+        """Check a status that a client has read."""
         if status.state in (JobState.COMMITTED, JobState.FAILED, JobState.KILLED):
             ended = self._ends.get(status.id)
             if ended != status.state:

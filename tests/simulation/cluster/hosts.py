@@ -1,7 +1,7 @@
-"""Workers on separate hosts: each has its own view of storage, links between them fail one way, tasks kill them.
+"""Multi-host faults: per-worker views of storage, one-way link failures, and tasks that kill their worker.
 
-Missing mounts, broken links and deadly tasks outlast the other faults, so jobs must end in spite of them.
-With these faults the commit steps are the real ones, on disks in memory.
+These faults persist after the others are healed, so jobs must terminate despite them. The real commit steps run, on
+in-memory disks.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 
 
 class Hosts:
-    """What each worker sees and reaches. Worker 0 lacks nothing for long, because some jobs fit nowhere else."""
+    """Each worker's storage and connectivity. Worker 0 has no lasting faults, because some jobs fit only there."""
 
     def __init__(self, world: ControlWorld, seed: int, faults: ControlFaults) -> None:
         self._world, self._seed, self._faults = world, seed, faults
         self.rng = Random(f"hosts {seed}")
-        self._outages: dict[str, int] = {}  # Workers whose mount is gone for a while, with the number of causes.
-        self.hindered: dict[JobId, set[str]] = {}  # Workers that a job has found without a path or a link.
+        self._outages: dict[str, int] = {}  # Number of overlapping mount outages per worker.
+        self.hindered: dict[JobId, set[str]] = {}  # Workers on which each job hit a missing path or link.
 
     def _is_drawn(self, share: float, *what: object) -> bool:
         return crc32(repr((self._seed, what)).encode()) % 1000 < 1000 * share
@@ -71,7 +71,7 @@ class Hosts:
         return (attempt.stage, attempt.partition) == (stage, 0) and self._is_drawn(self._faults.deadly, job.id)
 
     def denials(self, worker: str, job: JobId, paths: int) -> tuple[Denial, ...]:
-        """Check paths as a slot does. Each split is an input path of its own."""
+        """Check paths as a slot does. Each split is a separate input path."""
         maps = range(self._world.job(job).maps)
         found = [Denial(n + 1, DenialKind.MISSING, "is gone") for n in maps
                  if paths >> n + 1 & 1 and not self.sees_split(worker, job, n)]  # fmt: skip
@@ -87,7 +87,7 @@ class Hosts:
 
 
 class _Interrupted(BaseException):
-    """A publisher stops before its last rename."""
+    """Interrupts a publisher before its last rename."""
 
 
 class _HostDisk:
@@ -115,7 +115,7 @@ class DiskOutputs(Outputs):
         self._world, self._outage_share = world, outage_share
         self._shared, self._local = CommitDisk(), dict[str, CommitDisk]()
         self._worker = ""
-        self._operations_left = -1  # Until the mount disappears in the middle of a step.
+        self._operations_left = -1  # Until the mount disappears mid-step.
 
     def at(self, worker: str) -> DiskOutputs:
         self._worker = worker
@@ -138,7 +138,7 @@ class DiskOutputs(Outputs):
         return DirectoryCommitter(CommitPlan(id, output, [], 3, 1), disk=disk, sleep=lambda seconds: None)
 
     def _step(self, job: JobId, step: Callable[[], object]) -> str:
-        """Raises StorageFailed, and the other errors that fail an attempt."""
+        """Run a commit step. Raises StorageFailed, or another error that fails an attempt."""
         rng = self._world.hosts.rng
         is_struck = self._world.faults.unmounts and rng.random() < self._outage_share
         self._operations_left = rng.randint(1, 40) if is_struck else -1

@@ -1,7 +1,7 @@
-"""What must hold of locks, sessions and small values: what the log decides, and what programs are told and believe.
+"""Invariants of locks, sessions and the key-value store, across the log, responses and clients' local views.
 
-Seen at the first master that applies each entry (the others are compared with it), at every answer to a program, and at
-every step that a program does under a lock by its own clock.
+They are checked on the first master to apply each entry, on every response to a client, and on every step that a client
+takes under a lock according to its own clock.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 Ticket = tuple[ClientId, int]
-SLOWEST = 0.9  # A delay may seem shorter than it is by masters' clocks that run fast.
+SLOWEST = 0.9  # A fast master clock can shorten a delay by this factor.
 
 
 @dataclass(frozen=True)
 class _Before:
-    """What an entry finds."""
+    """The state before an entry is applied."""
 
     lines: dict[str, list[Ticket]]
-    held: dict[str, dict[Ticket, tuple[bool, int]]]  # Shared or not, and the delay.
+    held: dict[str, dict[Ticket, tuple[bool, int]]]  # (shared, delay)
     last_token: int
     service: str
 
@@ -39,22 +39,22 @@ class _Before:
 class LockHistory:
     def __init__(self, world: ControlWorld) -> None:
         self._world = world
-        self.revision = 0  # Of the newest entry that anybody has applied.
+        self.revision = 0  # As of the latest entry applied by any master.
         self._changes: list[KeyChange] = []
         self._items: dict[int, list[KeyValue]] = {0: []}  # By revision.
         self._outcomes: dict[tuple[ClientId, int], str] = {}
-        self._sessions: dict[str, ClientId] = {}  # By key, for ever.
+        self._sessions: dict[str, ClientId] = {}  # By key; never removed.
         self._ended: set[ClientId] = set()
         self._forced: set[Token] = set()
-        self._used: dict[str, Token] = {}  # The highest token under which each lock's work was done alone.
+        self._used: dict[str, Token] = {}  # Highest token used for exclusive work under each lock.
         self._peak = 0
-        self._closed: dict[str, tuple[int, Token]] = {}  # Until when, after whose failure.
+        self._closed: dict[str, tuple[int, Token]] = {}  # End of the lock delay, and the failed holder's token.
         self._before = _Before({}, {}, 0, "")
 
     # --- the log -----------------------------------------------------------------------------------------------------
 
     def before(self, state: MasterState) -> None:
-        """The newest entry is about to be applied."""
+        """Capture the state before the latest entry is applied."""
         names = state.service.names
         self._before = _Before(
             {name: list(lock.waiters) for name, lock in names.locks.items()},
@@ -64,7 +64,7 @@ class LockHistory:
         )  # fmt: skip
 
     def applied(self, state: MasterState, command: AnyCommand, result: object) -> None:
-        """And was."""
+        """Check the state after the latest entry was applied."""
         service = state.service
         if isinstance(command, RunOperation):
             self._once(state, command, result)
@@ -84,7 +84,7 @@ class LockHistory:
         self._note_changes(service)
 
     def _once(self, state: MasterState, command: RunOperation, result: object) -> None:
-        """A request is carried out once, and never after its session."""
+        """Check that a request is applied at most once, and never after its session has ended."""
         key, text = (command.client, command.sequence), repr(result)
         if isinstance(result, JobrunnerError):
             return
@@ -105,7 +105,7 @@ class LockHistory:
         self._sessions[command.key] = result  # type: ignore[assignment]
 
     def _close(self, client: ClientId) -> None:
-        """A holder failed: its locks stay closed for their delays."""
+        """Record the lock delays of a failed holder."""
         for name, holders in self._before.held.items():
             for (holder, _), (_, delay_ms) in holders.items():
                 if holder == client and delay_ms:
@@ -113,7 +113,7 @@ class LockHistory:
                     self._closed[name] = (max(until_us, self._closed.get(name, (0, 0))[0]), Token(0))
 
     def _check_grants(self, service: LockService) -> None:
-        """Tokens rise, first come first served, and nothing is granted that is closed."""
+        """Check that tokens increase, grants are FIFO, and no lock is granted during its delay."""
         fresh: list[int] = []
         for name, lock in service.names.locks.items():
             known = self._before.held.get(name, {})
@@ -142,7 +142,7 @@ class LockHistory:
         self._changes += kept
         self._items[self.revision] = sorted(keys.items.values(), key=lambda item: item.key)
 
-    # --- what programs are told --------------------------------------------------------------------------------------
+    # --- responses to clients ----------------------------------------------------------------------------------------
 
     def answered(self, client: ClientId, sequence: int, outcome: AnyOutcome) -> None:
         known = self._outcomes.get((client, sequence))
@@ -150,7 +150,7 @@ class LockHistory:
             raise Broken(f"client {client} is told {outcome} about request {sequence}, the log says {known}")
 
     def read(self, who: str, floor: int, answer: Keys) -> None:
-        """`floor`: the newest revision when the question was asked."""
+        """Check a read. `floor` is the latest revision at the time of the request."""
         if answer.revision < floor:
             raise Broken(f"{who} reads revision {answer.revision}, and asked when {floor} was there")
         if answer.items != self._items[answer.revision]:
@@ -158,22 +158,22 @@ class LockHistory:
         self._world.mark("linearizable read")
 
     def watched(self, who: str, revision: int, answer: KeyChanges) -> None:
-        """All changes from `revision` up to before `answer.next`, each once."""
+        """Check that a watch returns each change in [revision, answer.next) exactly once."""
         there = [one for one in self._changes if max(1, revision) <= one.revision < answer.next]
         if answer.changes != there:
             raise Broken(f"{who} watches {revision} to {answer.next} and sees {answer.changes}, there were {there}")
         if there:
             self._world.mark("changes watched")
 
-    # --- what programs believe ---------------------------------------------------------------------------------------
+    # --- clients' local views ----------------------------------------------------------------------------------------
 
     def believes(self, user: LockUser, held: Held) -> None:
-        """A grant arrived, and the lease runs."""
+        """Check a grant that a client received under a valid lease."""
         self._world.mark("lock granted")
         self._check_alone(user, held)
 
     def uses(self, user: LockUser, held: Held) -> None:
-        """It does what the lock is for, having looked at its own clock just now."""
+        """Check a step of protected work, taken right after the client checked its lease."""
         self._check_alone(user, held)
         if held.token in self._forced:
             return
@@ -183,7 +183,7 @@ class LockHistory:
             self._used[held.name] = held.token
 
     def _check_alone(self, user: LockUser, held: Held) -> None:
-        """Nobody else believes to hold it, unless both share; an operator may have taken it from either."""
+        """Check that no other client believes it holds the lock, unless both share it or one grant was revoked."""
         if held.token in self._forced:
             return
         for other in self._world.users:
@@ -200,7 +200,7 @@ class LockHistory:
 
 
 def _outline(service: LockService) -> str:
-    """What an operation may change, as text; not the answers that are kept."""
+    """Format the state that an operation may change, excluding cached responses."""
     locks = {
         name: (list(lock.holders.items()), list(lock.waiters), list(lock.delays), lock.job)
         for name, lock in service.names.locks.items()

@@ -1,4 +1,4 @@
-"""Bugs to plant in locks, clients' sessions, small values, snapshots and reads, one at a time."""
+"""Mutants of locks, client sessions, the key-value store, snapshots and reads."""
 
 from collections.abc import Hashable, Mapping
 from typing import Any
@@ -18,7 +18,7 @@ from jobrunner.master.state import snapshot
 from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeptAlive, Keys, ReadKeys
 from jobrunner.spec.settings import LocksSection, Settings
 from tests.simulation.cluster.faults import ControlFaults, Load
-from tests.simulation.cluster.mutants import Patch, Planted, Profile
+from tests.simulation.cluster.mutants import Mutant, Patch, Profile
 from tests.simulation.raft.world import MS
 
 MASTERS = Profile(
@@ -36,13 +36,13 @@ USERS = Profile(
     Load(),
     swarm=False,
 )  # fmt: skip
-# Many in line for one lock, and some of them die there.
+# Many waiters for one lock, some of which crash while queued.
 CROWD = Profile(
     ControlFaults(loss=0.05, user_crashes=3, user_pauses=1),
     Load(jobs=(0, 0), users=(5, 5), locks=("a",), sharing=0, locking=0.9), ("user_crashes",),
     Settings(locks=LocksSection(ttl_ms=400, ttl_ms_min=100)), members=1,
 )  # fmt: skip
-# A leader that others have replaced, for as long as its check of the quorum takes, and programs that believe in it.
+# A deposed leader that has not yet failed its quorum check, and clients that still use it.
 DEPOSED = Profile(
     ControlFaults(delay_us=(50, 2_000), cuts=1, cut_us=(600 * MS, 1_200 * MS), half_open=1, drift=0.045),
     Load(jobs=(0, 0), users=(9, 9), locks=("a", "b", "c"), delays_ms=(0,), sharing=0, holds=30, locking=0.9),
@@ -53,7 +53,7 @@ READERS = Profile(
     ControlFaults(delay_us=(50, 2_000), cuts=2, half_open=1, pauses=1),
     Load(jobs=(0, 0), users=(5, 5), locking=0, reading=0.5), ("cuts", "half_open"), members=3, play_ms=8_000,
 )  # fmt: skip
-# Programs that are stopped while their answers travel slowly, in line for one lock.
+# Paused clients with slow responses, queued for one lock.
 SLOW = Profile(
     ControlFaults(late=0.6, late_us=170_000, user_pauses=6, user_crashes=0.5, drift=0.045),
     Load(jobs=(0, 0), users=(5, 5), locks=("a",), delays_ms=(0,), sharing=0, holds=14, locking=0.9),
@@ -68,14 +68,14 @@ LINE = Profile(
 
 
 def _without_restore_check(patch: Patch) -> None:
-    """A snapshot is checked when it is taken; here the consequences are to be seen, so that check is off."""
+    """Disable the check on taking a snapshot, so that the downstream effects of a bad one become visible."""
     from tests.simulation.cluster.history import ControlHistory
 
     patch.setattr(ControlHistory, "encoded", lambda self, master, index, data: None)
 
 
-def snapshot_without_answers(patch: Patch) -> None:
-    """After a restore, a request that is sent again is carried out again."""
+def snapshot_without_responses(patch: Patch) -> None:
+    """After a restore, a retried request is applied twice."""
     _without_restore_check(patch)
     right = snapshot._restore_service
 
@@ -88,7 +88,7 @@ def snapshot_without_answers(patch: Patch) -> None:
 
 
 def snapshot_without_sessions(patch: Patch) -> None:
-    """After a restore, nobody's session lives, and their locks are held for ever."""
+    """After a restore, all sessions are gone and their locks are never released."""
     _without_restore_check(patch)
     right = snapshot._restore_service
 
@@ -101,7 +101,7 @@ def snapshot_without_sessions(patch: Patch) -> None:
 
 
 def token_counter_falls_on_restore(patch: Patch) -> None:
-    """Old holders' tokens are granted again."""
+    """Tokens of earlier holders are reissued."""
     _without_restore_check(patch)
     right = snapshot._restore_locks
 
@@ -112,8 +112,8 @@ def token_counter_falls_on_restore(patch: Patch) -> None:
     patch.setattr(snapshot, "_restore_locks", restore)
 
 
-def request_carried_out_again(patch: Patch) -> None:
-    """A request whose answer was lost takes effect twice."""
+def request_applied_twice(patch: Patch) -> None:
+    """A request whose response was lost takes effect twice."""
     right = ClientTable.find_response
 
     def find_response(
@@ -125,8 +125,8 @@ def request_carried_out_again(patch: Patch) -> None:
     patch.setattr(ClientTable, "find_response", find_response)
 
 
-def dead_client_stays_in_line(patch: Patch) -> None:
-    """A lock is granted to a waiter whose lease has ended, and never given back."""
+def dead_client_stays_queued(patch: Patch) -> None:
+    """A lock is granted to a waiter whose lease has expired, and is never released."""
 
     def end_client(self: NamedLocks, client: ClientId, at_ms: int, *, failed: bool) -> None:
         places = self.of_client.get(client, {})
@@ -143,8 +143,8 @@ def dead_client_stays_in_line(patch: Patch) -> None:
     patch.setattr(NamedLocks, "end_client", end_client)
 
 
-def last_in_line_is_served_first(patch: Patch) -> None:
-    """Somebody waits for ever."""
+def wait_queue_is_lifo(patch: Patch) -> None:
+    """A waiter can starve."""
 
     def grant_waiters(self: NamedLocks, name: str, lock: NamedLock, at_ms: int) -> None:
         while lock.waiters:
@@ -160,8 +160,8 @@ def last_in_line_is_served_first(patch: Patch) -> None:
     patch.setattr(NamedLocks, "_grant_waiters", grant_waiters)
 
 
-def eviction_by_a_clock_of_its_own(patch: Patch) -> None:
-    """Each master ends sessions when it likes: what one carries out another refuses."""
+def eviction_by_local_clock(patch: Patch) -> None:
+    """Each master expires sessions independently, so one applies a request that another refuses."""
     right, count = LockService.run, iter(range(10**9))
 
     def run(self: LockService, client: ClientId, *rest: Any) -> AnyOutcome:
@@ -173,7 +173,7 @@ def eviction_by_a_clock_of_its_own(patch: Patch) -> None:
 
 
 def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
-    """Every fail-over takes locks from programs that were heard a moment ago."""
+    """Every failover revokes the locks of clients that sent a keepalive recently."""
     right = Deadlines.follow
 
     def follow(self: Deadlines[Hashable], durations_ms: Mapping[Hashable, int], now: float) -> None:
@@ -187,7 +187,7 @@ def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
 
 
 def writer_beside_readers(patch: Patch) -> None:
-    """A lock is granted alone while others share it."""
+    """An exclusive lock is granted while shared holders exist."""
 
     def is_free(self: NamedLock, *, shared: bool) -> bool:
         standing: list[LockRequest] = [*self.holders.values(), *self.delays.values()]
@@ -197,7 +197,7 @@ def writer_beside_readers(patch: Patch) -> None:
 
 
 def grant_keeps_its_old_token(patch: Patch) -> None:
-    """What a resource refuses by its token is the new holder's work."""
+    """Fencing rejects the new holder's work."""
     right = NamedLocks._grant
 
     def grant(self: NamedLocks, name: str, lock: NamedLock, place: LockRequest, at_ms: int) -> Token:
@@ -210,7 +210,7 @@ def grant_keeps_its_old_token(patch: Patch) -> None:
 
 
 def read_without_barrier(patch: Patch) -> None:
-    """A leader that was replaced, and does not know it, answers with what was."""
+    """A deposed leader serves stale reads."""
 
     async def read(self: LockRequests, message: ReadKeys) -> Keys:
         self._master.leading()
@@ -220,7 +220,7 @@ def read_without_barrier(patch: Patch) -> None:
 
 
 def keepalive_without_quorum(patch: Patch) -> None:
-    """A leader that was replaced tells a program that it still holds what another has been given."""
+    """A deposed leader confirms a lock that has been granted to another client."""
 
     async def keep_alive(self: LockRequests, message: KeepAlive) -> KeptAlive:
         leader = self._master.leading()
@@ -232,14 +232,14 @@ def keepalive_without_quorum(patch: Patch) -> None:
     patch.setattr(LockRequests, "_keep_alive", keep_alive)
 
 
-def lease_counts_from_the_answer(patch: Patch) -> None:
-    """A slow answer makes a program believe in its lock for longer than the masters do."""
+def lease_measured_from_response(patch: Patch) -> None:
+    """A slow response makes a client's lease outlast the masters'."""
     right = Lease.confirmed
     patch.setattr(Lease, "confirmed", lambda self, sent_at, now: right(self, sent_at=now, now=now))
 
 
-def line_turned_round_in_a_snapshot(patch: Patch) -> None:
-    """After a restore, who came last is served first."""
+def snapshot_reverses_wait_queue(patch: Patch) -> None:
+    """After a restore, the wait queue is reversed."""
     _without_restore_check(patch)
     right = snapshot._restore_names
 
@@ -252,27 +252,27 @@ def line_turned_round_in_a_snapshot(patch: Patch) -> None:
 
 
 def lock_delay_skipped(patch: Patch) -> None:
-    """What a holder that failed has sent off arrives after the next one has begun."""
+    """A failed holder's in-flight write arrives after the next holder has started."""
     patch.setattr(NamedLocks, "_delay", lambda self, name, lock, place, at_ms: None)
 
 
-PLANTED_LOCKS = {
-    one.plant.__name__: one
+LOCK_MUTANTS = {
+    one.apply.__name__: one
     for one in (
-        Planted(snapshot_without_answers, profile=MASTERS, first=3),
-        Planted(snapshot_without_sessions, profile=MASTERS, first=3),
-        Planted(token_counter_falls_on_restore, profile=MASTERS, first=3),
-        Planted(request_carried_out_again, "carried out again|and repeated to", MASTERS, first=2),
-        Planted(dead_client_stays_in_line, profile=CROWD),
-        Planted(last_in_line_is_served_first, "were served, in line were", CROWD),
-        Planted(eviction_by_a_clock_of_its_own, "answers entry|another state|masters differ", MASTERS),
-        Planted(new_leader_gives_clients_no_full_lease, "of listening, the lease is", MASTERS),
-        Planted(writer_beside_readers, profile=USERS, first=2),
-        Planted(grant_keeps_its_old_token, "token", MASTERS, first=9),
-        Planted(read_without_barrier, "reads revision", READERS),
-        Planted(keepalive_without_quorum, "both hold|after", DEPOSED),
-        Planted(lease_counts_from_the_answer, "both hold|after", SLOW, first=7),
-        Planted(line_turned_round_in_a_snapshot, "another state|another snapshot|were served|answers", LINE, first=4),
-        Planted(lock_delay_skipped, "before its delay is over", USERS, first=2),
+        Mutant(snapshot_without_responses, profile=MASTERS, first=3),
+        Mutant(snapshot_without_sessions, profile=MASTERS, first=3),
+        Mutant(token_counter_falls_on_restore, profile=MASTERS, first=3),
+        Mutant(request_applied_twice, "carried out again|and repeated to", MASTERS, first=2),
+        Mutant(dead_client_stays_queued, profile=CROWD),
+        Mutant(wait_queue_is_lifo, "were served, in line were", CROWD),
+        Mutant(eviction_by_local_clock, "answers entry|another state|masters differ", MASTERS),
+        Mutant(new_leader_gives_clients_no_full_lease, "of listening, the lease is", MASTERS),
+        Mutant(writer_beside_readers, profile=USERS, first=2),
+        Mutant(grant_keeps_its_old_token, "token", MASTERS, first=9),
+        Mutant(read_without_barrier, "reads revision", READERS),
+        Mutant(keepalive_without_quorum, "both hold|after", DEPOSED),
+        Mutant(lease_measured_from_response, "both hold|after", SLOW, first=7),
+        Mutant(snapshot_reverses_wait_queue, "another state|another snapshot|were served|answers", LINE, first=4),
+        Mutant(lock_delay_skipped, "before its delay is over", USERS, first=2),
     )
 }

@@ -1,7 +1,7 @@
-"""A simulated program that uses locks and small values: what `api/sessions.py` and `api/locks.py` are to a real one.
+"""A simulated client of locks and the key-value store, modelled on `api/sessions.py` and `api/locks.py`.
 
-It keeps a session alive by its own clock, stands in line, holds and gives back, writes small values, reads and watches.
-What it is told and what it believes goes to `LockHistory`, which knows what the log says.
+It keeps a session alive by its own clock, acquires and releases locks, and writes, reads and watches keys. It reports
+its responses and local view to `LockHistory`, which checks them against the log.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Held:
 
 
 class LockUser(Actor):
-    """`closed`: it has given back everything, for good."""
+    """A lock client. `closed` is set once it has permanently released everything."""
 
     def __init__(self, world: ControlWorld, name: str) -> None:
         super().__init__(world, name)
@@ -141,10 +141,10 @@ class LockUser(Actor):
         for_us = int(self.lease.ttl_s * 500_000)
         self.caller.ask(KeepAlive(self.client, held), kept, refused, timeout_us=for_us // 2, for_us=for_us)
 
-    # --- asking ------------------------------------------------------------------------------------------------------
+    # --- requests ----------------------------------------------------------------------------------------------------
 
     def _ask(self, operation: AnyOperation, then: Then, failed: Callable[[], None], *, for_us: int = EVER_US) -> int:
-        """Carried out once. `failed`: refused, or nobody knows. Returns the number."""
+        """Send an operation and return its sequence number. `failed` runs on refusal or an unknown outcome."""
         session, client = self._sessions, self.client
         self.sequence += 1
         sequence = self.sequence
@@ -171,7 +171,7 @@ class LockUser(Actor):
         return sequence
 
     def _work(self, number: int) -> None:
-        """One thing after the other, until it is time to stop."""
+        """Run operations one at a time until it is time to stop."""
         if number != self._sessions:
             return
         if self.world.now_us >= self.world.users_end_us:
@@ -246,7 +246,7 @@ class LockUser(Actor):
             self._ask(Release(name, ticket), lambda answer: next_one(), next_one)
 
     def _granted(self, number: int, held: Held) -> None:
-        """A grant counts only under a lease that runs."""
+        """Accept a grant only under a valid lease."""
         state = self.lease.state(self.now)
         if number != self._sessions:
             return
@@ -260,7 +260,7 @@ class LockUser(Actor):
             self._hold(number, held, self.world.rng.randint(1, self.world.load.holds))
 
     def _hold(self, number: int, held: Held, steps: int) -> None:
-        """Work under the lock, looking at the lease before each step."""
+        """Work under the lock, checking the lease before each step."""
         if number != self._sessions:
             return
         if held.token not in self.held or self.lease.state(self.now) is LeaseState.LOST:
@@ -276,7 +276,7 @@ class LockUser(Actor):
         del self.held[held.token]
         self._give_up(number, held.name, held.ticket)
 
-    # --- small values ------------------------------------------------------------------------------------------------
+    # --- key-value store ---------------------------------------------------------------------------------------------
 
     def _write(self, number: int) -> None:
         rng = self.world.rng
@@ -300,7 +300,7 @@ class LockUser(Actor):
         self.caller.ask(ReadKeys(""), answered, lambda error: self._next(number))
 
     def _watch(self, revision: int) -> None:
-        """Every change from `revision` on, each once."""
+        """Watch all changes from `revision`."""
         if self.closed:
             return
 
@@ -312,7 +312,7 @@ class LockUser(Actor):
         def refused(error: JobrunnerError) -> None:
             assert isinstance(error, Compacted), error
             self.world.mark("watch compacted")
-            fresh = self.world.lock_history.revision + 1  # What it has missed it would now read.
+            fresh = self.world.lock_history.revision + 1  # A real client would re-read what it missed.
             self.later(10 * MS, lambda: self._watch(fresh))
 
         self.caller.ask(WatchKeys("", max(1, revision), 100), answered, refused, timeout_us=400 * MS)

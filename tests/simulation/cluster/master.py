@@ -1,7 +1,7 @@
-"""A simulated master: a Raft node with the real state machine, leader and requests on it, and no I/O.
+"""A simulated master: a Raft node with the real state machine, controller and request handlers, but no I/O.
 
-Does what `master/service/server.py` does: requests are the real coroutines, stepped by hand, so that a proposal's
-result comes back to them in a later turn, or `Unknown` when leadership is lost first. Time is the world's.
+It mirrors `master/service/server.py`. The real handler coroutines are stepped manually, so that they receive a
+proposal's result in a later turn, or `Unknown` if leadership is lost first. All time is simulated.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
 
 TICK_US = 50 * MS
-GAP_US = 100 * MS  # Shorter stops count as silence.
+GAP_US = 100 * MS  # Shorter pauses count against leases.
 BEACON_US = 100 * MS
-TURN_US = 200  # One turn of a real master's loop.
-SLOW_MS_MIN = 150.0  # Simulated tasks are short, so slow ones are too.
+TURN_US = 200  # One iteration of a real master's event loop.
+SLOW_MS_MIN = 150.0  # Scaled down, because simulated tasks are short.
 
 Resume = Callable[[object], None]
 
 
 class Pending:
-    """What a coroutine awaits: the result of a proposal, or the error that refuses it."""
+    """An awaitable for the result or error of a proposal."""
 
     def __init__(self) -> None:
         self.resume: Resume | None = None
@@ -69,10 +69,10 @@ class Pending:
 
 
 class Wait(Pending):
-    """What a coroutine awaits that waits for a lock or a change: told, refused, or late."""
+    """An awaitable for a lock grant or key change, which may also fail or time out."""
 
     def __init__(self, number: int, later: Callable[[Callable[[], None]], None]) -> None:
-        """`number`: sets of these are walked, and their order must be the run's, not this process's."""
+        """`number` is the hash, so that iterating over a set of these is deterministic."""
         super().__init__()
         self._number, self._later = number, later
         self._done = False
@@ -92,7 +92,7 @@ class Wait(Pending):
 
 
 class Front:
-    """A master under the names that `Requests` knows it by."""
+    """Adapter from Master to the interface that `Requests` expects."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -111,12 +111,12 @@ class Front:
     async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
         leader = self._master.leading_now()
         if isinstance(command, PutAndSubmit) and command.job.job in self._master.world.control.newest:
-            # A repeated request runs a job again that is forgotten by then, as limits.jobs_kept_max says. The history
-            # cannot judge two lives of one id. Without blobs the request is refused then: see the client's _put_again.
+            # Resubmitting an evicted job runs it again (see limits.jobs_kept_max), but the history cannot check two
+            # runs of one id. Without blobs, such a request is refused: see the client's _put_again.
             command = Submit(command.job)
         try:
             pending = self._master.enter(self._master.world.guard.protect(command))
-        finally:  # As in the real one, they go their own way also if the log has no room for the command.
+        finally:  # As in the real master, follow-ups are proposed even if the log rejects the command.
             for proposal in then:
                 self._master.world.mark("proposed ahead")
                 self._master._propose_for(leader, proposal)
@@ -135,11 +135,11 @@ class Front:
 
 
 class Master(Node):
-    """`listened_us` is the time in which it was not stopped: what leases may count."""
+    """A simulated master. `listened_us` excludes pauses, and is the time that leases may count."""
 
     world: ControlWorld
     _waits = 0
-    damaged = False  # A bit of its log flipped; it must refuse to start.
+    damaged = False  # Its log has a flipped bit, so it must refuse to start.
 
     @property
     def name(self) -> str:
@@ -155,11 +155,11 @@ class Master(Node):
         self.requests._locks._wait = self._wait  # type: ignore[method-assign, assignment]  # No asyncio here.
         self.leader: Controller | None = None
         self.mail: list[Deliver] = []
-        self._waiting: dict[int, Resume] = {}  # By index of the entry.
+        self._waiting: dict[int, Resume] = {}  # By entry index.
         self._awake = False
         self._beacon_us = 0
-        self._lost_us = 0  # Time it was stopped.
-        self._heard: dict[int, int] = {}  # When a session, of worker or client, was last heard, in `listened_us`.
+        self._lost_us = 0  # Total time paused.
+        self._heard: dict[int, int] = {}  # Last request of each worker or client session, in `listened_us`.
         self._looking = False
         self._led_us = 0
         try:
@@ -190,7 +190,7 @@ class Master(Node):
         stopped_us = self.world.local_us(self.name) - self._paused_local_us
         self._lost_us += stopped_us if stopped_us > GAP_US else 0
         mail, self.mail = self.mail, []
-        first = self.world.rng.random() < 0.5  # Which sockets a woken process reads first is anybody's guess.
+        first = self.world.rng.random() < 0.5  # A resumed process reads its sockets in arbitrary order.
         for deliver in mail if first else ():
             deliver()
         super().wake()
@@ -207,7 +207,7 @@ class Master(Node):
             self.world.later(self, 0, lambda node: self.world.crash(self))
 
     def _synced(self, save: Any, after: Any) -> None:
-        """A disk may fail to sync: what was written is then not durable, and the process must end."""
+        """Complete or fail a sync. After a failure the write is not durable, and the process must exit."""
         self.disk.fail_syncs = self.world.fails_sync()
         try:
             super()._synced(save, after)
@@ -219,7 +219,7 @@ class Master(Node):
             self.disk.fail_syncs = False
 
     def damage(self) -> bool:
-        """Flip a bit of what is at rest, with good records after it. False if there is nothing to hurt."""
+        """Flip a bit in a stored record that valid records follow. Return False if there is none."""
         rng = self.world.rng
         logs = {path: len(_records(inode.durable)) for path, inode in self.disk.names.items() if path.endswith(".log")}
         logs = {path: length for path, length in logs.items() if length > 2_000}
@@ -230,7 +230,7 @@ class Master(Node):
         self.damaged = True
         return True
 
-    # --- the log's machine -------------------------------------------------------------------------------------------
+    # --- Raft state machine ------------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
         data = self.encoder.encode(self.state)
@@ -291,7 +291,7 @@ class Master(Node):
             error = Unknown("leadership was lost; the request may or may not be carried out")
             self.world.later(self, 0, lambda node, resume=resume, error=error: resume(error))
 
-    # --- what `Requests` needs ---------------------------------------------------------------------------------------
+    # --- interface for `Requests` ------------------------------------------------------------------------------------
 
     def now(self) -> float:
         return self.world.local_us(self.name) / 1_000_000
@@ -307,7 +307,7 @@ class Master(Node):
             self.world.later(self, TURN_US, Master._run_tick)
 
     def enter(self, command: AnyCommand) -> Pending:
-        """Into the log, if this member leads. Raises NotLeader, Unavailable, Refused."""
+        """Propose a command. Raises NotLeader, Unavailable, Refused."""
         leader = self.leading_now()
         entry = LogEntry(self.state.level, self.world.wall_ms(self.name), leader.epoch, command)
         pending = Pending()
@@ -317,7 +317,7 @@ class Master(Node):
         return pending
 
     def barrier(self) -> Pending:
-        """A quorum confirms that this member leads. Raises NotLeader."""
+        """Confirm leadership with a quorum. Raises NotLeader."""
         self.leading_now()
         pending = Pending()
 
@@ -330,7 +330,7 @@ class Master(Node):
         return pending
 
     def hear(self, sender: Actor, message: msgspec.Struct, reply: Reply) -> None:
-        """A request arrived."""
+        """Handle an incoming request."""
         if isinstance(message, WorkerHeartbeat) and self.leader is not None:
             self._heard[message.session] = self.listened_us
         if isinstance(message, KeepAlive) and self.leader and not self.leader.lock_timers.is_ending(message.client):
@@ -348,7 +348,7 @@ class Master(Node):
             pending.resume = lambda result: self._step(work, result, reply)
 
     async def _wait(self, waiters: set[Wait], timeout_ms: int) -> None:
-        """As `LockRequests._wait`, without asyncio."""
+        """Replace `LockRequests._wait` without using asyncio."""
         self._waits += 1
         wait = Wait(self._waits, lambda event: self.world.later(self, 0, lambda node: event()))
         waiters.add(wait)
@@ -385,7 +385,7 @@ class Master(Node):
         self._compare()
 
     def _check_verdict(self, command: AnyCommand) -> None:
-        """A session may be ended for silence only after a whole lease of listening to it."""
+        """Check that a session expires only after a full lease during which this master was running."""
         if isinstance(command, EndSession) and command.reason.startswith("no heartbeat"):
             heard_us = max(self._heard.get(command.session, 0), self._led_us)
             ttl_ms = self.world.cluster_settings.session.ttl_ms
@@ -404,10 +404,10 @@ class Master(Node):
         try:
             self.enter(proposal.command).resume = settle
         except JobrunnerError:
-            leader.settled(proposal.key)  # The next tick of the timer tries again.
+            leader.settled(proposal.key)  # The next timer tick retries.
 
     def _compare(self) -> None:
-        """As `checker.py`: hash a part everywhere, then ask the others for what they have."""
+        """Hash a part on all masters and collect the results, like `corruption_monitor.py`."""
         command = None if self._looking else self.agreement.due(self.state, self.now())
         if command is None:
             return
@@ -420,7 +420,7 @@ class Master(Node):
                 return
             answers = {self.member: own}
             for other in self._voters():
-                if other is not self:  # Who is some entries behind is asked once more.
+                if other is not self:  # Query twice, in case the follower is lagging.
                     self._ask_hash(other, own.index, answers)
                     self.world.later(self, 60 * MS, lambda node, it=other: self._ask_hash(it, own.index, answers))
             self.world.later(self, 100 * MS, lambda node: self._judge(own, answers))
@@ -468,7 +468,7 @@ class Master(Node):
         self.world.carry(self.name, actor, lambda: actor.pushed(decode(data)))
 
     def probe(self, directory: str) -> None:
-        """Its connection closed: a worker whose process is gone is lost at once."""
+        """Handle a closed connection: expire the worker immediately if its process is gone."""
 
         def look(node: Node) -> None:
             id = self.state.sessions.by_directory.get(directory)
@@ -484,5 +484,5 @@ class Master(Node):
 
 
 def _records(log: bytes | bytearray) -> bytes:
-    """Without the room for more behind them."""
+    """Return the log's records without the preallocated space after them."""
     return bytes(log).rstrip(b"\0")

@@ -1,7 +1,7 @@
-"""Bugs to plant in jobs, workers and their masters, one at a time: each is a rule that somebody's system has broken.
+"""Mutants of jobs, workers and masters. Each violates one rule that a real system has broken.
 
-`python -m tests.simulation.cluster.mutants [SEEDS [NAMES]]` prints in how many seeds each is found. Those of locks,
-sessions and snapshots are in `control_planted_locks.py`.
+`python -m tests.simulation.cluster.mutants [SEEDS [NAMES]]` prints how many seeds detect each. Mutants of locks,
+sessions and snapshots are in `lock_mutants.py`.
 """
 
 import logging
@@ -42,10 +42,7 @@ Patch = pytest.MonkeyPatch
 
 @dataclass(frozen=True)
 class Profile:
-    """What a bug needs to show itself. Each seed draws some of the faults, or has all of them.
-
-    Those in `always` are always there.
-    """
+    """The conditions that expose a mutant. Each seed uses all faults, or a subset that includes `always`."""
 
     faults: ControlFaults
     load: Load | None = None  # None: drawn from the seed.
@@ -70,7 +67,7 @@ STALE = Profile(
     Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
-# Workers that nobody hears for a while, with results that nobody has heard of.
+# Temporarily partitioned workers with unreported results.
 SILENT = Profile(
     ControlFaults(worker_cuts=2, worker_pauses=1, loss=0.25, slow=0.4),
     Load(jobs=(8, 8), maps=(1, 2), reduces=(4,), empty=0, users=(0, 0)), ("worker_cuts", "loss"),
@@ -82,33 +79,33 @@ FORGETFUL = Profile(
     Settings(session=SessionSection(ttl_ms=800, beat_ms=100), limits=LimitsSection(jobs_kept_max=1)), members=1,
     play_ms=5_000,
 )  # fmt: skip
-# Jobs of several steps whose workers come and go.
+# Multi-step jobs with worker churn.
 CHAINS = Profile(
     ControlFaults(worker_crashes=3, worker_pauses=1, wipes=1, slow=0.3, fickle=0.5),
     Load(jobs=(10, 10), maps=(2, 3), reduces=(2, 3), empty=0, users=(0, 0)), ("worker_crashes", "wipes", "fickle"),
     Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
-# More jobs at once than workers have room for.
+# More concurrent jobs than the workers have capacity for.
 MORNING = Profile(
     ControlFaults(worker_crashes=1, worker_pauses=1, loss=0.05),
     Load(**BUSY, empty=0, users=(0, 0)),  # type: ignore[arg-type]
     members=1, play_ms=600,
 )  # fmt: skip
-# Workers with slow attempts, which get a second one elsewhere.
+# Slow attempts, which trigger speculative ones.
 SLOW = Profile(
     ControlFaults(worker_crashes=1, slow=0.6, fickle=1),
     Load(jobs=(8, 8), maps=(4, 6), reduces=(3, 4), empty=0, users=(0, 0)), ("slow", "fickle"),
     Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
-# Tiny jobs, which are assigned whole.
+# Tiny jobs, which are assigned as one chain.
 SMALL = Profile(
     ControlFaults(failures=0.3, worker_crashes=1),
     Load(jobs=(10, 10), users=(0, 0), **TINY), ("failures",),  # type: ignore[arg-type]
     members=1,
 )  # fmt: skip
-# Jobs whose outputs others want too.
+# Jobs that compete for outputs.
 GUARDED = Profile(ControlFaults(worker_crashes=1), Load(jobs=(8, 8), users=(0, 0), guarded=1.0), members=1)
 STOPS = Profile(ControlFaults(pauses=4, worker_pauses=1), Load(), ("pauses",))
 
@@ -125,17 +122,17 @@ DEADLY = _on_hosts(2, deadly=0.7)
 
 
 @dataclass(frozen=True)
-class Planted:
-    """`plant` changes the program; `says`: what a finding has in it, "" for anything."""
+class Mutant:
+    """A mutant. `apply` applies it. `expected` is a regex for the expected failure, or "" for any."""
 
-    plant: Callable[[Patch], None]
-    says: str = ""
+    apply: Callable[[Patch], None]
+    expected: str = ""
     profile: Profile = HARD
-    first: int = 1  # The seed to begin with: one that was seen to find it, so that the test is quick.
+    first: int = 1  # The first seed to try, known to detect it so that the test is fast.
 
 
 def finding(seed: int, profile: Profile) -> str | None:
-    """What a run of this seed ends with, if not well."""
+    """Run a seed, and return its failure message or None."""
     draw = Random(f"planted {seed}")
     faults = profile.faults.some(draw, profile.always) if profile.swarm else profile.faults
     try:
@@ -151,8 +148,8 @@ def finding(seed: int, profile: Profile) -> str | None:
     return None
 
 
-def a_follower_stays(patch: Patch) -> None:
-    """The attempt before it has failed, and its worker has dropped it."""
+def orphaned_chained_attempt_stays(patch: Patch) -> None:
+    """A chained attempt stays assigned after its predecessor failed and its worker dropped it."""
     right = MasterState.drop_attempt
 
     def drop_attempt(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, **more: int) -> None:
@@ -170,8 +167,8 @@ def _without(claims: PackedWinners, partition: int) -> PackedWinners:
     return rest
 
 
-def winner_goes_with_its_session(patch: Patch) -> None:
-    """What readers may have seen is replaced."""
+def winner_removed_with_session(patch: Patch) -> None:
+    """Output that readers may have seen is replaced."""
     right = lost_output.worker_lost
 
     def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
@@ -188,20 +185,20 @@ def winner_goes_with_its_session(patch: Patch) -> None:
     patch.setattr(lost_output, "worker_lost", worker_lost)
 
 
-def token_counter_starts_again(patch: Patch) -> None:
-    """Two attempts write under one name."""
+def token_counter_rewinds(patch: Patch) -> None:
+    """Two attempts write under the same name."""
     right = state_machine.apply_entry
 
     def apply_entry(state: MasterState, entry: Any) -> Any:
         if entry.epoch > state.epoch:
-            state.locks.last_token = max(0, state.locks.last_token - 3)  # As if it were the leader's memory.
+            state.locks.last_token = max(0, state.locks.last_token - 3)  # As if it were not replicated.
         return right(state, entry)
 
     patch.setattr(state_machine, "apply_entry", apply_entry)
 
 
 def state_depends_on_the_process(patch: Patch) -> None:
-    """Masters grant different tokens for the same log, as by the order of a set."""
+    """Masters issue different tokens for the same log, as if they depended on set order."""
     count = iter(range(10**9))
 
     def next_token(self: LockTable) -> Token:
@@ -212,7 +209,7 @@ def state_depends_on_the_process(patch: Patch) -> None:
 
 
 def new_leader_gives_no_full_lease(patch: Patch) -> None:
-    """Every fail-over loses the workers that were heard last by the old leader."""
+    """Every failover expires workers that were healthy under the old leader."""
     right = Controller.__init__
 
     def init(self: Controller, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
@@ -223,13 +220,13 @@ def new_leader_gives_no_full_lease(patch: Patch) -> None:
     patch.setattr(Controller, "__init__", init)
 
 
-def leader_counts_the_time_it_was_stopped(patch: Patch) -> None:
-    """Ctrl-Z and fg of a master alone loses all workers."""
+def leader_pause_counts_against_leases(patch: Patch) -> None:
+    """Suspending and resuming the leader expires all workers."""
     patch.setattr(Leases, "add_gap", lambda self, seconds: None)
 
 
 def lost_workers_attempts_are_charged(patch: Patch) -> None:
-    """A job fails for the cluster's faults."""
+    """A job fails because of cluster faults."""
     right = MasterState.drop_attempt
 
     def drop_attempt(
@@ -247,8 +244,8 @@ def lost_workers_attempts_are_charged(patch: Patch) -> None:
     patch.setattr(MasterState, "drop_attempt", drop_attempt)
 
 
-def task_opens_again_beside_its_second_attempt(patch: Patch) -> None:
-    """The worker of one of two attempts is lost, and a third one starts for nothing."""
+def task_reopens_despite_speculative_attempt(patch: Patch) -> None:
+    """Losing one of two concurrent attempts starts an unnecessary third."""
 
     def end_running(self: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
         stage.end_running(running, cause)
@@ -260,7 +257,7 @@ def task_opens_again_beside_its_second_attempt(patch: Patch) -> None:
 
 
 def second_winner(patch: Patch) -> None:
-    """An attempt called lost replaces the one that won."""
+    """An attempt that was declared lost replaces the winner."""
 
     def seal(self: LockTable, job: Any, stage: Any, partition: int, claim: Any) -> Any:
         self.winners[job, stage] = _without(self.winners.get((job, stage), PackedWinners()), partition)
@@ -283,13 +280,13 @@ def second_winner(patch: Patch) -> None:
     patch.setattr(transitions, "_seal", again)
 
 
-def seal_ignores_what_was_consumed(patch: Patch) -> None:
-    """Partitions are made of different outputs of one map: keys missing, or there twice."""
+def seal_ignores_input_digest(patch: Patch) -> None:
+    """Partitions are built from different outputs of one map, so keys are lost or duplicated."""
     patch.setattr(transitions, "_input_is_current", lambda job, table, input_digest: True)
 
 
 def worker_forgets_its_result_with_its_session(patch: Patch) -> None:
-    """The files of a partition's winner are deleted by the worker that made them."""
+    """A worker deletes the files of its own winning attempt."""
     right = Attempts.session_ended
 
     def session_ended(self: Attempts) -> list[Action]:
@@ -300,34 +297,34 @@ def worker_forgets_its_result_with_its_session(patch: Patch) -> None:
     patch.setattr(Attempts, "session_ended", session_ended)
 
 
-def job_forgotten_before_workers_are_told(patch: Patch) -> None:
-    """Map output stays on workers' disks for ever: nobody knows the job that it is of."""
+def job_evicted_before_workers_are_notified(patch: Patch) -> None:
+    """Map output leaks on workers' disks, because its job is no longer known."""
     patch.setattr(Controller, "_is_forgotten", lambda self, job: True)
 
 
-def what_earlier_steps_lost_stays_lost(patch: Patch) -> None:
-    """Outputs that went with a worker while nobody needed them are not made again when somebody does."""
+def lost_upstream_output_not_recomputed(patch: Patch) -> None:
+    """Outputs that were lost while unneeded are not recomputed when they are needed again."""
     patch.setattr(lost_output, "rerun_inputs", lambda state, job, table, partitions: None)
 
 
-def later_steps_keep_what_was_made_of_other_output(patch: Patch) -> None:
-    """A map that runs again gives other rows; what the steps after it have made of the old ones stays."""
+def downstream_keeps_stale_results(patch: Patch) -> None:
+    """A rerun map produces different rows, but later steps keep results derived from the old ones."""
     patch.setattr(JobRecord, "dependents", JobRecord.readers)
     patch.setattr(Stage, "forget_output", lambda self, partition: None)
 
 
 def whole_queue_is_set_up(patch: Patch) -> None:
-    """Each job that waits has processes at a worker, which ends for lack of them."""
+    """Every queued job has processes on a worker, which exhausts its process limit."""
     patch.setattr(Placer, "_capacity_for_jobs", lambda self: 1_000)
 
 
 def publication_needs_no_lock(patch: Patch) -> None:
-    """A publisher that another one replaces begins while somebody else has the lock."""
+    """A replacement publisher starts while another client holds the lock."""
     patch.setattr(jobs, "NEEDS_LOCK", {TaskKind.SETUP})
 
 
 def missing_files_prove_that_nothing_was_published(patch: Patch) -> None:
-    """A worker without the mount refuses or retracts a publication that another one has begun."""
+    """A worker without the mount refuses or retracts a publication that another worker started."""
 
     def trusting(step: Callable[..., Any]) -> Callable[..., Any]:
         def run(self: DirectoryCommitter, *arguments: object) -> Any:
@@ -352,7 +349,7 @@ def all_workers_see_the_same_files(patch: Patch) -> None:
 
 
 def all_workers_reach_each_other(patch: Patch) -> None:
-    """Map output that cannot be fetched is made again on any worker, without end."""
+    """Unfetchable map output is recomputed on arbitrary workers indefinitely."""
 
     def rerun(state: MasterState, job: JobRecord, reader: SessionId, sources: list[SessionId]) -> None:
         for source in sources:
@@ -362,61 +359,61 @@ def all_workers_reach_each_other(patch: Patch) -> None:
 
 
 def no_task_is_blamed_for_a_lost_worker(patch: Patch) -> None:
-    """A task that kills its worker is retried without end."""
+    """A task that kills its worker is retried indefinitely."""
     patch.setattr(lost_output, "_count_loss", lambda state, session, attempts: None)
 
 
-PLANTED = {
-    one.plant.__name__: one
+MUTANTS = {
+    one.apply.__name__: one
     for one in (
-        Planted(
-            winner_goes_with_its_session,
+        Mutant(
+            winner_removed_with_session,
             "had a winner|without all partitions|lost their winners|sealed partitions hold",
             first=5,
         ),
-        Planted(token_counter_starts_again, "token"),
-        Planted(state_depends_on_the_process),
-        Planted(new_leader_gives_no_full_lease, "of listening, the lease is"),
-        Planted(leader_counts_the_time_it_was_stopped, "of listening, the lease is", STOPS, first=2),
-        Planted(lost_workers_attempts_are_charged, "faults are charged"),
-        Planted(a_follower_stays, "runs too early", SMALL),
-        Planted(task_opens_again_beside_its_second_attempt, "running .* attempts", SLOW, first=7),
-        Planted(second_winner, "was won by token|sealed partitions hold", SILENT, first=6),
-        Planted(seal_ignores_what_was_consumed, "different map outputs|output that no longer counts", STALE, first=9),
-        Planted(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
-        Planted(job_forgotten_before_workers_are_told, "keeps blocks", FORGETFUL, first=10),
-        Planted(what_earlier_steps_lost_stays_lost, "which are gone", CHAINS),
-        Planted(later_steps_keep_what_was_made_of_other_output, "no longer counts", CHAINS),
-        Planted(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
-        Planted(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
-        Planted(
+        Mutant(token_counter_rewinds, "token"),
+        Mutant(state_depends_on_the_process),
+        Mutant(new_leader_gives_no_full_lease, "of listening, the lease is"),
+        Mutant(leader_pause_counts_against_leases, "of listening, the lease is", STOPS, first=2),
+        Mutant(lost_workers_attempts_are_charged, "faults are charged"),
+        Mutant(orphaned_chained_attempt_stays, "runs too early", SMALL),
+        Mutant(task_reopens_despite_speculative_attempt, "running .* attempts", SLOW, first=7),
+        Mutant(second_winner, "was won by token|sealed partitions hold", SILENT, first=6),
+        Mutant(seal_ignores_input_digest, "different map outputs|output that no longer counts", STALE, first=9),
+        Mutant(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
+        Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=10),
+        Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS),
+        Mutant(downstream_keeps_stale_results, "no longer counts", CHAINS),
+        Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
+        Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
+        Mutant(
             missing_files_prove_that_nothing_was_published, "is not back|its output is published", REPLACEMENTS, first=4
         ),
-        Planted(all_workers_see_the_same_files, "faults are charged|nothing of the kind", MOUNTS),
-        Planted(all_workers_reach_each_other, "without faults, and still", LINKS),
-        Planted(no_task_is_blamed_for_a_lost_worker, "without faults, and still", DEADLY),
+        Mutant(all_workers_see_the_same_files, "faults are charged|nothing of the kind", MOUNTS),
+        Mutant(all_workers_reach_each_other, "without faults, and still", LINKS),
+        Mutant(no_task_is_blamed_for_a_lost_worker, "without faults, and still", DEADLY),
     )
 }
 
 
-def statistics(planted: dict[str, Planted], seeds: int) -> None:
-    """Print in how many seeds each is found."""
-    for name, one in planted.items():
+def statistics(mutants: dict[str, Mutant], seeds: int) -> None:
+    """Print how many seeds detect each mutant."""
+    for name, one in mutants.items():
         with pytest.MonkeyPatch.context() as patch:
-            one.plant(patch)
+            one.apply(patch)
             found = [finding(seed, one.profile) for seed in range(1, seeds + 1)]
         seen = {seed: text for seed, text in enumerate(found, 1) if text is not None}
-        other = {seed: text[:200] for seed, text in seen.items() if not re.search(one.says, text)}
+        other = {seed: text[:200] for seed, text in seen.items() if not re.search(one.expected, text)}
         print(
             f"{name}: found in {len(seen)} of {seeds} seeds, first in {list(seen)[:3]}; otherwise: {other}", flush=True
         )
 
 
 if __name__ == "__main__":
-    from tests.simulation.cluster.lock_mutants import PLANTED_LOCKS
+    from tests.simulation.cluster.lock_mutants import LOCK_MUTANTS
 
     logging.disable(logging.WARNING)
-    wanted = {**PLANTED, **PLANTED_LOCKS}
+    wanted = {**MUTANTS, **LOCK_MUTANTS}
     if len(sys.argv) > 2:
         wanted = {name: one for name, one in wanted.items() if re.search(sys.argv[2], name)}
     statistics(wanted, int(sys.argv[1]) if len(sys.argv) > 1 else 40)

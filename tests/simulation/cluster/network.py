@@ -1,8 +1,8 @@
-"""What workers, clients and masters have in common in the simulation: being stopped, being ended, asking masters.
+"""Simulated processes and their RPCs to the masters.
 
-An `Actor` is a process with a mailbox. A `Caller` is to it what `rpc.client.Masters` is to a real one: it asks the
-master that it takes for the leader, else the others in turn, and asks again under the same ids until one answers. The
-network under it is worse than TCP: a request may also arrive twice, or long after its answer is no longer waited for.
+An `Actor` is a process with a mailbox that can be paused or killed. A `Caller` models the real RPC client: it tries the
+presumed leader, then the other masters in turn, and retries with the same ids until one responds. The network is weaker
+than TCP: a request may be duplicated, or arrive long after it timed out.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ decode = message_decoder().decode
 
 
 class Actor:
-    """A process that is no master. `life` tells one process of it from the next."""
+    """A non-master process. `life` distinguishes its incarnations."""
 
     def __init__(self, world: ControlWorld, name: str) -> None:
         self.world = world
@@ -36,7 +36,7 @@ class Actor:
         self.life = 0
         self.running = False
         self.paused_since: int | None = None
-        self.mail: list[Deliver] = []  # What arrived while it was stopped.
+        self.mail: list[Deliver] = []  # Messages received while paused.
 
     def begin(self) -> None:
         """Start a new process."""
@@ -58,7 +58,7 @@ class Actor:
             deliver()
 
     def later(self, delay_us: int, event: Deliver) -> None:
-        """Run `event` if the same process then still runs; when it is stopped, after it wakes."""
+        """Schedule `event` for this incarnation. If the process is paused then, it runs on resume."""
         life = self.life
 
         def run() -> None:
@@ -72,7 +72,7 @@ class Actor:
         self.world.at(delay_us, run)
 
     def pushed(self, message: msgspec.Struct) -> None:
-        """A master says something unasked."""
+        """Handle a push from a master."""
 
 
 @dataclass(eq=False)
@@ -81,13 +81,13 @@ class _Call:
     then: Callable[[msgspec.Struct], None]
     refused: Callable[[JobrunnerError], None]
     timeout_us: int
-    ends_us: int  # No new try after this.
+    ends_us: int  # No retries after this time.
     tries: int = 0
     over: bool = False
 
 
 class Caller:
-    """Asks masters for one process of an actor; dies with it."""
+    """The RPC client of one incarnation of an actor."""
 
     def __init__(self, actor: Actor) -> None:
         self._actor = actor
@@ -109,7 +109,7 @@ class Caller:
         timeout_us: int = 300 * MS,
         for_us: int = 1 << 60,
     ) -> None:
-        """`then` gets the answer; `refused` an error that asking again does not mend, or Unavailable after `for_us`."""
+        """Send a request. `then` gets the response; `refused` a permanent error, or Unavailable after `for_us`."""
         self._try(_Call(encode(message), then, refused, timeout_us, self._world.now_us + for_us))
 
     def _try(self, call: _Call) -> None:
@@ -151,7 +151,7 @@ class Caller:
             self._turn += 1
             self.leader = str(getattr(answer, "leader", ""))
         if isinstance(answer, NotLeader | Unavailable):
-            call.tries += 1  # A late copy of this answer is no second one.
+            call.tries += 1  # Ignore late duplicates of this response.
             number = call.tries
             pause_us = self._world.rng.randint(5 * MS, 30 * MS)
             self._actor.later(pause_us, lambda: self._try(call) if call.tries == number else None)

@@ -1,6 +1,7 @@
-"""The file system that all workers share: what of each job is staged, what is published, what can no longer be.
+"""A model of the shared file system, which tracks each job's staged, published and retracted output.
 
-Steps are atomic here (their own crash points are tested on the real ones): what matters is who runs them, and when.
+Commit steps are atomic here, since crashes within them are tested on the real code. This model checks who runs them and
+when.
 """
 
 from collections.abc import Callable
@@ -14,14 +15,14 @@ Parts = tuple[tuple[int, int], ...]  # (partition, token) of each winner.
 
 
 class Outputs:
-    """`decided` says where a job's commit is, by the newest entry that any master has applied."""
+    """The shared file system. `decided` returns a job's phase as of the latest entry applied by any master."""
 
     def __init__(self, decided: Callable[[JobId], JobPhase | None], mark: Callable[[str], None]) -> None:
         self._decided, self._mark = decided, mark
-        self._at: dict[str, JobId] = {}  # Whose output is at each path.
-        self._aside: dict[JobId, tuple[str, JobId]] = {}  # What a job that replaces has moved out of the way.
+        self._at: dict[str, JobId] = {}  # The job whose output is at each path.
+        self._aside: dict[JobId, tuple[str, JobId]] = {}  # The old output that each replacing job has moved aside.
         self._stages: set[JobId] = set()
-        self._gone: set[JobId] = set()  # Stages that were moved to the trash; they never come back.
+        self._gone: set[JobId] = set()  # Jobs whose staging directory was permanently trashed.
         self._staged: set[tuple[JobId, int, int]] = set()
         self.published: dict[JobId, Parts] = {}
 
@@ -30,7 +31,7 @@ class Outputs:
         return self
 
     def submit(self, job: JobId) -> None:
-        """The client is about to submit a job."""
+        """Record that a job is about to be submitted."""
 
     def has_access(self, job: JobId) -> bool:
         return True
@@ -42,7 +43,7 @@ class Outputs:
         return "done"
 
     def stage(self, attempt: AttemptId, token: Token) -> bool:
-        """An attempt closes its files; False if there is no stage (any more)."""
+        """Stage an attempt's files. Return False if the staging directory does not exist."""
         job, partition = attempt.job, attempt.partition
         if job not in self._stages:
             return False
@@ -55,7 +56,7 @@ class Outputs:
         self._staged.discard((attempt.job, attempt.partition, token))
 
     def move_old(self, job: JobId, path: str, winners: Winners, *, replace: bool) -> str:
-        """First step of a publication: "refused", or nothing of another job's is at the path any more."""
+        """Run the first step of a publication: clear the path of other jobs' output, or return "refused"."""
         there = self._at.get(path)
         if job in self.published or there is None or there == job or job not in self._stages:
             return "done"
@@ -99,12 +100,12 @@ class Outputs:
         return "done"
 
     def check_failed(self, job: JobId) -> None:
-        """A job has ended without a publication."""
+        """Check a job that ended without publishing."""
         if job in self._aside:
             raise Broken(f"{job} has ended unpublished, and the old output is not back")
 
     def check_end(self) -> None:
-        """All is tidy: what is moved aside is so because another job's output is in its place."""
+        """Check that cleanup is complete, and that old output was moved aside only if it was replaced."""
         for job, (path, old) in self._aside.items():
             if job not in self.published:
                 raise Broken(f"{job} was not published, and the output of {old} at {path} is gone")

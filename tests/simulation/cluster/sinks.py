@@ -1,4 +1,4 @@
-"""Sinks that refuse notices at random, and what the leader's sender would write about it."""
+"""Simulated sinks that reject notifications at random, and the entries that the leader would log for them."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ WANTED: dict[str, tuple[NotificationEvent, ...]] = {
 
 
 class SimSinks:
-    """`told` has every notice that a sink has taken."""
+    """The notification sinks. `told` records every accepted notification."""
 
     def __init__(self, seed: int, *, are_used: bool) -> None:
         self._rng = Random(f"sinks {seed}")
         self.wanted = WANTED if are_used else {}
         self.told: set[tuple[JobId, str, str]] = set()
-        self._expected: set[JobId] = set()  # Jobs that had not ended when the masters knew the sinks.
-        self.is_calm = False  # Every sink takes every notice, and no leader forgets to record it.
+        self._expected: set[JobId] = set()  # Jobs that were unfinished when the sinks were configured.
+        self.is_calm = False  # If set, every notification is accepted and recorded.
 
     def send(self, master: Master) -> None:
-        """Send some notices, each the first of its job. A leader may be lost before the log says so."""
+        """Send the oldest notification of some jobs. The leader may fail before recording the delivery."""
         state, rng = master.state, self._rng
         if not self.wanted or state.outbox.wanted != self.wanted:
             return
@@ -55,7 +55,7 @@ class SimSinks:
                     return
 
     def check_end(self, master: Master) -> None:
-        """Every sink was told of the end of every job that is still known."""
+        """Check that every sink was notified of the end of every retained job."""
         for id in self._expected & master.state.jobs.keys():
             end = master.state.jobs[id].phase.removesuffix("_clean")
             for sink, events in self.wanted.items():

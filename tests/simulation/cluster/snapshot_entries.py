@@ -1,4 +1,4 @@
-"""Logs of random lives, to be replayed: jobs from the simulated control plane, locks and small values drawn here."""
+"""Random logs for replay tests: job entries from the simulation, and generated lock and key-value entries."""
 
 from collections.abc import Sequence
 from random import Random
@@ -27,7 +27,7 @@ from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
 
 
 def entries_of_jobs(seed: int, *, level: int = 1) -> list[bytes]:
-    """All that the masters applied in a random life of a cluster. From log level 3 on, it runs on separate hosts."""
+    """Return the entries applied in one simulated run. From log level 3, the run uses separate hosts."""
     world = ControlWorld(seed, snapshots=False, hosts=level >= HOSTS_LEVEL)
     world.level = level
     world.play_all()
@@ -37,7 +37,7 @@ def entries_of_jobs(seed: int, *, level: int = 1) -> list[bytes]:
 
 
 def entries_of_locks(seed: int, count: int = 300, *, level: int = 1, after: Sequence[bytes] = ()) -> list[bytes]:
-    """Clients that come, lock, write and go, by the state that these entries make on top of those of `after`."""
+    """Generate entries for clients that open sessions, lock, write and leave, continuing from `after`."""
     rng, state, entries = Random(seed), MasterState(), []
     replay(state, list(after))
     for number in range(count):
@@ -78,7 +78,7 @@ def _operation(rng: Random, client: ClientId, state: MasterState) -> Acquire | R
 
 
 def replay(state: MasterState, entries: list[bytes]) -> list[str]:
-    """Apply `entries`; what each came to, as text."""
+    """Apply `entries`, and return each result as a string."""
     results = []
     for data in entries:
         result = apply_entry(state, decode_entry(data))

@@ -1,7 +1,7 @@
-"""What a simulated slot does in an attempt of each kind, how long it takes, and how it fails.
+"""The behaviour, duration and failures of each kind of attempt in a simulated slot.
 
-A run's steps are events of the world, not of its agent: a slot goes on while its agent is stopped, and what it says
-then waits. A killed slot does nothing more. Every failure that may be charged is told to the history first.
+An attempt's steps are scheduled by the world rather than the agent, so a slot keeps running while its agent is paused,
+and its messages queue up. Every failure that may count against a task is first recorded in the history.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Run:
         return self._world.outputs.at(self._worker.name)
 
     def _after(self, delay_us: int, event: Callable[[], None]) -> None:
-        """The slot's next step."""
+        """Schedule the slot's next step."""
 
         def run() -> None:
             if self._slot.alive and self._slot.run is self:
@@ -86,7 +86,7 @@ class Run:
         self._world.at(delay_us, run)
 
     def _say(self, event: Callable[[], None]) -> None:
-        """Tell the agent, if it is the one that started this slot."""
+        """Send a message to the agent, if it is still the incarnation that started this slot."""
         worker, slot = self._worker, self._slot
         if worker.running and worker.life == self._life:
             slot.told.append(event)
@@ -101,13 +101,13 @@ class Run:
     # --- failures ----------------------------------------------------------------------------------------------------
 
     def _fails(self) -> bool:
-        """Whether it is to fail by its own fault, and how."""
+        """Possibly inject a task failure. Return whether one was injected."""
         world, rng = self._world, self._world.rng
         if rng.random() >= world.faults.failures:
             return False
         fate = rng.random()
         if fate < 0.1:
-            self._charge(EndCause.TIMEOUT)  # It hangs; the agent will notice.
+            self._charge(EndCause.TIMEOUT)  # It hangs until the agent times it out.
         elif fate < 0.2:
             self._after(world.task_us(), lambda: self._raise(rng.choice((EndCause.FATAL, EndCause.INPUT_CHANGED))))
         elif fate < 0.6:
@@ -143,7 +143,7 @@ class Run:
         self._slot.run, self._slot.failed = None, True
         self._say(lambda: self._worker.slot_exits(self._slot.number, cause))
 
-    # --- user kinds --------------------------------------------------------------------------------------------------
+    # --- map, merge and reduce ---------------------------------------------------------------------------------------
 
     def _map(self) -> None:
         start, world = self._start, self._world
@@ -163,7 +163,7 @@ class Run:
         self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
 
     def _merge(self, input_digest: int) -> None:
-        """The digest of a part is the sum of what it read: so what is made of parts is seen to be made of maps."""
+        """Finish a merge. Its digest is the sum of its inputs', so merged and unmerged reduce input compare equal."""
         start = self._start
         self._world.mark("part of a partition merged")
         self._worker.blocks[start.token] = BlockOffer(
@@ -172,7 +172,7 @@ class Run:
         self._ended(MapDone(start.attempt, start.token, input_digest, 1, 10, {}, input_digest))
 
     def _leave(self, input_digest: int) -> None:
-        """What the next step reads."""
+        """Write the output that the next step reads."""
         start, attempt = self._start, self._start.attempt
         self._world.mark("output left for the next step")
         digest = self._world.job(attempt.job).made(attempt.stage, attempt.partition, input_digest)
@@ -180,7 +180,7 @@ class Run:
         self._ended(MapDone(attempt, start.token, digest, 1, 10, {}, input_digest))
 
     def _read(self, partition: int, input_digest: int) -> None:
-        """Fetch one map output after the other."""
+        """Fetch the map outputs one at a time."""
         outputs = self._answer
         assert isinstance(outputs, MapOutputs)
         share = self._start.share
@@ -225,7 +225,7 @@ class Run:
         files = [msgspec.structs.replace(file, schema=merge_schemas(start.schema, schema) or "")]
         self._ended(OutputDone(start.attempt, start.token, files, input_digest, {"parts": 1}))
 
-    # --- steps of the commit -----------------------------------------------------------------------------------------
+    # --- commit steps ------------------------------------------------------------------------------------------------
 
     def _move_old(self) -> None:
         job, winners = self._world.job(self._start.attempt.job), self._answer

@@ -1,13 +1,13 @@
-"""A day of a team on one cluster: the real state, controller and scheduler, with workers that only wait.
+"""A day of multi-user load on one cluster, with the real state, controller and scheduler, and stub workers.
 
     python -m tests.simulation.cluster.team_day [SEED] [JOBS]
 
-People submit jobs during the day, many short ones and some with hundreds of tasks. Workers are lost and come back, and
-leaders are replaced. There are no sockets and no log on a disk; time jumps from event to event. `TeamDay.run` checks:
+Users submit many short jobs and some with hundreds of tasks. Workers fail and rejoin, and leaders change. There are no
+sockets or disks, and time advances from event to event. `TeamDay.run` checks that:
 
-- every job ends, and each partition of its output was made from all map output;
-- a queue that has wanted slots for longer than the longest task has its guaranteed share, and so has a user;
-- a job with tasks to run waits only if there is no free slot, or if it has as many as it may have.
+- every job ends, and each output partition was computed from all map output;
+- a queue or user that has demanded slots for longer than the longest task has its guaranteed share;
+- a job with runnable tasks waits only if no slot is free or it is at its limit.
 """
 
 import sys
@@ -46,11 +46,11 @@ HOUR_S = 3600.0
 TASK_S_MAX = 600.0
 RULES = SharingRules({"default": QueueRule(0.3), "etl": QueueRule(0.5), "web": QueueRule(0.2, share_max=0.5)})
 TIMES = SessionSection(ttl_ms=120_000, beat_ms=30_000)
-SLACK = 3  # Slots that somebody may lack: one came first by its age, others went on with their reduces.
+SLACK = 3  # Tolerated slot deficit, caused by aging and by other jobs' continuing reduces.
 
 
 class TeamWorker:
-    """Runs attempts in the order of their tokens, as many as it has slots. Commit tasks need none."""
+    """Runs attempts in token order, up to its slot count. Commit tasks need no slot."""
 
     def __init__(self, slots: int) -> None:
         self.slots = slots
@@ -70,7 +70,7 @@ class TeamDay:
         self._numbers = count()
         self._workers: dict[SessionId, TeamWorker] = {}
         self._wants_since: dict[object, float] = {}
-        self._short: dict[object, str] = {}  # Who had too few slots at the last look.
+        self._short: dict[object, str] = {}  # Queues and users below their share at the last check.
         self._submitted = 0
         self._jobs, self._users, self._slots = jobs, users, slots
         self._awake = False
@@ -78,7 +78,7 @@ class TeamDay:
         self._apply(PutChunk(blob_hash(b"x"), 0, 1, b"x"))
         for number in range(workers):
             self._join(number)
-        for _ in range(jobs):  # Most of them in the morning and in the afternoon.
+        for _ in range(jobs):  # Submissions peak in the morning and afternoon.
             hour = self.rng.choice((self.rng.gauss(10, 1.5), self.rng.gauss(15, 2), self.rng.uniform(0, 23)))
             self._at(min(23.0, max(0.0, hour)) * HOUR_S, self._submit)
         for hour in range(1, 24):
@@ -86,7 +86,7 @@ class TeamDay:
         self._at(60.0, self._look)
 
     def run(self) -> Counter[str]:
-        """Let the day pass, and all jobs end. Returns how often what happened."""
+        """Simulate the day until all jobs end. Return event counts."""
         while self._submitted < self._jobs or any(not job.ended for job in self.state.jobs.values()):
             assert self.now < 100 * HOUR_S, f"still not ended: {[id for id, job in self.state.active.items()][:10]}"
             self.now, _, event = heappop(self._events)
@@ -100,7 +100,7 @@ class TeamDay:
     # --- masters -----------------------------------------------------------------------------------------------------
 
     def _lead(self) -> None:
-        """A new leader, who knows only the state."""
+        """Start a new leader, which has only the replicated state."""
         self.epoch += 1
         limits = LeaderLimits(TIMES.ttl_ms / 1000, 8, self._jobs, gap_s=1e9, sharing=RULES, times=TIMES)
         self.leader = Controller(Epoch(self.epoch), self.now, limits)
@@ -118,7 +118,7 @@ class TeamDay:
         return result
 
     def _propose(self, command: AnyCommand) -> object:
-        """As requests do: with what will be due right behind it."""
+        """Propose a command with its follow-ups, as the request handlers do."""
         then = self.leader.follow_ups(self.state, command, self.now)
         try:
             return self._apply(command)
@@ -153,7 +153,7 @@ class TeamDay:
         self._at(self.now + self.rng.expovariate(1 / (12 * HOUR_S)), lambda: self._lose(SessionId(session), number))
 
     def _lose(self, session: SessionId, number: int) -> None:
-        """A machine is gone, with its disk. Another one comes."""
+        """Lose a machine and its disk, and add a replacement."""
         self.marks["worker lost"] += 1
         del self._workers[session]
         self._at(self.now + self.rng.uniform(10, 1200), lambda: self._join(number))
@@ -196,7 +196,7 @@ class TeamDay:
             self._at(self.now + seconds, lambda s=start, t=seconds, r=read: self._end(session, s, t, r))  # type: ignore[misc]
 
     def _seconds(self, start: Start) -> float:
-        """The tasks of a job take about the same time: a tenth of a second to ten minutes."""
+        """Return a task's duration, from 0.1 s to 10 min. Tasks of one job take similar times."""
         job, task = crc32(start.attempt.job.encode()) / 2**32, crc32(str(start.attempt.task).encode()) / 2**32
         return min(TASK_S_MAX, 0.1 * 6_000**job * (0.5 + task))
 
@@ -222,12 +222,12 @@ class TeamDay:
         self.leader.reported(session, [item], run_us, self.now)
         self._fill(session, worker)
 
-    # --- people ------------------------------------------------------------------------------------------------------
+    # --- users -------------------------------------------------------------------------------------------------------
 
     def _submit(self) -> None:
         rng, number = self.rng, self._submitted + 1
         self._submitted = number
-        user = min(int(rng.expovariate(0.2)), self._users - 1)  # Some submit much more than others.
+        user = min(int(rng.expovariate(0.2)), self._users - 1)  # A few users submit most jobs.
         maps = rng.choice((1, 1, 2, 5, 20, 20, 100, 400 if number % 10 == 0 else 10))
         stages = [
             StageSpec(MAP, TaskKind.MAP, maps, final=False),
@@ -249,10 +249,10 @@ class TeamDay:
         if not self.state.jobs[job].ended:
             self._apply(Prioritize(job, self.rng.choice(list(Priority))))
 
-    # --- what must hold ----------------------------------------------------------------------------------------------
+    # --- invariants --------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        """Look at the cluster twice a minute."""
+        """Check the cluster twice a minute."""
         self._beat_all()
         self._at(self.now + 30, self._look)
         self._at(self.now + 0.1, self._check)
@@ -287,7 +287,7 @@ class TeamDay:
                 due = counts.queues.get(key[0], 0) / len(users)
                 if counts.users.get(key, 0) < due - SLACK:
                     short[key] = f"{key}: {counts.users}, due {due}"
-        lasting = [text for key, text in short.items() if key in self._short]  # Several may go on at the same moment.
+        lasting = [text for key, text in short.items() if key in self._short]  # Ignore transient deficits.
         assert not lasting, f"short of slots for 30 s: {lasting}"
         self._short = short
 

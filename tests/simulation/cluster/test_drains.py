@@ -1,4 +1,4 @@
-"""Random lives of the control plane in which an operator drains workers and takes that back, under all other faults."""
+"""Simulated runs in which an operator drains and resumes workers, under all other faults."""
 
 from random import Random
 
@@ -14,12 +14,12 @@ PLAY_US = 3_000 * MS
 
 
 def test_jobs_end_when_workers_are_drained_and_resumed() -> None:
-    """A drain that is half done, done twice or undone by a new leader would leave a job without a worker for ever."""
+    """A drain that is partial, repeated or reverted by a new leader could starve a job of workers."""
     assert set().union(*map(play_drains, SEEDS)) == {True, False}
 
 
 def play_drains(seed: int) -> set[bool]:
-    """Play a life. Return whether workers were told that they drain, and that they do no longer."""
+    """Run one seed. Return the draining states that the responses reported."""
     world, rng = ControlWorld(seed), Random(f"drain {seed}")
     drained: set[int] = set()
     answers: list[msgspec.Struct] = []
@@ -40,7 +40,7 @@ def play_drains(seed: int) -> set[bool]:
     for _ in range(12):
         world.at(rng.randint(0, PLAY_US), operate)
     world.play_all(PLAY_US)
-    for turn in range(100):  # Level: also for workers that register only now.
+    for turn in range(100):  # Repeat, to cover workers that register late.
         world.at(turn * 200 * MS, resume)
     world.finish()
     return {answer.draining for answer in answers if isinstance(answer, Draining)}

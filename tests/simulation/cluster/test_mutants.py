@@ -1,6 +1,6 @@
-"""The simulation finds planted bugs: each is a rule of the control plane left out, found within some tens of seeds.
+"""Mutation tests: the simulation must detect each control plane mutant within a few dozen seeds.
 
-A simulation that finds nothing may be one that looks at nothing.
+They show that the simulation's checks are not vacuous.
 """
 
 import logging
@@ -11,12 +11,12 @@ import pytest
 
 from jobrunner.ids import MemberId
 from tests.simulation.cluster.faults import ControlFaults
-from tests.simulation.cluster.lock_mutants import PLANTED_LOCKS
-from tests.simulation.cluster.mutants import PLANTED, Planted, finding
+from tests.simulation.cluster.lock_mutants import LOCK_MUTANTS
+from tests.simulation.cluster.mutants import MUTANTS, Mutant, finding
 from tests.simulation.cluster.world import ControlWorld
 
 SEEDS = 30
-ALL = {**PLANTED, **PLANTED_LOCKS}
+ALL = {**MUTANTS, **LOCK_MUTANTS}
 
 
 @pytest.fixture(autouse=True)
@@ -26,28 +26,28 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.parametrize("planted", ALL.values(), ids=ALL.keys())
-def test_the_unchanged_system_survives_the_seed_that_finds_the_bug(planted: Planted) -> None:
-    """Otherwise the planted bugs would prove nothing."""
-    assert finding(planted.first, planted.profile) is None
+@pytest.mark.parametrize("mutant", ALL.values(), ids=ALL.keys())
+def test_unmutated_system_passes_detecting_seed(mutant: Mutant) -> None:
+    """Otherwise detecting the mutant would prove nothing."""
+    assert finding(mutant.first, mutant.profile) is None
 
 
-@pytest.mark.parametrize("planted", ALL.values(), ids=ALL.keys())
-def test_a_planted_bug_is_found(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By what the run then breaks, in the first seed that breaks anything; `first` is one that is known to."""
-    planted.plant(monkeypatch)
+@pytest.mark.parametrize("mutant", ALL.values(), ids=ALL.keys())
+def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first failing seed must fail in the expected way. `first` is a seed known to fail."""
+    mutant.apply(monkeypatch)
     found = next(
-        (text for seed in range(planted.first, planted.first + SEEDS) if (text := finding(seed, planted.profile))),
+        (text for seed in range(mutant.first, mutant.first + SEEDS) if (text := finding(seed, mutant.profile))),
         "nothing",
     )
-    assert re.search(planted.says, found), found
+    assert re.search(mutant.expected, found), found
     assert found != "nothing"
 
 
-def test_a_master_whose_state_is_altered_is_named_by_the_others_and_stops() -> None:
-    """Memory fails on one machine: nobody's promise may break before its master is out."""
+def test_corrupted_master_is_detected_and_stops() -> None:
+    """After a memory fault on one master, no guarantee may be violated before it stops."""
     world = ControlWorld(3, faults=ControlFaults(), members=3)
-    world.control.comparing = False  # What the simulation would see at once the masters are to see by themselves.
+    world.control.comparing = False  # The masters must detect the divergence themselves.
 
     def alter() -> None:
         world.nodes["m2"].state.ended_counts["altered"] = 1

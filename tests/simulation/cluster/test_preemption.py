@@ -1,4 +1,4 @@
-"""Random lives of the control plane in which slots are scarce and are preempted, under all other faults."""
+"""Simulated runs with scarce slots and preemption, under all other faults."""
 
 from random import Random
 
@@ -19,7 +19,7 @@ CROWD = Load(jobs=(5, 7), maps=(1, 4, 8), reduces=(0, 2, 4), outputs=1_000, user
 
 
 class CrowdedWorld(ControlWorld):
-    """Half of the tasks take much longer than a job waits for its share."""
+    """A world in which half of the tasks run much longer than the preemption timeout."""
 
     def task_us(self, *, is_map: bool = False) -> int:
         return self.rng.randint(200 * MS, 600 * MS) if self.rng.random() < 0.5 else super().task_us(is_map=is_map)
@@ -35,13 +35,13 @@ def play_crowded(seed: int) -> ControlWorld:
 
 
 def test_attempts_are_preempted_and_every_job_ends() -> None:
-    """After each entry the world checks that a task is charged only with its own failures."""
+    """After each entry, the world checks that only a task's own failures count against it."""
     preempted = [play_crowded(seed).marks["attempt preempted"] for seed in SEEDS]
     assert sum(map(bool, preempted)) >= len(SEEDS) // 2, preempted
 
 
-def test_a_preemption_that_is_charged_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the test above would not prove that preemption costs a task none of its tries."""
+def test_counting_preemption_as_failure_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the test above would not prove that preemption uses none of a task's retries."""
     drop = MasterState.drop_attempt
 
     def charge(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, **more: int) -> None:

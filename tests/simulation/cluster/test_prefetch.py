@@ -1,4 +1,4 @@
-"""Random lives of slots with prefetched attempts: each begins once, and ends as what became of it."""
+"""Randomized tests of prefetching: each attempt starts once and is reported with its actual outcome."""
 
 import random
 from collections import deque
@@ -14,13 +14,13 @@ from tests.support.worker_core import Worker, failed, map_done, start
 
 
 class Process:
-    """A slot's process and its two sockets: runs what it is given in order, until something fails."""
+    """A slot process and its two sockets. It runs attempts in order until one fails."""
 
     def __init__(self) -> None:
         self.given: deque[Start] = deque()
         self.runs: Start | None = None
         self.told: deque[Ended] = deque()
-        self.over = False  # It failed, or is dead.
+        self.over = False  # It has failed or died.
         self.killed = False
 
 
@@ -38,10 +38,10 @@ class Life:
         self.todo: deque[todo.Action] = deque()
 
     def perform(self, actions: list[todo.Action]) -> None:
-        """In the order in which the core gave them, also those that one of them leads to."""
+        """Perform actions in the order in which the core emitted them, including follow-up actions."""
         self.todo += actions
         if len(self.todo) > len(actions):
-            return  # Whoever is at it does these too.
+            return  # The outer call performs these too.
         while self.todo:
             action = self.todo[0]
             if isinstance(action, todo.StartSlot):
@@ -69,7 +69,7 @@ class Life:
             self.perform(self.core.ended(told.popleft(), run_us=self.rng.choice((50, 50, 5000))))
 
     def go_on(self, process: Process) -> None:
-        """It ends what it runs, and begins what is next."""
+        """Finish the current attempt and start the next."""
         if process.over:
             return
         if process.runs is not None:
@@ -125,8 +125,8 @@ class Life:
 
 
 @pytest.mark.parametrize("first", range(0, 200, 40))
-def test_each_attempt_begins_once_and_ends_as_what_became_of_it(first: int) -> None:
-    """An attempt that is run twice writes twice; one that is charged for another's crash fails a job."""
+def test_each_attempt_starts_once_and_reports_its_outcome(first: int) -> None:
+    """An attempt that runs twice writes twice, and one blamed for another's crash can fail a job."""
     for seed in range(first, first + 40):
         life = Life(seed)
         for _ in range(150):

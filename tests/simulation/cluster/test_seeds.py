@@ -1,4 +1,4 @@
-"""Random lives of the whole control plane: safety after every event under faults, then every job ends without them."""
+"""Simulated runs of the control plane: safety after every event under faults, then liveness once they stop."""
 
 import os
 
@@ -8,7 +8,7 @@ from tests.simulation.traces import play_control, play_hosts, play_notices, play
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "60"))
-ALL_SEEDS = 60  # The rare events below are counted over as many, at least.
+ALL_SEEDS = 60  # Minimum number of seeds over which the rare events below are counted.
 RARE = (
     "message lost",
     "message doubled",
@@ -69,8 +69,8 @@ RARE = (
 
 
 @pytest.mark.timeout(300 + 20 * SEEDS)
-def test_random_lives_keep_every_promise_and_every_job_ends() -> None:
-    """Without it, an order of losses, crashes and stops that breaks a promise would first be met by a user."""
+def test_random_runs_keep_invariants_and_every_job_ends() -> None:
+    """Explore interleavings of message loss, crashes and pauses."""
     marks = play_seeds(play_control, range(FIRST, FIRST + SEEDS))
     if SEEDS >= ALL_SEEDS:
         rare = {what: marks[what] for what in RARE if marks[what] < 2}
@@ -94,6 +94,6 @@ def test_jobs_on_separate_hosts_end_and_lose_no_output() -> None:
         assert not [what for what in RARE_ON_HOSTS if not marks[what]]
 
 
-def test_sinks_are_told_of_every_end_whatever_happens_to_leaders() -> None:
-    """A leader may be lost between a sink's answer and the log. A notice may then come twice, but never not at all."""
+def test_sinks_are_notified_of_every_job_end_despite_failovers() -> None:
+    """A leader may fail between a sink's response and the log entry. Delivery must be at least once."""
     assert play_seeds(play_notices, range(FIRST, FIRST + 8))["notice sent twice"]

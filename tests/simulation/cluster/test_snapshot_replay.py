@@ -1,4 +1,4 @@
-"""A state restored from a snapshot at any point is the replayed one, byte for byte, and goes on alike."""
+"""A state restored from a snapshot at any point is byte-identical to the replayed state, and stays so."""
 
 import logging
 import os
@@ -23,7 +23,7 @@ from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
 from tests.support.master_invariants import check_state
 
-FIXTURES = sorted((Path(__file__).parents[2] / "data").glob("log-*"))  # By the level they were written at.
+FIXTURES = sorted((Path(__file__).parents[2] / "data").glob("log-*"))  # One per log level.
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "4"))
 
 
@@ -42,7 +42,7 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
     for point in sorted(rng.sample(range(len(entries) + 1), min(8, len(entries)))):
         replay(state, entries[done:point])
         done = point
-        state.service.names.granted.clear()  # What the last entry granted is no state.
+        state.service.names.granted.clear()  # Transient; not part of the state.
         data = encoder.encode(state)
         assert data == encode_state(state), f"kept bytes of tidy jobs are old at {point}"
         restored = decode_state(data)
@@ -55,19 +55,19 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
-def test_jobs_restored_anywhere_go_on_as_replayed(seed: int) -> None:
-    """A field that is left out would show weeks later, on the one master that was restored."""
+def test_job_state_restored_at_any_point_matches_replay(seed: int) -> None:
+    """An omitted field would surface only much later, on the one master that was restored."""
     check_at_random_points(entries_of_jobs(seed, level=LEVEL if seed % 2 else 1), Random(seed))
 
 
 @pytest.mark.parametrize("seed", range(1, 5 * SEEDS + 1))
-def test_locks_restored_anywhere_go_on_as_replayed(seed: int) -> None:
-    """The same for locks, small values and what each client was answered."""
+def test_lock_state_restored_at_any_point_matches_replay(seed: int) -> None:
+    """Covers locks, the key-value store and cached responses."""
     check_at_random_points(entries_of_locks(seed), Random(seed))
 
 
-def test_a_newer_snapshot_and_a_damaged_one_are_told_apart() -> None:
-    """Exit 7 asks for an upgrade, exit 5 for a repair."""
+def test_newer_snapshot_is_distinguished_from_corrupt_one() -> None:
+    """Exit status 7 calls for an upgrade, and 5 for a repair."""
     data = encode_state(MasterState())
     with pytest.raises(LogTooNew):
         decode_state(data[:8] + struct.pack("<HH", 2, 1) + data[12:])
@@ -78,11 +78,11 @@ def test_a_newer_snapshot_and_a_damaged_one_are_told_apart() -> None:
             decode_state(damaged)
 
 
-# --- what this version wrote, kept for later ones ---------------------------------------------------------------------
+# --- compatibility fixtures ------------------------------------------------------------------------------------------
 
 
 def write_fixture(fixture: Path) -> None:
-    """Run by hand when a log of a new level is to be kept: python -m tests.simulation.cluster.test_snapshot_replay."""
+    """Write the fixture for a new log level. Run: python -m tests.simulation.cluster.test_snapshot_replay."""
     shutil.rmtree(fixture, ignore_errors=True)
     member = MemberId("m1")
     members = (Member(member, 0, "127.0.0.1:1"),)
@@ -104,8 +104,8 @@ def write_fixture(fixture: Path) -> None:
 
 
 @pytest.mark.parametrize("fixture", FIXTURES, ids=lambda path: path.name)
-def test_an_old_log_and_its_snapshot_lead_to_the_state_they_led_to(fixture: Path, tmp_path: Path) -> None:
-    """A version that reads its own logs only would lose a cluster at the first upgrade."""
+def test_old_log_and_snapshot_replay_to_recorded_state(fixture: Path, tmp_path: Path) -> None:
+    """A version that cannot read older logs would lose the cluster's state on upgrade."""
     directory = tmp_path / "log"
     shutil.copytree(fixture, directory)
     store = Store.open(str(directory), RaftSettings())
@@ -123,7 +123,7 @@ def test_an_old_log_and_its_snapshot_lead_to_the_state_they_led_to(fixture: Path
     whole.service.names.granted.clear()
     assert state_bytes(restored) == state_bytes(whole)
     assert encode_state(restored) == encode_state(whole)
-    final = decode_state((fixture / "final.snapshot").read_bytes())  # As the version that wrote the log encoded it.
+    final = decode_state((fixture / "final.snapshot").read_bytes())  # Encoded by the version that wrote the log.
     assert encode_state(whole) == encode_state(final)
 
 

@@ -1,4 +1,4 @@
-"""A whole day of a team on one cluster, with losses of workers and leaders."""
+"""A simulated day of multi-user load, with worker and leader failures."""
 
 import pytest
 
@@ -6,8 +6,8 @@ from tests.simulation.cluster.team_day import TeamDay
 
 
 @pytest.mark.timeout(1800)
-def test_a_team_shares_a_cluster_for_a_day() -> None:
-    """What holds for a handful of jobs might not after hours: shares drift, or somebody waits for ever."""
+def test_fair_sharing_holds_over_simulated_day() -> None:
+    """Share drift and starvation may appear only after hours of load."""
     marks = TeamDay(1, jobs=2_000).run()
     rare = [what for what in ("leader", "worker lost", "share checked") if marks[what] < 20]
     assert not rare, f"hardly ever met: {rare}"

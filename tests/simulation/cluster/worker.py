@@ -1,7 +1,7 @@
-"""A simulated worker: the real `Attempts` in a small shell, as `agent.py` and `master_session.py` are to a real one.
+"""A simulated worker: the real `Attempts` core in a small shell that models `agent.py` and `master_session.py`.
 
-Its disk (block files) outlives its process. Slots are values with a life of their own: what a slot does to the shared
-file system happens also while the agent is stopped, and sometimes after it is dead.
+Its block files survive process restarts. Slots run independently, so they can modify the shared file system while the
+agent is paused, and sometimes after it has died.
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ RETRY_US = 50 * MS
 
 @dataclass(eq=False)
 class Slot:
-    """A child process: runs what it is given, in order, until something fails."""
+    """A child process that runs attempts in order until one fails."""
 
     number: int
     alive: bool = True
-    killed: bool = False  # It exits soon.
+    killed: bool = False  # It is about to exit.
     width: int = 0
     gpus: tuple[str, ...] = ()
     run: Run | None = None
     failed: bool = False
-    queue: deque[Run] = field(default_factory=deque)  # Not begun.
-    told: deque[Callable[[], None]] = field(default_factory=deque)  # Said, and not heard yet.
+    queue: deque[Run] = field(default_factory=deque)  # Not started yet.
+    told: deque[Callable[[], None]] = field(default_factory=deque)  # Messages that the agent has not read.
 
     def give(self, run: Run) -> None:
         self.queue.append(run)
@@ -84,7 +84,7 @@ class Slot:
         return tokens
 
     def hear(self) -> None:
-        """All that it has said so far."""
+        """Deliver the slot's pending messages to the agent."""
         while self.told:
             self.told.popleft()()
 
@@ -94,11 +94,11 @@ class SimWorker(Actor):
         super().__init__(world, name)
         self.number = number
         self.blocks: dict[Token, BlockOffer] = {}  # The disk.
-        self._disks = 0  # That were lost.
+        self._disks = 0  # Number of disks lost.
 
     @property
     def directory(self) -> str:
-        """Its uuid, another one on each disk. The world finds the worker by it."""
+        """The directory uuid, which changes with each disk. The world looks workers up by it."""
         return f"{self.name}.{self._disks}"
 
     def lose_disk(self) -> None:
@@ -111,7 +111,7 @@ class SimWorker(Actor):
         self.begin()
         rng = self.world.rng
         self.slots_max = rng.randint(1, 3)
-        self.gathers = rng.random() < 0.7  # Reports several ends at once, as a real worker does.
+        self.gathers = rng.random() < 0.7  # Batch reports, as a real worker does.
         if self.number == 0:
             self.slots_max = 3  # Some jobs fit nowhere else.
         self.gpus = ("0", "1") if self.number == 0 else ("0",)[: self.number % 2]
@@ -124,8 +124,8 @@ class SimWorker(Actor):
         self._early: deque[Instruct] = deque(maxlen=64)
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
         self._todo: deque[todo.Action] = deque()
-        self._asking = False  # A report, or what comes before it, is not answered.
-        self._beats = 0  # The line of beats that goes on; 0 while there is none.
+        self._asking = False  # A report or a preceding request is in flight.
+        self._beats = 0  # Generation of the current heartbeat loop; 0 if there is none.
         self._lines = 0
         self.woke_us = -1
         self.world.note(f"{self.name} starts")
@@ -133,11 +133,11 @@ class SimWorker(Actor):
         self._register()
 
     def _policy(self) -> PrefetchPolicy:
-        """Every second worker prefetches from the first attempt on."""
+        """Return the prefetch policy. Every second worker prefetches from the first attempt."""
         return PrefetchPolicy(first_us=1.0 if self.number % 2 else 1e9)
 
     def crash(self, *, power: bool) -> None:
-        """The agent dies, its children with it; a step of a commit may still do what it was about to."""
+        """Kill the agent and its children. An in-flight commit step may still complete."""
         self.end()
         for slot in self.slots.values():
             slot.alive = slot.run is not None and slot.run.is_step and self.world.rng.random() < 0.3
@@ -178,7 +178,7 @@ class SimWorker(Actor):
             self._settle(set())
 
     def _settle(self, kept: set[JobId]) -> None:
-        """The answers to offers are here: report what an earlier session left, forget the rest, then live."""
+        """After the block offers, report the previous session's results, forget the rest, and go live."""
         self._asking = False
         self._report()
         session = self.core.session
@@ -199,7 +199,7 @@ class SimWorker(Actor):
         raise AssertionError(f"{self.name}: {type(error).__name__}: {error}")
 
     def _beat(self, number: int) -> None:
-        """One line of beats a session; a wake-up starts the next at once."""
+        """Run the session's single heartbeat loop. A wake-up triggers the next heartbeat immediately."""
         if number != self._beats:
             return
         beat = WorkerHeartbeat(self.core.session, self.core.epoch, self.core.sequence, self.core.held())
@@ -232,7 +232,7 @@ class SimWorker(Actor):
         self.world.note(f"{self.name}: session {session} is over")
         self._lost.clear()
         self._beats = 0
-        self._asking = True  # Until the next session lives.
+        self._asking = True  # Until the next session is live.
         self.perform(self.core.session_ended())
         self._register_when_idle()
 
@@ -243,7 +243,7 @@ class SimWorker(Actor):
             self._register()
 
     def _offer(self, found: list[BlockOffer]) -> None:
-        """Before the first beat."""
+        """Offer existing block files, before the first heartbeat."""
         session = self.core.session
         self._asking = True
 
@@ -267,7 +267,7 @@ class SimWorker(Actor):
         self.caller.ask(OfferBlocks(session, found), answered, refused)
 
     def _report(self) -> None:
-        """Lost output first, then ends; one request at a time, each until answered."""
+        """Report lost output, then finished attempts. Send one request at a time, retrying until it succeeds."""
         session = self.core.session
         if self._asking or not session:
             return
@@ -301,7 +301,7 @@ class SimWorker(Actor):
             self._report()
 
     def _ask_failed(self, error: JobrunnerError, session: int) -> None:
-        """As in `Session._ask`: only the end of the session is an end; all else is asked again."""
+        """Retry on every error except the end of the session, as the real worker does."""
         if session != self.core.session:
             return
         if isinstance(error, SessionEnded):
@@ -331,12 +331,12 @@ class SimWorker(Actor):
                     self.world.mark("asked what it holds")
                     self._wake_beat()
 
-    # --- what the core decided ---------------------------------------------------------------------------------------
+    # --- actions of the core -----------------------------------------------------------------------------------------
 
     def perform(self, actions: Sequence[todo.Action]) -> None:
         self._todo += actions
         if len(self._todo) > len(actions):
-            return  # As the agent: in the order in which the core gave them.
+            return  # Like the agent, preserve the order in which the core emitted them.
         while self._todo:
             self._perform(self._todo[0])
             self._todo.popleft()
@@ -378,7 +378,7 @@ class SimWorker(Actor):
                 self._forget(job)
 
     def _check_size(self, slot: Slot, start: Start, gpus: tuple[str, ...]) -> None:
-        """No attempt gets what another one has."""
+        """Check that no resource is allocated to two attempts."""
         slot.gpus = gpus
         slot.width = start.size.slots if start.kind in core.USER_KINDS else 0
         others = [one for one in self.slots.values() if one is not slot and one.alive]
@@ -392,7 +392,7 @@ class SimWorker(Actor):
             self.world.mark("attempt with a gpu")
 
     def _prepare(self, start: Start) -> None:
-        """Fetch what the attempt needs; again until it is there, or the attempt is withdrawn."""
+        """Fetch the attempt's prerequisites, retrying until they arrive or the attempt is withdrawn."""
         key = _answer_key(start)
         if not self.core.knows(start.token):
             return
@@ -434,7 +434,7 @@ class SimWorker(Actor):
     # --- from its slots ----------------------------------------------------------------------------------------------
 
     def fetched(self, token: Token) -> None:
-        """A reduce has all its input."""
+        """Record that a reduce has fetched all its input."""
         self.core.fetched(token)
 
     def slot_exits(self, number: int, cause: EndCause) -> None:
@@ -455,12 +455,12 @@ class SimWorker(Actor):
 
 
 def _owner(start: Start) -> SlotOwner:
-    """Half of the jobs share slots, as tiny ones with the same code do."""
+    """Return the slot's owner. Half of the jobs share slots, like tiny jobs with the same code."""
     return Hash("shared") if zlib.crc32(start.attempt.job.encode()) % 2 else start.attempt.job
 
 
 def _answer_key(start: Start) -> tuple[str, ...]:
-    """What has to be asked of the leader for this attempt; () for nothing."""
+    """Return the key of the request that this attempt must send to the leader, or () if there is none."""
     if start.reads:
         return ("outputs", start.attempt.job, start.reads, str(start.version))
     if start.kind is TaskKind.PUBLISH:

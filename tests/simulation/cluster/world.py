@@ -1,11 +1,11 @@
-"""The whole control plane in one thread, from one seed: masters on Raft and faulty disks, workers, clients, output.
+"""Deterministic single-threaded simulation of the control plane: masters, faulty disks, workers, clients and output.
 
-    clients ── SubmitJob, KillJob ──► masters: Engine, Store, MasterState, Leader ◄── Beat, Report ── workers: Attempts
+    clients ── SubmitJob, KillJob ──► masters: Engine, Store, MasterState, Controller ◄── heartbeat, Report ── workers
                                                      └── Instruct ─────────────────────────────────────────►┘
-    all of it over one network that loses, doubles, delays and reorders, and isolates some from others
+    all over one network that drops, duplicates, delays, reorders and partitions
 
-`RaftWorld` gives time, the masters' network, crashes and stops; here come the workers and clients, and their faults.
-`play` for a while, then `finish` with all faults off: every job must then end and become tidy within a bound.
+`RaftWorld` provides time, the masters' network, crashes and pauses. This module adds workers, clients and their faults.
+Call `play_all`, then `finish`, which heals all faults: every job must then end and be cleaned up within a time bound.
 """
 
 from collections.abc import Callable
@@ -34,21 +34,21 @@ from tests.simulation.raft.world import MS, Node, RaftWorld
 
 PLAY_US = 4_000 * MS
 BOUND_US = 20_000 * MS
-HOSTS_BOUND_US = 120_000 * MS  # Each deadly task kills several workers, which take up to a second to come back.
+HOSTS_BOUND_US = 120_000 * MS  # Each deadly task kills several workers, which take up to a second to restart.
 
 
 class ControlWorld(RaftWorld):
     node_class = Master
     nodes: dict[str, Master]  # type: ignore[assignment]
     attempt_timeout_s = 2.0
-    level = 1  # Of the log. The entry that raises it would change the lives that are known to find planted bugs.
+    level = 1  # The log level. An entry that raised it would change the seeds known to detect mutants.
 
     def __init__(
         self, seed: int, *, faults: ControlFaults | None = None, load: Load | None = None,
         cluster: Settings | None = None, members: int | None = None, snapshots: bool = True, notices: bool = False,
         hosts: bool = False,
     ) -> None:  # fmt: skip
-        """`hosts`: the workers are on separate hosts, with the faults of those unless `faults` is given."""
+        """With `hosts`, workers run on separate hosts, with multi-host faults unless `faults` is given."""
         draw = Random(f"control {seed}")
         self.control = ControlHistory(self)
         self.outputs = DiskOutputs(self, 0.25) if hosts else Outputs(self.control.newest.get, self.mark)
@@ -60,10 +60,10 @@ class ControlWorld(RaftWorld):
         self.check_s = draw.choice((0.05, 0.3))
         self.users: list[LockUser] = []
         self.users_end_us = 0
-        self.stopped: dict[str, str] = {}  # Masters that were told that their state differs.
+        self.stopped: dict[str, str] = {}  # Masters stopped by the corruption check.
         self._draw = draw
         self._rates: dict[str, float] = {}
-        self._wall_us: dict[str, int] = {}  # By how much each wall clock is wrong.
+        self._wall_us: dict[str, int] = {}  # Offset of each wall clock.
         self.workers: dict[str, SimWorker] = {}
         self.clients: list[SimClient] = []
         self._jobs: dict[JobId, SimJob] = {}
@@ -95,7 +95,7 @@ class ControlWorld(RaftWorld):
     # --- clocks ------------------------------------------------------------------------------------------------------
 
     def local_us(self, name: str) -> int:
-        """What the monotonic clock of one process says."""
+        """Return a process's monotonic clock."""
         if name not in self._rates:
             drift = self._control_faults.drift
             self._rates[name] = 1 + self._draw.uniform(-drift, drift)
@@ -112,7 +112,7 @@ class ControlWorld(RaftWorld):
     # --- the network -------------------------------------------------------------------------------------------------
 
     def carry(self, sender: str, target: Actor | Master, deliver: Deliver) -> None:
-        """One message, with what may happen to it."""
+        """Send one message, subject to network faults."""
         name, rng, faults = target.name, self.rng, self.faults
         if (sender, name) in self._cut or rng.random() < faults.loss:
             self.mark("message lost")
@@ -142,12 +142,12 @@ class ControlWorld(RaftWorld):
             deliver()
 
     def reaches(self, reader: SimWorker, source: SimWorker) -> bool:
-        """Whether a block can be fetched now."""
+        """Return whether `reader` can currently fetch a block from `source`."""
         cut = {(reader.name, source.name), (source.name, reader.name)} & self._cut
         is_up = source.running and source.paused_since is None
         return reader is source or (is_up and not cut and self.hosts.reaches(reader.name, source.name))
 
-    # --- how long things take ----------------------------------------------------------------------------------------
+    # --- durations ---------------------------------------------------------------------------------------------------
 
     def task_us(self, *, is_map: bool = False) -> int:
         if self.rng.random() < self._control_faults.slow / (4 if is_map else 1):
@@ -167,7 +167,7 @@ class ControlWorld(RaftWorld):
     # --- faults and load ---------------------------------------------------------------------------------------------
 
     def play_all(self, duration_us: int = PLAY_US) -> None:
-        """Jobs and faults for `duration_us`."""
+        """Run jobs and inject faults for `duration_us`."""
         end, faults = self.now_us + duration_us, self._control_faults
         self.users_end_us = end
         for number in range(self.rng.randint(*self.load.jobs)):
@@ -211,7 +211,7 @@ class ControlWorld(RaftWorld):
         return job
 
     def worker_of(self, directory: str) -> SimWorker:
-        """Who has it, or had it before its disk was lost."""
+        """Return the worker that has this directory, or had it before losing its disk."""
         return self.workers[directory.partition(".")[0]]
 
     def _crash_worker(self) -> None:
@@ -221,7 +221,7 @@ class ControlWorld(RaftWorld):
         self.crash_worker(self.rng.choice(running))
 
     def crash_worker(self, worker: SimWorker) -> None:
-        """Kill a worker. A supervisor starts it again."""
+        """Kill a worker. A supervisor restarts it."""
         directory = worker.directory
         worker.crash(power=self.rng.random() < 0.3)
         self.mark("worker crash")
@@ -251,7 +251,7 @@ class ControlWorld(RaftWorld):
             worker.wake()
 
     def _cut_worker(self) -> None:
-        """Sometimes it is heard for a while, and hears nothing."""
+        """Partition a worker, sometimes only in the inbound direction at first."""
         name = self.rng.choice(list(self.workers))
         answers, questions = ({(master, name) for master in self.nodes}, {(name, master) for master in self.nodes})
         first_us = self.rng.choice((0, self.rng.randint(0, 300 * MS)))
@@ -288,7 +288,7 @@ class ControlWorld(RaftWorld):
             self.at(wake_us, lambda: user.wake() if user.life == life and user.paused_since is not None else None)
 
     def _force_lock(self) -> None:
-        """An operator takes what some master shows as held."""
+        """Force-release a lock that some master lists as held."""
         places = [
             (name, place.token)
             for node in self.masters[:1]
@@ -301,7 +301,7 @@ class ControlWorld(RaftWorld):
             client.caller.ask(ForceRelease(name, token, "enough"), lambda answer: None, lambda error: None)
 
     def _damage_one(self) -> None:
-        """A bit of one master's log flips while it is down; the group must live on without it, as without its disk."""
+        """Flip a bit in a stopped master's log. The group must survive this like the loss of its disk."""
         down = [node for node in self.masters if not node.running and not node.wiped]
         if not down:
             return
@@ -309,14 +309,14 @@ class ControlWorld(RaftWorld):
         if self.operator.may_lose(node) and node.damage():
             node.wiped = True
             self.mark("log damaged")
-            node.start()  # Nobody knows, until it says so.
+            node.start()  # The corruption is discovered only at startup.
 
     def fails_sync(self) -> bool:
         share = self._control_faults.failed_syncs
         return share > 0 and self.rng.random() < share
 
     def stopped_for_good(self, node: Master, why: str) -> None:
-        """A master learns that its state differs from the others'."""
+        """Record that a master stopped because its state diverged."""
         if node.member not in self.stopped:
             self.mark("master with another state stopped")
         self.stopped[node.member] = why
@@ -329,7 +329,7 @@ class ControlWorld(RaftWorld):
             client.kill(job)
 
     def crashes_at_write(self, sectors: int) -> bool:
-        """The more is written, the longer that takes."""
+        """Decide whether to crash during a write. Larger writes are more likely to be interrupted."""
         chance = self._control_faults.write_crashes * sectors
         return chance > 0 and self.rng.random() < chance
 
@@ -339,13 +339,13 @@ class ControlWorld(RaftWorld):
             self.restart_later(node)
 
     def _cut_some(self) -> None:
-        """Isolate some masters, workers, clients and programs from the others, both ways or one."""
+        """Partition some masters, workers and clients from the rest, in one or both directions."""
         names = [*self.nodes, *(actor.name for actor in self.actors() if actor not in self.users)]
         if self.rng.random() < 0.5:
             names += [user.name for user in self.users]
         side = set(self.rng.sample(names, self.rng.randint(1, len(names) - 1)))
         leaders = [node.name for node in self.masters if node.leader is not None]
-        if self.rng.random() < self._control_faults.half_open and leaders:  # The leader, and some who believe in it.
+        if self.rng.random() < self._control_faults.half_open and leaders:  # The leader and some of its clients.
             side = {*(name for name in side if name not in self.nodes), self.rng.choice(leaders)}
             self._half_open(side)
         one_way = self.rng.random() < 0.3
@@ -357,17 +357,17 @@ class ControlWorld(RaftWorld):
         self.at(end_us, lambda: self._cut.difference_update(links))  # type: ignore[arg-type]
 
     def _half_open(self, side: set[str]) -> None:
-        """Masters outside find their connections to those inside closed."""
+        """Close the outside masters' ends of their connections to `side`."""
         inside = [node for node in self.masters if node.name in side]
         for node in self.awake():
             for other in inside if node not in inside else ():
                 self.later(node, self.rng.randint(1, 5 * MS), lambda one, lost=other.member: one.lost(lost))
         self.mark("half open")
 
-    # --- the end -----------------------------------------------------------------------------------------------------
+    # --- final checks ------------------------------------------------------------------------------------------------
 
     def finish(self, bound_us: int = BOUND_US) -> None:
-        """End all faults; every job must then end and become tidy, and every slot and queue be empty."""
+        """Heal all faults. Every job must then end and be cleaned up, and every slot and queue must empty."""
         self.faults = ControlFaults()
         self._cut.clear()
         self.guard.is_calm = self.sinks.is_calm = True
@@ -386,7 +386,7 @@ class ControlWorld(RaftWorld):
         self.history.check_logs([node.engine for node in self.healthy()])
 
     def healthy(self) -> list[Master]:
-        """The members, but for those without a disk or that must not run on it."""
+        """Return the members, except those with a lost or unusable disk."""
         leaders = [node for node in self.masters if node.leading_epoch]
         group = max(leaders, key=lambda node: node.leading_epoch).engine.members if leaders else self.nodes
         return [node for node in self.masters if self._is_well(node) and node.member in group]

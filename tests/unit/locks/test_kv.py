@@ -1,4 +1,4 @@
-"""Small values: revisions, transactions, ephemeral keys, changes to watch."""
+"""The key-value store: revisions, transactions, ephemeral keys and watches."""
 
 from collections.abc import Sequence
 
@@ -51,8 +51,8 @@ def changes(bench: Bench, revision: int, prefix: str = "", bytes_max: int = BIG)
     return bench.service.keys.changes(prefix, revision, bytes_max=bytes_max)
 
 
-def test_a_key_keeps_its_first_revision_until_it_is_deleted(bench: Bench) -> None:
-    """Whoever compares `created` would take a new key for the old one."""
+def test_key_keeps_creation_revision_until_deleted(bench: Bench) -> None:
+    """Otherwise a comparison on `created` would mistake a recreated key for the old one."""
     a = bench.client()
     assert transact(bench, a, Put("k", b"1")).found == [KeyValue("k", b"1", 1, 1)]
     assert transact(bench, a, Put("k", b"2")).found == [KeyValue("k", b"2", 1, 2)]
@@ -60,8 +60,7 @@ def test_a_key_keeps_its_first_revision_until_it_is_deleted(bench: Bench) -> Non
     assert transact(bench, a, Put("k", b"3")).found == [KeyValue("k", b"3", 4, 4)]
 
 
-def test_compare_and_set_lets_one_of_two_writers_win(bench: Bench) -> None:
-    """Both would believe that theirs is the value."""
+def test_compare_and_set_admits_one_of_two_writers(bench: Bench) -> None:
     a, b = bench.client("a"), bench.client("b")
     absent = [Compare("k", modified=0)]
     assert transact(bench, a, Put("k", b"a"), compares=absent).succeeded
@@ -86,16 +85,15 @@ def test_compare_and_set_lets_one_of_two_writers_win(bench: Bench) -> None:
         (Compare("absent", value=b""), False),
     ],
 )
-def test_every_comparison(bench: Bench, compare: Compare, holds: bool) -> None:
-    """A comparison that is wrong in one case is a lock that opens in that case."""
+def test_comparison_result(bench: Bench, compare: Compare, holds: bool) -> None:
     a = bench.client()
     transact(bench, a, Put("k", b"1"))
     transact(bench, a, Put("k", b"2"))
     assert transact(bench, a, compares=[compare]).succeeded is holds
 
 
-def test_a_transaction_is_one_revision_and_its_steps_see_each_other(bench: Bench) -> None:
-    """Half of a transaction must never be seen."""
+def test_transaction_is_one_revision_and_reads_its_own_writes(bench: Bench) -> None:
+    """A partial transaction must never be visible."""
     a = bench.client()
     done = transact(bench, a, Put("x", b"1"), Put("y", b"1"), Delete("x"), Get("y"))
     assert done.revision == 1
@@ -104,16 +102,16 @@ def test_a_transaction_is_one_revision_and_its_steps_see_each_other(bench: Bench
     assert transact(bench, a, Get("x"), Delete("x")).revision == 1
 
 
-def test_a_write_that_comes_again_is_not_made_again(bench: Bench) -> None:
-    """A counter would count twice."""
+def test_retried_write_is_applied_once(bench: Bench) -> None:
+    """Otherwise a counter would be incremented twice."""
     a = bench.client()
     request = Transact([], [Put("k", b"1")], [])
     assert bench.ask(a, request, sequence=5) == bench.ask(a, request, sequence=5)
     assert bench.service.keys.revision == 1
 
 
-def test_ephemeral_keys_go_with_their_session_in_one_revision(bench: Bench) -> None:
-    """They say who is alive."""
+def test_session_end_deletes_ephemeral_keys_in_one_revision(bench: Bench) -> None:
+    """Clients use ephemeral keys to track liveness."""
     a, b = bench.client("a"), bench.client("b")
     transact(bench, a, Put("a1", b"", ephemeral=True), Put("a2", b"", ephemeral=True), Put("stays", b""))
     transact(bench, b, Put("b1", b"", ephemeral=True), Put("a2", b"", ephemeral=True))
@@ -127,7 +125,7 @@ def test_ephemeral_keys_go_with_their_session_in_one_revision(bench: Bench) -> N
         bench.ask(b, Transact([], [Put("k", b"", True)], []))
 
 
-def test_limits_refuse_the_whole_transaction(bench: Bench) -> None:
+def test_exceeding_limit_rejects_whole_transaction(bench: Bench) -> None:
     """Masters hold every value in memory."""
     a = bench.client()
     assert "value_bytes_max" in refused(bench, a, Put("x", b""), Put("k", b"v" * 101))
@@ -139,11 +137,11 @@ def test_limits_refuse_the_whole_transaction(bench: Bench) -> None:
     assert "kv_bytes_max" in refused(bench, a, Put("k3", b"v" * 100))
     transact(bench, a, Delete("k0"), Put("k3", b"v" * 100))
     bench.service.limits = type(bench.service.limits)(kv_bytes_max=10)
-    transact(bench, a, Put("k3", b""))  # Less than before is always allowed.
+    transact(bench, a, Put("k3", b""))  # Shrinking the store is always allowed.
 
 
-def test_reading_pages_through_a_prefix_in_order(bench: Bench) -> None:
-    """A reply has to fit into a message."""
+def test_prefix_read_is_paginated_in_key_order(bench: Bench) -> None:
+    """Each response must fit in one message."""
     a = bench.client()
     for key in ("b2", "a1", "b1", "c1"):
         transact(bench, a, Put(key, b"v" * 50))
@@ -158,8 +156,8 @@ def test_reading_pages_through_a_prefix_in_order(bench: Bench) -> None:
     assert [item.key for item in read("", exact=False, after="", bytes_max=BIG).items] == ["a1", "b2", "c1"]
 
 
-def test_who_watches_gets_each_change_once_and_learns_when_some_are_gone(bench: Bench) -> None:
-    """A gap that is not told is a cache that is wrong for ever."""
+def test_watch_returns_each_change_once_and_reports_compaction(bench: Bench) -> None:
+    """An unreported gap would leave a client's cache permanently stale."""
     bench.service.limits = type(bench.service.limits)(history_bytes_max=3 * (CHANGE_BYTES + 2))
     a = bench.client()
     for number in range(4):
@@ -174,8 +172,8 @@ def test_who_watches_gets_each_change_once_and_learns_when_some_are_gone(bench: 
     assert changes(bench, 2, bytes_max=1) == ([KeyChange(2, "k1", b"")], 3)
 
 
-def test_a_page_of_changes_ends_between_revisions_where_it_can(bench: Bench) -> None:
-    """Who applies page by page would show half of a transaction."""
+def test_change_page_ends_at_revision_boundary_if_possible(bench: Bench) -> None:
+    """Otherwise a client that applies each page would expose a partial transaction."""
     a = bench.client()
     transact(bench, a, Put("w", b""))
     transact(bench, a, Put("x", b""), Put("y", b""))
@@ -186,7 +184,7 @@ def test_a_page_of_changes_ends_between_revisions_where_it_can(bench: Bench) -> 
 
 
 @given(st.lists(st.sampled_from([1, 2, 3, 30]), max_size=6), st.integers(1, 1000), st.sampled_from(["", "k", "k1"]))
-def test_pages_of_changes_are_small_and_hold_each_change_once(sizes: list[int], bytes_max: int, prefix: str) -> None:
+def test_change_pages_are_bounded_and_hold_each_change_once(sizes: list[int], bytes_max: int, prefix: str) -> None:
     """The end of a session deletes all its keys in one revision, which may be larger than any message."""
     bench = Bench(steps_max=30)
     a, b = bench.client("a"), bench.client("b")
@@ -205,8 +203,8 @@ def test_pages_of_changes_are_small_and_hold_each_change_once(sizes: list[int], 
     assert found == there
 
 
-def test_who_is_within_a_revision_learns_when_it_is_gone(bench: Bench) -> None:
-    """Also from a master that knows no places within one: to that the number is an old revision."""
+def test_cursor_within_revision_reports_compaction(bench: Bench) -> None:
+    """An older master without such cursors treats one as a compacted revision."""
     a = bench.client()
     transact(bench, a, Put("x", b""), Put("y", b""))
     page, start = changes(bench, 1, bytes_max=1)
@@ -232,8 +230,8 @@ REQUESTS = st.tuples(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.one_of(REQUESTS, st.just(None)), max_size=12))
-def test_it_behaves_as_a_plain_dict_and_its_changes_replay_to_it(requests: list[object]) -> None:
-    """Against a model: values and revisions of a dict. Who applies all changes has the same keys."""
+def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object]) -> None:
+    """Compare values and revisions with a dict model. Replaying all changes must yield the same keys."""
     bench = Bench()
     clients = [bench.client("a"), bench.client("b")]
     model: dict[str, tuple[bytes, int, ClientId]] = {}

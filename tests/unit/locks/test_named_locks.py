@@ -1,4 +1,4 @@
-"""Named locks and clients' sessions: modes, lines, tokens, delays, and requests that come twice."""
+"""Named locks and client sessions: modes, wait queues, tokens, delays and retries."""
 
 import pytest
 from hypothesis import settings
@@ -19,8 +19,8 @@ def bench() -> Bench:
     return Bench(waiters_max=3, locks_max=4, sessions_max=5, unanswered_max=8)
 
 
-def test_a_lock_passes_to_who_waits_longest_under_a_higher_token(bench: Bench) -> None:
-    """Without order a client may wait for ever; without rising tokens a store cannot refuse the earlier holder."""
+def test_lock_is_granted_in_fifo_order_with_increasing_tokens(bench: Bench) -> None:
+    """FIFO order prevents starvation, and increasing tokens let a store fence off the previous holder."""
     a, b, c = bench.client("a"), bench.client("b"), bench.client("c")
     first, granted = bench.lock(a)
     assert isinstance(granted, Granted)
@@ -36,20 +36,20 @@ def test_a_lock_passes_to_who_waits_longest_under_a_higher_token(bench: Bench) -
     assert last is not None and last > token
 
 
-def test_a_request_that_comes_again_has_the_same_token(bench: Bench) -> None:
-    """A lost reply must not leave a client waiting behind itself."""
+def test_retried_acquire_returns_same_token(bench: Bench) -> None:
+    """A lost response must not leave a client waiting behind itself."""
     a = bench.client("a")
     ticket, granted = bench.lock(a)
     assert bench.ask(a, Acquire("x", False, True, 0), sequence=ticket) == granted
     assert len(bench.service.names.locks["x"].holders) == 1
 
 
-def test_a_late_copy_of_a_released_request_does_not_take_the_lock_again(bench: Bench) -> None:
-    """Nobody would ever release it."""
+def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: Bench) -> None:
+    """The lock would never be released."""
     a = bench.client("a")
     ticket, _ = bench.lock(a)
     bench.unlock(a, ticket)
-    assert isinstance(bench.ask(a, Acquire("x", False, True, 0), sequence=ticket), Granted)  # What it was then.
+    assert isinstance(bench.ask(a, Acquire("x", False, True, 0), sequence=ticket), Granted)  # The cached response.
     assert "x" not in bench.service.names.locks
     bench.ask(a, Release("x", ticket), lowest=3)
     with pytest.raises(Refused, match="given up"):
@@ -67,8 +67,8 @@ def test_two_requests_of_one_session_exclude_each_other(bench: Bench) -> None:
     assert bench.token(a, second) is not None
 
 
-def test_a_try_says_who_holds_it_and_leaves_no_trace(bench: Bench) -> None:
-    """A try that stood in line would take the lock later, for nobody."""
+def test_failed_try_acquire_names_holder_and_does_not_queue(bench: Bench) -> None:
+    """If it were queued, it would later acquire a lock that no caller is waiting for."""
     a, b = bench.client("a"), bench.client("b")
     ticket, _ = bench.lock(a)
     assert bench.lock(b, wait=False)[1] == Busy("a")
@@ -76,8 +76,8 @@ def test_a_try_says_who_holds_it_and_leaves_no_trace(bench: Bench) -> None:
     assert not bench.service.names.locks
 
 
-def test_readers_share_and_a_writer_in_line_holds_back_later_readers(bench: Bench) -> None:
-    """Readers that keep coming would starve the writer."""
+def test_readers_share_and_queued_writer_blocks_later_readers(bench: Bench) -> None:
+    """Otherwise a stream of readers would starve the writer."""
     a, b, w, c = (bench.client(name) for name in "abwc")
     one, two = bench.lock(a, shared=True), bench.lock(b, shared=True)
     assert isinstance(one[1], Granted) and isinstance(two[1], Granted) and two[1].token > one[1].token
@@ -92,8 +92,8 @@ def test_readers_share_and_a_writer_in_line_holds_back_later_readers(bench: Benc
     assert bench.token(c, later[0]) is not None
 
 
-def test_a_writer_that_leaves_the_line_lets_the_readers_behind_it_in(bench: Bench) -> None:
-    """They would wait for a lock that nobody holds against them."""
+def test_cancelled_writer_unblocks_readers_behind_it(bench: Bench) -> None:
+    """Otherwise they would wait although no holder conflicts with them."""
     a, w, c = (bench.client(name) for name in "awc")
     bench.lock(a, shared=True)
     writer, reader = bench.lock(w), bench.lock(c, shared=True)
@@ -101,8 +101,8 @@ def test_a_writer_that_leaves_the_line_lets_the_readers_behind_it_in(bench: Benc
     assert bench.token(c, reader[0]) is not None
 
 
-def test_a_lock_of_a_failed_holder_stays_closed_until_its_delay_is_over(bench: Bench) -> None:
-    """A write of the old holder may still be on its way."""
+def test_failed_holder_blocks_lock_until_delay_ends(bench: Bench) -> None:
+    """A write by the old holder may still be in flight."""
     a, b = bench.client("a"), bench.client("b")
     _, granted = bench.lock(a, delay=1000)
     waiting, _ = bench.lock(b)
@@ -115,8 +115,8 @@ def test_a_lock_of_a_failed_holder_stays_closed_until_its_delay_is_over(bench: B
     assert bench.end_delay(granted.token) is False
 
 
-def test_a_lock_that_was_given_back_or_closed_properly_has_no_delay(bench: Bench) -> None:
-    """Every orderly hand-over would cost the delay."""
+def test_release_and_clean_close_skip_lock_delay(bench: Bench) -> None:
+    """An orderly handover must not incur the delay."""
     a, b = bench.client("a"), bench.client("b")
     bench.lock(a, delay=1000)
     waiting, _ = bench.lock(b, delay=1000)
@@ -126,8 +126,8 @@ def test_a_lock_that_was_given_back_or_closed_properly_has_no_delay(bench: Bench
     assert not bench.service.names.locks
 
 
-def test_a_failed_reader_holds_back_writers_only(bench: Bench) -> None:
-    """Other readers cannot be harmed by a late read."""
+def test_failed_reader_delays_only_writers(bench: Bench) -> None:
+    """A late read cannot harm other readers."""
     a, w, c = (bench.client(name) for name in "awc")
     bench.lock(a, shared=True, delay=1000)
     bench.end(a)
@@ -135,8 +135,8 @@ def test_a_failed_reader_holds_back_writers_only(bench: Bench) -> None:
     assert bench.lock(w)[1] == Queued(0)
 
 
-def test_who_waits_loses_the_place_with_the_session_and_is_granted_nothing_more(bench: Bench) -> None:
-    """etcd issue 11456: a waiter whose lease was over believed to hold the lock."""
+def test_waiter_is_dequeued_when_its_session_ends(bench: Bench) -> None:
+    """etcd issue 11456: a waiter with an expired lease believed that it held the lock."""
     a, b, c = (bench.client(name) for name in "abc")
     held, _ = bench.lock(a)
     mine, _ = bench.lock(b)
@@ -150,8 +150,8 @@ def test_who_waits_loses_the_place_with_the_session_and_is_granted_nothing_more(
         bench.lock(b)
 
 
-def test_a_dead_client_does_not_inherit_from_itself(bench: Bench) -> None:
-    """It holds the lock and waits for it as well: its own end must not grant it again."""
+def test_ended_session_is_not_granted_its_own_lock(bench: Bench) -> None:
+    """The session both holds and awaits the lock, so ending it must not grant the lock to its own waiter."""
     a = bench.client("a")
     bench.lock(a)
     bench.lock(a)
@@ -159,8 +159,8 @@ def test_a_dead_client_does_not_inherit_from_itself(bench: Bench) -> None:
     assert not bench.service.names.locks
 
 
-def test_an_operator_takes_a_lock_once_and_it_stays_closed_for_its_delay(bench: Bench) -> None:
-    """Its holder may be alive, and learns it with the next keepalive."""
+def test_forced_release_applies_once_and_starts_lock_delay(bench: Bench) -> None:
+    """The holder may be alive, and learns of the release only at its next keepalive."""
     a, b = bench.client("a"), bench.client("b")
     ticket, granted = bench.lock(a, delay=500)
     waiting, _ = bench.lock(b)
@@ -177,8 +177,7 @@ def test_an_operator_takes_a_lock_once_and_it_stays_closed_for_its_delay(bench: 
     assert bench.token(b, waiting) is not None
 
 
-def test_forced_releases_are_remembered_up_to_a_limit(bench: Bench) -> None:
-    """State must not grow with what operators do."""
+def test_forced_release_history_is_bounded(bench: Bench) -> None:
     a = bench.client("a")
     for number in range(1, FORCED_KEPT_MAX + 10):
         outcome = bench.ask(a, Acquire("x", False, True, 0), lowest=number)
@@ -187,7 +186,7 @@ def test_forced_releases_are_remembered_up_to_a_limit(bench: Bench) -> None:
     assert len(bench.service.names.forced) == FORCED_KEPT_MAX
 
 
-def test_a_job_and_a_program_exclude_each_other_from_an_output(bench: Bench) -> None:
+def test_job_and_client_exclude_each_other_from_output(bench: Bench) -> None:
     """Two writers would mix their files in one directory."""
     a, names = bench.client("a"), bench.service.names
     assert names.reserve("output:/o", JOB) == ""
@@ -206,7 +205,7 @@ def test_a_job_and_a_program_exclude_each_other_from_an_output(bench: Bench) -> 
     assert names.reserve("output:/o", OTHER) == "a"
 
 
-def test_limits_refuse_without_a_trace(bench: Bench) -> None:
+def test_exceeding_limit_is_rejected_without_side_effects(bench: Bench) -> None:
     """A client in a loop must not fill the masters' memory."""
     clients = [bench.client(name) for name in "abcde"]
     with pytest.raises(Refused, match="sessions_max"):
@@ -225,8 +224,8 @@ def test_limits_refuse_without_a_trace(bench: Bench) -> None:
             bench.service.open("k", "o", ttl_ms, 0)
 
 
-def test_unacknowledged_answers_are_limited_and_nothing_is_carried_out_beyond(bench: Bench) -> None:
-    """The table of answers is part of the state: a client that never acknowledges must be stopped."""
+def test_request_beyond_unacknowledged_limit_is_not_applied(bench: Bench) -> None:
+    """Cached responses are replicated state, so a client that never acknowledges them must be stopped."""
     a = bench.client("a")
     for _ in range(8):
         bench.ask(a, Release("x", 1))
@@ -236,15 +235,15 @@ def test_unacknowledged_answers_are_limited_and_nothing_is_carried_out_beyond(be
     assert isinstance(bench.ask(a, Acquire("x", False, True, 0), lowest=9), Granted)
 
 
-def test_opening_a_session_again_is_the_same_session(bench: Bench) -> None:
-    """A lost reply would leave a session that holds a place among sessions_max for its ttl."""
+def test_opening_session_is_idempotent(bench: Bench) -> None:
+    """Otherwise a lost response would leak a session that counts toward sessions_max until it expires."""
     assert bench.client("a") == bench.client("a")
     assert bench.end(bench.client("a")) is True
     assert bench.end(ClientId(1)) is False
 
 
 class LockMachine(RuleBasedStateMachine):
-    """Any course of events keeps the invariants, grants in the order of the line, and raises tokens per lock."""
+    """Any sequence of operations preserves the invariants, FIFO grants, and increasing tokens per lock."""
 
     @initialize()
     def begin(self) -> None:

@@ -21,8 +21,8 @@ def claim(token: int) -> SealedOutput:
     return SealedOutput(0, Token(token), SessionId(1), [OutputFile("main", "part-00000.txt", 1, 1, "crc32:00")], 7)
 
 
-def test_a_sealed_partition_keeps_its_winner() -> None:
-    """A paused attempt that wakes would replace what readers have seen."""
+def test_sealed_partition_keeps_its_winner() -> None:
+    """Otherwise a resumed attempt could replace output that readers have seen."""
     table = LockTable()
     first = table.seal(JOB, REDUCE, 0, claim(5))
     assert table.seal(JOB, REDUCE, 0, claim(6)) == first
@@ -31,9 +31,9 @@ def test_a_sealed_partition_keeps_its_winner() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 300, 70_000])
-def test_winners_are_packed_as_the_map_that_snapshots_have_always_held(count: int) -> None:
-    """A snapshot of an older version could not be read, or a new one by an older master of the group."""
-    plain = {count - 1 - n: claim(n) for n in range(count)}  # Sealed from the last one to the first.
+def test_packed_winners_match_snapshot_map_encoding(count: int) -> None:
+    """Snapshots must remain readable across versions in both directions."""
+    plain = {count - 1 - n: claim(n) for n in range(count)}  # Sealed in reverse order.
     claims = PackedWinners()
     for partition, one in plain.items():
         claims.add(partition, one)
@@ -51,13 +51,13 @@ def test_winners_are_packed_as_the_map_that_snapshots_have_always_held(count: in
             found.add(0, claim(1))
 
 
-def test_tokens_rise_for_ever() -> None:
-    """A token that came twice would let an old attempt pass for a new one."""
+def test_tokens_strictly_increase() -> None:
+    """A reused token would let an old attempt impersonate a new one."""
     table = LockTable()
     assert [table.next_token() for _ in range(3)] == [1, 2, 3]
 
 
-def test_a_path_belongs_to_one_live_job_until_it_is_released_by_it() -> None:
+def test_path_is_reserved_by_one_job_until_it_releases_it() -> None:
     """Two jobs would mix their files in one directory."""
     table = LockTable()
     assert table.reserve_path("/out", JOB) == JOB
@@ -68,8 +68,8 @@ def test_a_path_belongs_to_one_live_job_until_it_is_released_by_it() -> None:
     assert table.reserve_path("/out", OTHER) == OTHER
 
 
-def test_a_new_process_of_a_directory_replaces_its_session() -> None:
-    """Two sessions of one disk would both be given the blocks on it."""
+def test_new_process_replaces_session_of_same_directory() -> None:
+    """Otherwise two sessions would own the blocks on one disk."""
     table = SessionTable()
     assert table.register(session(1)) is None
     assert table.find_process("d", "p") == session(1)
@@ -78,8 +78,8 @@ def test_a_new_process_of_a_directory_replaces_its_session() -> None:
     assert list(table.live) == [2]
 
 
-def test_ending_a_session_twice_is_harmless_and_the_worker_is_shown_as_lost() -> None:
-    """Two leaders may both give the verdict."""
+def test_ending_session_is_idempotent_and_marks_worker_lost() -> None:
+    """Two successive leaders may both expire it."""
     table = SessionTable()
     table.register(session(1))
     assert table.end(SessionId(1)) == session(1)
@@ -89,8 +89,8 @@ def test_ending_a_session_twice_is_harmless_and_the_worker_is_shown_as_lost() ->
     assert not table.lost
 
 
-def test_a_lease_ends_after_its_time_and_not_before() -> None:
-    """Too early: work is thrown away. Too late: tasks wait for the dead."""
+def test_lease_expires_at_ttl_and_not_before() -> None:
+    """Early expiry discards work, and late expiry leaves tasks waiting for a dead worker."""
     leases = Leases(5.0)
     leases.follow([SessionId(1), SessionId(2)], 0.0)
     leases.renew(SessionId(2), 4.0)
@@ -99,8 +99,8 @@ def test_a_lease_ends_after_its_time_and_not_before() -> None:
     assert [id for id, _ in leases.lost(9.0)] == [1, 2]
 
 
-def test_a_gap_prolongs_every_lease() -> None:
-    """A leader that slept would end every worker when it wakes."""
+def test_leader_pause_extends_every_lease() -> None:
+    """Otherwise a paused leader would expire every worker on resuming."""
     leases = Leases(5.0)
     leases.follow([SessionId(1)], 0.0)
     leases.add_gap(60.0)
@@ -108,8 +108,8 @@ def test_a_gap_prolongs_every_lease() -> None:
     assert leases.lost(65.0)
 
 
-def test_a_process_that_is_known_to_be_gone_is_lost_at_once_unless_it_speaks_again() -> None:
-    """Its tasks need not wait for the lease; a wrong guess must not outlive a heartbeat."""
+def test_dead_process_expires_immediately_unless_lease_is_renewed() -> None:
+    """Its tasks need not wait for the lease, but a heartbeat must override a false detection."""
     leases = Leases(5.0)
     leases.follow([SessionId(1)], 0.0)
     leases.give_up(SessionId(1), "its process has ended")
@@ -118,8 +118,8 @@ def test_a_process_that_is_known_to_be_gone_is_lost_at_once_unless_it_speaks_aga
     assert leases.lost(0.3) == []
 
 
-def test_sessions_that_ended_are_followed_no_more() -> None:
-    """The leader would propose their end for ever."""
+def test_ended_sessions_are_no_longer_tracked() -> None:
+    """Otherwise the leader would propose their expiry indefinitely."""
     leases = Leases(5.0)
     leases.follow([SessionId(1)], 0.0)
     leases.follow([], 1.0)

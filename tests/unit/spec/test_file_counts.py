@@ -1,10 +1,10 @@
-"""Counters of what was wrong with the input: a few files by name, however many there are."""
+"""Counters for bad input, which name a bounded number of files."""
 
 from jobrunner.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, UNDECODABLE, closing_lines, surplus
 
 
-def test_a_job_names_a_few_files_and_counts_all_lines() -> None:
-    """Ten thousand files in Latin-1 would be ten thousand counters in the masters."""
+def test_job_names_few_files_but_counts_all_lines() -> None:
+    """Ten thousand Latin-1 files must not create ten thousand counters on the masters."""
     job: dict[str, int] = {}
     for task in range(100):
         counters: dict[str, int] = {}
@@ -20,8 +20,8 @@ def test_a_job_names_a_few_files_and_counts_all_lines() -> None:
     assert 2 * JOB_FILES_MAX <= len(job) - 2 < 2 * (JOB_FILES_MAX + 3)
 
 
-def test_the_closing_line_says_how_many_lines_of_which_files_and_what_helps() -> None:
-    """A total of names that were replaced or kept looks like any other."""
+def test_summary_reports_undecodable_lines_files_and_remedy() -> None:
+    """Without a warning, results from undecodable input would look normal."""
     assert list(closing_lines({"input.records": 5})) == []
     counters = {UNDECODABLE.total: 9, UNDECODABLE.name("/in/a.txt"): 2, UNDECODABLE.name("/in/b.txt"): 7}
     assert list(closing_lines(counters)) == [
@@ -31,8 +31,8 @@ def test_the_closing_line_says_how_many_lines_of_which_files_and_what_helps() ->
     assert "the rest in other files" in next(closing_lines({**counters, UNDECODABLE.total: 10}))
 
 
-def test_the_closing_line_says_where_bad_records_are() -> None:
-    """Who skips some must see how many, each time."""
+def test_summary_reports_location_of_bad_records() -> None:
+    """Users must always see how many records were skipped."""
     counters = {BAD_RECORDS.total: 3, BAD_RECORDS.name("/in/a.csv"): 3}
     assert list(closing_lines(counters)) == [
         "3 bad records skipped (3 in /in/a.csv); to keep them, set input.bad_records = keep and Job(on_error='keep')"

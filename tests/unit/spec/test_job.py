@@ -1,4 +1,4 @@
-"""JobSpec: what is refused, and in which words."""
+"""JobSpec validation and its error messages."""
 
 import pytest
 
@@ -16,14 +16,14 @@ GOOD: dict[str, object] = {
 }
 
 
-def test_a_good_spec_keeps_its_words() -> None:
-    """The plan is made from these and nothing else."""
+def test_valid_spec_keeps_its_values() -> None:
+    """The plan is built from these values alone."""
     spec = job_spec({**GOOD, "params": {"min-length": "3"}})
     assert (spec.inputs, spec.reducers, spec.if_exists, spec.params) == (("a.txt",), 2, "error", {"min-length": "3"})
 
 
-def test_a_uuid_becomes_a_job_id() -> None:
-    """Other systems' schedulers name runs by uuid; the same run must be the same job."""
+def test_uuid_is_converted_to_job_id() -> None:
+    """External schedulers identify runs by uuid, and the same run must map to the same job."""
     assert job_spec({**GOOD, "job": "00000000-0000-0000-0000-000000000007"}).job == job_id_from_number(7)
 
 
@@ -48,16 +48,16 @@ def test_a_uuid_becomes_a_job_id() -> None:
         ("if_exist", "replace", "if_exist: no such key; did you mean if_exists?"),
     ],
 )
-def test_a_wrong_word_is_named_with_what_is_allowed(key: str, value: object, line: str) -> None:
-    """Exit status 2 promises one line that says how to mend it."""
+def test_error_names_invalid_field_and_allowed_values(key: str, value: object, line: str) -> None:
+    """Exit status 2 comes with one line that explains the fix."""
     with pytest.raises(SpecError) as caught:
         job_spec({**GOOD, key: value})
     assert line in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_a_map_only_job_has_no_reducers() -> None:
-    """`--reducers 4` on a map-only job would be ignored without a word."""
+def test_map_only_job_rejects_reducers() -> None:
+    """Otherwise `--reducers 4` on a map-only job would be silently ignored."""
     maps = (StepSpec(has_reduce=False),) * 2
     assert job_spec({**GOOD, "steps": maps, "reducers": 0}).reducers == 0
     with pytest.raises(SpecError, match="reducers: found 4, allowed: none"):

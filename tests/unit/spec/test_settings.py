@@ -1,4 +1,4 @@
-"""Settings: precedence, errors that name the key, and files that follow the one list."""
+"""Settings: precedence, error messages and generated files."""
 
 from pathlib import Path
 
@@ -25,8 +25,7 @@ def refusal(*sets: str, file: Path | None = None, environ: dict[str, str] | None
     return str(caught.value)
 
 
-def test_a_flag_beats_the_environment_which_beats_the_file_which_beats_the_default(tmp_path: Path) -> None:
-    """The documented precedence: somebody's override would otherwise be ignored without a word."""
+def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     file = written(tmp_path, "[raft]\nheartbeat_ms = 20\nelection_ms = 200\ninflight_max = 2\n")
     environ = {"JOBRUNNER_RAFT__ELECTION_MS": "300", "JOBRUNNER_RAFT__INFLIGHT_MAX": "3"}
     raft = load_settings(file, ["raft.inflight_max=4"], environ).raft
@@ -34,19 +33,19 @@ def test_a_flag_beats_the_environment_which_beats_the_file_which_beats_the_defau
     assert raft.segment_bytes_max == RaftSection().segment_bytes_max
 
 
-def test_nothing_given_is_the_defaults() -> None:
-    """The embedded default must not need a file."""
+def test_no_sources_yield_defaults() -> None:
+    """An embedded cluster must not require a config file."""
     assert load_settings(None, [], {}) == Settings()
 
 
-def test_variables_that_are_no_settings_are_left_alone() -> None:
+def test_non_setting_variables_are_ignored() -> None:
     """JOBRUNNER_CLUSTER is an address list; read as the section `cluster` it would break every command."""
     environ = {"JOBRUNNER_CLUSTER": "127.0.0.1:1", "JOBRUNNER_FAILPOINTS": "x=kill", "JOBRUNNER_TOKEN_FILE": "t"}
     assert load_settings(None, [], environ) == Settings()
 
 
-def test_an_unknown_key_is_refused_with_the_nearest_right_one() -> None:
-    """A misspelt limit that is silently ignored is found out at the worst time."""
+def test_unknown_key_is_rejected_with_suggestion() -> None:
+    """A misspelled limit must not be silently ignored."""
     assert refusal("raft.electon_ms=1") == (
         "raft.electon_ms (--set raft.electon_ms): no such key; did you mean raft.election_ms?"
     )
@@ -66,13 +65,12 @@ def test_an_unknown_key_is_refused_with_the_nearest_right_one() -> None:
         ("raft.election_ms", "allowed: section.key=value"),
     ],
 )
-def test_a_wrong_value_names_what_was_found_and_what_is_allowed(setting: str, line: str) -> None:
-    """One line must be enough to mend it."""
+def test_error_names_invalid_value_and_allowed_values(setting: str, line: str) -> None:
     assert line in refusal(setting)
 
 
-def test_a_wrong_file_names_itself(tmp_path: Path) -> None:
-    """With several sources, the line must say which one to edit."""
+def test_error_names_invalid_file(tmp_path: Path) -> None:
+    """With several sources, the error must identify the one to edit."""
     assert "cannot be read" in refusal(file=tmp_path / "none.toml")
     assert "not TOML" in refusal(file=written(tmp_path, "[raft"))
     assert "settings.toml" in refusal(file=written(tmp_path, "[raft]\nelection_ms = 1\n"))
@@ -80,7 +78,7 @@ def test_a_wrong_file_names_itself(tmp_path: Path) -> None:
     assert "allowed: an integer" in refusal(file=written(tmp_path, "[cluster]\nmasters = true\n"))
 
 
-def test_a_daemon_reads_back_what_was_dumped(tmp_path: Path) -> None:
+def test_dumped_settings_round_trip(tmp_path: Path) -> None:
     """cluster.toml is the only way settings reach daemons."""
     settings = Settings(raft=RaftSection(election_ms=777))
     file = written(tmp_path, dump_toml(settings))
@@ -96,8 +94,8 @@ def test_a_daemon_reads_back_what_was_dumped(tmp_path: Path) -> None:
         ("[[[", ["not TOML"]),
     ],
 )
-def test_a_daemon_refuses_a_wrong_file_by_key(tmp_path: Path, text: str, words: list[str]) -> None:
-    """cluster.toml may be edited by hand; a daemon has no pydantic to check it."""
+def test_daemon_error_names_invalid_key(tmp_path: Path, text: str, words: list[str]) -> None:
+    """cluster.toml may be edited by hand, and daemons validate it without pydantic."""
     file = written(tmp_path, text)
     with pytest.raises(SpecError) as caught:
         read_settings(file)
@@ -106,12 +104,12 @@ def test_a_daemon_refuses_a_wrong_file_by_key(tmp_path: Path, text: str, words: 
 
 @pytest.mark.parametrize("name", CONF_INTROS)
 def test_conf_files_list_every_key_with_its_default(name: str) -> None:
-    """conf/ would drift from the code. To renew: python -m jobrunner.spec.settings_file conf"""
+    """To regenerate the files: python -m jobrunner.spec.settings_file conf"""
     assert (REPOSITORY / "conf" / name).read_text() == conf_text(name)
 
 
-def test_conf_text_uncommented_is_the_defaults(tmp_path: Path) -> None:
-    """People uncomment lines: each must be right as it stands."""
+def test_uncommented_conf_text_yields_defaults(tmp_path: Path) -> None:
+    """Users uncomment these lines, so each must be valid as written."""
     lines = [line.removeprefix("# ") for line in conf_text("local.toml").splitlines()]
     values = [
         line for line in lines if line.startswith("[") or line.split(" = ")[0] in {k.name for k in keys().values()}
@@ -121,5 +119,5 @@ def test_conf_text_uncommented_is_the_defaults(tmp_path: Path) -> None:
 
 
 def test_every_default_is_within_its_bounds() -> None:
-    """A default that its own check refuses could not be written in a file."""
+    """An out-of-bounds default could not be written to a settings file."""
     assert [key.path for key in keys().values() if not key.allows(key.default)] == []

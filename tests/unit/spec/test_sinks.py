@@ -1,4 +1,4 @@
-"""The tables [notify.NAME]: read from every source, written for daemons, and refused without showing an address."""
+"""The [notify.NAME] tables: loading from every source, serialization for daemons, and errors that hide URLs."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from jobrunner.spec.settings_file import dump_toml, parse_settings
 URL = "https://example.com/jobs?key=hidden"
 
 
-def test_a_sink_is_read_from_file_environment_and_flags_and_reaches_the_daemons(tmp_path: Path) -> None:
+def test_sink_is_merged_from_all_sources_and_reaches_daemons(tmp_path: Path) -> None:
     file = tmp_path / "settings.toml"
     file.write_text(f'[notify.oncall]\nurl = "{URL}"\non = ["failed"]\n')
     sets = ["notify.oncall.on=failed, killed", "notify.lineage.kind=openlineage", "notify.lineage.url=http://marquez/"]
@@ -25,7 +25,7 @@ def test_a_sink_is_read_from_file_environment_and_flags_and_reaches_the_daemons(
     assert parse_settings(dump_toml(settings), "cluster.toml") == settings
 
 
-def test_lineage_also_learns_that_a_job_runs() -> None:
+def test_openlineage_sink_subscribes_to_running_by_default() -> None:
     assert events_of(SinkSection("openlineage")) == ("running", "committed", "failed", "killed")
     assert events_of(SinkSection()) == ("committed", "failed", "killed")
     assert events_of(SinkSection("openlineage", on=("failed",))) == ("failed",)
@@ -43,13 +43,13 @@ def test_lineage_also_learns_that_a_job_runs() -> None:
         (["notify.a=http://hidden/"], "allowed: a table"),
     ],
 )  # fmt: skip
-def test_a_wrong_sink_is_refused_by_name(sets: list[str], line: str) -> None:
+def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
     with pytest.raises(SpecError) as caught:
         load_settings(None, sets, {})
     assert line in str(caught.value)
 
 
-def test_a_daemon_refuses_a_wrong_sink_too() -> None:
+def test_daemon_rejects_invalid_sink() -> None:
     with pytest.raises(SpecError, match=r"cluster.toml: notify.a.url: found none"):
         parse_settings("[notify.a]\n", "cluster.toml")
     assert parse_settings("", "cluster.toml") == Settings()

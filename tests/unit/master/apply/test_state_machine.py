@@ -193,7 +193,7 @@ def test_the_masters_choose_which_jobs_they_list(cluster: FakeCluster, monkeypat
         return [ids.index(job.id) for job in jobs]
 
     for looked_at in (5_000, 2):
-        monkeypatch.setattr("jobrunner.master.views.jobs._LOOKED_MAX", looked_at)
+        monkeypatch.setattr("jobrunner.master.views.jobs._SCANNED_MAX", looked_at)
         assert found() == [5, 4, 3, 2, 1, 0]
         assert found(user="ann") == [5, 3, 1]
         assert found(name="*-[12]") == [2, 1] and found(name="etl") == []
