@@ -1,19 +1,21 @@
-"""Small jobs in a queue or beside a long one, and short tasks while leaders are killed: this tree against another one.
+"""Benchmark of a busy cluster against another source tree: queued jobs, leader failures, and short jobs under load.
 
     python -m tests.benchmarks.busy queue --base TREE [--jobs 600] [--rounds 3]
     python -m tests.benchmarks.busy pace --base TREE [--tasks 200000] [--rounds 1]
     python -m tests.benchmarks.busy beside --base TREE [--rounds 3]
 
-TREE is a worktree of an earlier version (`git worktree add TREE COMMIT`). Each side runs its own code in processes of
-its own, with three masters and one worker.
+TREE is a worktree of an earlier version (`git worktree add TREE COMMIT`). Each side runs its own code in separate
+processes, with three masters and one worker.
 
-queue: one slot. The earlier version runs small jobs one after another, half of them before and half after this version
-runs as many at once. Printed are seconds, the ratio, and processes and sessions of the worker.
-pace: two slots. The leader is killed after a third of the tasks, the next one after two thirds. Printed is after how
-long as many tasks begin, for half a second and within a fifth, as in the two seconds before. A killed master starts
-again after ten seconds: that takes two seconds of a processor, which tasks would lack on a machine with two.
+queue: one slot. This version runs all small jobs at once. The earlier version runs as many sequentially, half before
+and half after. Prints the seconds, their ratio, and the worker's process and session counts.
+
+pace: two slots. The leader is killed after a third of the tasks, and its successor after two thirds. Prints the time
+until the task start rate, over half a second, is within 20% of that of the two seconds before the kill. A killed master
+is restarted only after ten seconds, because its two CPU seconds of startup would slow the tasks on a two-core machine.
+
 beside: four slots, filled by a job with 60 tasks of 2 s. Three jobs with one task of 0.1 s are submitted at once.
-Printed are the seconds until each has ended, and what each took on the idle cluster.
+Prints their latencies, and those on an idle cluster.
 """
 
 import argparse
@@ -36,7 +38,7 @@ from jobrunner import Count, Job, Sum, param
 from jobrunner.spec.load import load_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 
-_LINE = 16  # Bytes that a task leaves: when it began.
+_LINE = 16  # Bytes that each task appends: its start time.
 _SAME_PACE = 0.8
 _RESTART_S = 10.0
 _COMPARISONS, _SIDES = ("queue", "pace", "beside"), ("turns", "at-once", "kills", "short")
@@ -48,7 +50,7 @@ def words(line: str) -> Iterator[tuple[str, int]]:
 
 
 def tell_start(line: str) -> tuple[()]:
-    """Append the time to a file: some ten microseconds. It leaves nothing in its process, so that slots are reused."""
+    """Append the current time to a file, in tens of microseconds. Leaves no process state, so slots are reused."""
     file = os.open(param("starts", default=""), os.O_WRONLY | os.O_APPEND)
     os.write(file, b"%.4f\n" % time.time())
     os.close(file)
@@ -65,11 +67,11 @@ naps = Job(map=nap, reduce=Sum())
 short = Job(map=tell_start, reduce=Count())
 
 
-# --- one side, in a process of its own --------------------------------------------------------------------------------
+# --- one side, in its own process ---
 
 
 def run_jobs(jobs: int, *, at_once: bool) -> dict[str, float]:
-    """Seconds from the first submission until the last job is committed."""
+    """Measure the seconds from the first submission until the last job is committed."""
     with tempfile.TemporaryDirectory(prefix="jobrunner-busy-") as name, LocalCluster(3, 1, 1) as cluster:
         root, (worker,) = Path(name), cluster.workers
         (root / "in").write_text("to be or not to be\n" * 20)
@@ -102,7 +104,7 @@ def run_jobs(jobs: int, *, at_once: bool) -> dict[str, float]:
 
 
 def run_beside() -> dict[str, list[float]]:
-    """Seconds of short jobs on an idle cluster, then beside a job that has all slots."""
+    """Measure the latency of short jobs on an idle cluster, and then while another job occupies all slots."""
     settings, slots = load_settings(sets=["input.split_bytes=2"]), 4
     with tempfile.TemporaryDirectory(prefix="jobrunner-busy-") as name:
         with LocalCluster(3, 1, slots, settings=settings) as cluster:
@@ -121,7 +123,7 @@ def run_beside() -> dict[str, list[float]]:
                 idle.append(time.perf_counter() - began)
             long = submit("many", "long", 2.0)
             wait_until(lambda: long.status().stages[0].running >= slots, timeout_s=60)
-            time.sleep(1.0)  # In the middle of its tasks.
+            time.sleep(1.0)  # Halfway through its tasks.
             began, jobs = time.perf_counter(), [submit("one", f"beside{number}", 0.1) for number in range(3)]
             beside: list[float] = []
             waits = [
@@ -136,7 +138,7 @@ def run_beside() -> dict[str, list[float]]:
 
 
 def kill_leaders(tasks: int) -> dict[str, Any]:
-    """For each of two kills, seconds until the pace is what it was."""
+    """Measure the seconds until throughput recovers after each of two leader kills."""
     settings = load_settings(sets=["input.split_bytes=2"])
     with tempfile.TemporaryDirectory(prefix="jobrunner-busy-") as name:
         with LocalCluster(3, 1, 2, settings=settings) as cluster:
@@ -177,7 +179,7 @@ def _pause_s(begun_at: list[float], struck: float) -> float:
 
 
 def side(tree: Path, *words: str) -> dict[str, Any]:
-    """What this script prints in a process that has the code of `tree`."""
+    """Run this script with the code of `tree` and return its parsed output."""
     command = [sys.executable, __file__, *words]
     done = subprocess.run(command, env={**os.environ, "PYTHONPATH": str(tree)}, stdout=subprocess.PIPE, check=True)
     result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])

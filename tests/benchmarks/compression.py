@@ -1,9 +1,9 @@
-"""Block files with lz4, zstd and none: processor time to write and to read a partition, and its bytes.
+"""Benchmark of block file compression (lz4, zstd, none): CPU time to write and read a partition, and its size.
 
     python -m tests.benchmarks.compression [--rows 500000] [--rounds 5]
 
-Data: `counts`, sorted words with their counts, as word count shuffles them; `random`, keys and values of random bytes.
-Prints as JSON the medians of interleaved rounds: user and system time in ms, and bytes of the block file.
+The `counts` data is sorted words with counts, as in a word count shuffle; `random` is random bytes. Prints the medians
+of interleaved rounds as JSON: user and system time in ms, and the block file's size in bytes.
 """
 
 import argparse

@@ -1,14 +1,16 @@
-"""Locks and values of the masters beside etcd and ZooKeeper: one run, rounds interleaved, medians as a Markdown table.
+"""Benchmark of locks and the key-value store against etcd and ZooKeeper. Prints medians as a Markdown table.
 
     python -m tests.benchmarks.coordination PEERS [--python PEER=PATH]... [--rounds 5] [--measure c1,c2,c3,c4,c5]
                                             [--sec 5] [--keys 100000] [--dir DATA] [--out DIRECTORY]
 
-PEERS is the folder of a benchmark of coordination services: `bench.py` there measures one peer and prints JSON, and its
-README says what c1 to c5 do. jobrunner takes part through `peer_jobrunner.py`, with the interpreter that runs this; a
-peer takes part if the interpreter is named that has its client library. In every round each takes its turn, alone.
+PEERS is the directory of a coordination service benchmark. Its `bench.py` measures one peer and prints JSON, and its
+README describes c1 to c5. jobrunner participates through `peer_jobrunner.py`, using the current interpreter. Another
+peer participates if --python names an interpreter with its client library. Rounds are interleaved, and peers run one at
+a time.
 
-Every load comes from one client process. A round in which other processes took more than DISTURBED_CORES is dropped;
-if all were, they are kept and the figure is marked with `~`: then it says little. Numbers in brackets: lowest, highest.
+All load comes from one client process. A round is discarded if other processes used more than DISTURBED_CORES. If that
+applies to all rounds, they are kept and the result is marked as unreliable with `~`. Brackets show the minimum and
+maximum.
 """
 
 import argparse
@@ -30,7 +32,7 @@ Pick = Callable[[dict[str, Any]], float | None]
 
 
 def run_bench(options: argparse.Namespace, peer: str, python: str, measure: str, path: Path) -> dict[str, Any]:
-    """One round of one peer."""
+    """Run one round for one peer."""
     argv = [python, str(options.peers / "bench.py"), "--peer", peer, "--measure", measure, "--repeats", "1",
             "--sec", str(options.sec), "--keys", str(options.keys), "--out", str(path)]  # fmt: skip
     if options.dir:
@@ -48,7 +50,7 @@ def run_bench(options: argparse.Namespace, peer: str, python: str, measure: str,
 
 
 def load(part: str, key: str, *, best_of: str = "") -> Pick:
-    """A figure of c1 or c2. `best_of`: the same load in another form, where the peer has one."""
+    """Select a result of c1 or c2. `best_of` names an alternative form of the load, if the peer has one."""
 
     def pick(result: dict[str, Any]) -> float | None:
         measured = result.get("c1", {}) | result.get("c2", {})
@@ -59,7 +61,7 @@ def load(part: str, key: str, *, best_of: str = "") -> Pick:
 
 
 def cost(part: str, per: str, *, of: str) -> Pick:
-    """Microseconds of processor time an operation: `of` is "server" or "client"."""
+    """Select the CPU microseconds per operation. `of` is "server" or "client"."""
 
     def pick(result: dict[str, Any]) -> float | None:
         rows = (result.get("c1", {}) | result.get("c2", {})).get(part)
@@ -69,7 +71,7 @@ def cost(part: str, per: str, *, of: str) -> Pick:
 
 
 def at(measure: str, *path: str | int) -> Pick:
-    """A figure by its place; None if it is not there, or is none (not available at all)."""
+    """Select a result by its path, or None if it is missing or unavailable."""
 
     def pick(result: dict[str, Any]) -> float | None:
         value: Any = result.get(measure)
@@ -82,7 +84,7 @@ def at(measure: str, *path: str | int) -> Pick:
     return pick
 
 
-ROWS: list[tuple[str, str, Pick, str]] = [  # What, of which measure, where, which load tells whether it was disturbed.
+ROWS: list[tuple[str, str, Pick, str]] = [  # Label, measure, selector, and the load checked for interference.
     ("one client: writes/s", "c1", load("seq_leader", "ops_s"), "seq_leader"),
     ("one client: p50 ms", "c1", load("seq_leader", "p50"), "seq_leader"),
     ("64 clients: writes/s", "c1", load("conc", "ops_s", best_of="pipelined"), "conc"),
@@ -112,7 +114,7 @@ def is_disturbed(result: dict[str, Any], part: str) -> bool:
 
 
 def figure(rounds: Rounds, pick: Pick, part: str) -> str:
-    """The median, and the range, of the rounds that count."""
+    """Format the median and range of the valid rounds."""
     quiet = [result for result in rounds if not is_disturbed(result, part)]
     values = [value for result in quiet or rounds if (value := pick(result)) is not None]
     if not values:
@@ -125,7 +127,7 @@ def figure(rounds: Rounds, pick: Pick, part: str) -> str:
 
 
 def table(results: dict[str, dict[str, Rounds]], measures: Iterable[str]) -> str:
-    """`results`: peer -> measure -> its rounds."""
+    """Format the table. `results` maps peer -> measure -> rounds."""
     versions = {peer: next(iter(by_measure.values()))[0].get("version", "") for peer, by_measure in results.items()}
     lines = ["| | " + " | ".join(f"{peer} ({versions[peer]})" for peer in results) + " |"]
     lines.append("|---" * (len(results) + 1) + "|")

@@ -1,17 +1,17 @@
-"""How long no write succeeds when some links between masters are cut: ours beside etcd and ZooKeeper.
+"""Benchmark of write unavailability under partial partitions, against etcd and ZooKeeper.
 
     python -m tests.benchmarks.half_broken_network [--rounds 3] [--before TREE] [--only NAMES] [--dir DATA]
 
-Every server runs in a network namespace of its own, so it needs root and `ip`. A cut link loses every packet, and tells
-nobody. The cases are those of the Omni-Paxos paper (EuroSys 2023):
+Each server runs in its own network namespace, which requires root and `ip`. A cut link silently drops every packet. The
+scenarios are from the Omni-Paxos paper (EuroSys 2023):
 
-    chained links          3 servers: the leader and one follower do not reach each other
+    chained links          3 servers: the leader and one follower cannot reach each other
     quorum loss            5 servers: only one follower, the hub, reaches the others; the leader reaches only the hub
-    constrained election   the same, but the leader reaches nobody, and the hub lacks the leader's last writes
+    constrained election   the same, but the leader is isolated, and the hub lacks the leader's last writes
 
-One writer for each server writes all the time, from outside, and reaches its server in every case. A cell has the
-longest time after the cut in which no writer had success (median, range), and the same of the unluckiest writer.
-`--before TREE`: also the jobrunner in another source tree.
+Each server has one external client that writes continuously and can always reach it. A cell shows the longest period
+after the cut without any successful write (median and range), and the same for the worst-affected client. `--before
+TREE` also measures the jobrunner in another source tree.
 """
 
 import argparse
@@ -35,10 +35,10 @@ from jobrunner import Client
 from jobrunner.cluster.directory import ClusterDir
 
 ROOT = Path(__file__).parents[2]
-WATCH_S = 8.0  # After the cut. Without success at its end,
-STANDS_STILL_S = 20.0  # the group gets so much time.
-BEHIND_S = 0.2  # The hub is cut off from the leader for so long before a constrained election.
-CALL_S = 0.25  # A write without an answer is given up, and made again.
+WATCH_S = 8.0  # Observation period after the cut.
+STANDS_STILL_S = 20.0  # The extended period, if writes have not resumed by then.
+BEHIND_S = 0.2  # How long the hub is cut off from the leader before a constrained election.
+CALL_S = 0.25  # Timeout after which a write is retried.
 Put = Callable[[], None]
 
 
@@ -47,7 +47,7 @@ def host(server: int) -> str:
 
 
 class Network:
-    """Namespaces hb0, hb1 ... on one bridge, which this process is on as well."""
+    """Namespaces hb0, hb1, ... on one bridge, to which this process is also attached."""
 
     def __init__(self, servers: int) -> None:
         self.remove()
@@ -70,7 +70,7 @@ class Network:
 
 
 def cut(links: list[tuple[int, int]]) -> None:
-    """Let the servers of each link send to a network card that does not exist. All at once."""
+    """Cut all links at once, by directing their traffic to a nonexistent network interface."""
     commands: dict[int, list[str]] = {}
     for sender, to in (*links, *((other, one) for one, other in links)):
         line = f"neigh replace {host(to)} lladdr 02:00:00:00:00:99 dev eth0 nud permanent\n"
@@ -89,7 +89,7 @@ def run(command: str) -> None:
 
 @dataclass
 class Service:
-    """A kind of server. `start` returns the command of each server."""
+    """A type of server. `start` returns the command for each server."""
 
     name: str
     start: Callable[[Path, int], list[list[str]]]
@@ -200,7 +200,7 @@ def zookeeper_leader(directory: Path, servers: int) -> int | None:
 
 
 def zookeeper_put(directory: Path, server: int, at_end: ExitStack) -> Put:
-    from kazoo.client import KazooClient  # Only for who measures ZooKeeper.
+    from kazoo.client import KazooClient  # Needed only for ZooKeeper.
 
     retry = {"max_tries": -1, "delay": 0.05, "backoff": 1, "max_jitter": 0.0}
     client = KazooClient(f"{host(server)}:2181", timeout=4, connection_retry=retry)
@@ -228,7 +228,7 @@ SERVICES = [
 
 
 class Writers:
-    """One thread for each server. `done` has when each write that succeeded began and ended, by server."""
+    """One writer thread per server. `done` holds the start and end times of each server's successful writes."""
 
     def __init__(self, puts: list[Put]) -> None:
         self.done: list[list[tuple[float, float]]] = [[] for _ in puts]
@@ -248,11 +248,11 @@ class Writers:
         self._stop.set()
 
     def longest_gap(self, since: float, until: float) -> float:
-        """Return the longest time without the end of any write. Only writes that began after `since` count."""
+        """Return the longest period in which no write completed. Only writes started after `since` count."""
         return _longest_gap([write for done in self.done for write in done], since, until)
 
     def longest_of_one(self, since: float, until: float) -> float:
-        """Return the longest time in which one of the writers had no success."""
+        """Return the longest period in which some writer had no successful write."""
         return max(_longest_gap(done, since, until) for done in self.done)
 
 
@@ -290,7 +290,7 @@ def wait_for_leader(service: Service, directory: Path, servers: int) -> int:
 
 
 def measure(service: Service, case: str, chance: random.Random, base: Path) -> tuple[float, float]:
-    """Return the longest time without any write, and without one of some writer. STANDS_STILL_S: to the end."""
+    """Return the longest gap over all writers and for any one writer. STANDS_STILL_S means no recovery."""
     servers = 3 if case == "chained links" else 5
     directory = Path(tempfile.mkdtemp(dir=base))
     with running(service, directory, servers), ExitStack() as at_end:
@@ -351,7 +351,7 @@ def main() -> int:
 
 
 def shown(gaps: list[tuple[float, float]]) -> str:
-    """The median and the range, then the median of the unluckiest writer."""
+    """Format the median and range, followed by the median for the worst-affected writer."""
 
     def text(seconds: float) -> str:
         return f"{seconds:.2f}" if seconds < STANDS_STILL_S - 1 else f"over {STANDS_STILL_S:g}"

@@ -1,4 +1,4 @@
-"""Sum and count of orders' amounts by their user's country, the users' table in every task's memory.
+"""Broadcast join: the sum and count of order amounts by user country, with the users table in each task's memory.
 
 Orders are key,user_id,amount,country; users are user_id,country,name.
 """
@@ -17,14 +17,14 @@ Total = tuple[float, int]
 
 @cache
 def country_of_user() -> dict[int, str]:
-    """Read once a process, which runs many tasks."""
+    """Load the table once per process, for all of its tasks."""
     with open(param("users")) as lines:
         return {int(user): country for user, country, _ in (line.split(",") for line in lines)}
 
 
 @whole_split
 def country_totals(lines: Iterator[str]) -> Iterator[tuple[str, Total]]:
-    """A map that adds up in a loop of its own, and gives its totals at the end."""
+    """Accumulate totals over a whole split and emit them at the end."""
     countries = country_of_user()
     totals: dict[str, list[float]] = {}
     for line in lines:
@@ -41,7 +41,7 @@ def country_totals(lines: Iterator[str]) -> Iterator[tuple[str, Total]]:
 
 
 class CountryTotals:
-    """The same, called for every line."""
+    """The per-line equivalent of `country_totals`."""
 
     def setup(self) -> None:
         self.countries = country_of_user()
@@ -71,7 +71,7 @@ def add(country: str, totals: Iterable[Total]) -> Iterator[tuple[str, Total]]:
 
 @cache
 def countries() -> pa.ChunkedArray:
-    """By user_id, which are 0, 1, 2 ..."""
+    """Return the countries indexed by user_id, which are consecutive from 0."""
     users = pq.read_table(param("users"), columns=["user_id", "country"], use_threads=False).sort_by("user_id")
     assert users["user_id"][-1].as_py() == len(users) - 1
     return users["country"].combine_chunks().dictionary_encode()
@@ -79,7 +79,7 @@ def countries() -> pa.ChunkedArray:
 
 @batch
 def join_users(orders: pa.RecordBatch) -> pa.Table:
-    """Totals of one batch, as a table of some forty rows."""
+    """Return the totals of one batch, as a table of about 40 rows."""
     country = countries().take(orders.column("user_id")).dictionary_decode()
     table = pa.table({"country": country, "amount": orders.column("amount")})
     grouped = table.group_by("country", use_threads=False).aggregate([("amount", "sum"), ("amount", "count")])

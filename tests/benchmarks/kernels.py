@@ -1,4 +1,4 @@
-"""The shuffle's kernels, each alone: nanoseconds a row. Not part of the test suite.
+"""Microbenchmarks of the shuffle kernels, in nanoseconds per row. Not part of the test suite.
 
 pytest tests/benchmarks/kernels.py --benchmark-columns=min,median
 """
@@ -60,7 +60,7 @@ def test_fold(benchmark: Any) -> None:
 
 
 def test_merge(benchmark: Any) -> None:
-    """Eight sorted runs."""
+    """Merge eight sorted runs."""
     runs = [RowsRun(PAIRS.slice(start, ROWS // 8), sort_order(KEYS.slice(start, ROWS // 8)), LIMITS)
             for start in range(0, ROWS, ROWS // 8)]  # fmt: skip
     assert sum(map(len, benchmark(lambda: list(merge_batches(runs))))) == ROWS

@@ -1,13 +1,13 @@
-"""Peak memory, disk and time of jobs that would take all there is if nothing held them back.
+"""Benchmark of peak memory, disk use and time for jobs that would exhaust memory without limits.
 
     python -m tests.benchmarks.memory [CASE ...] [--scale 1.0] [--limit MIB] [--set section.key=value]... [--dir DIR]
 
-Each case is one `jobrunner run` with three masters and two slots, default settings but for attempt.memory_bytes, which
-is `limit` (256 MiB, unless the case or --limit says otherwise), those of the case and --set. Memory is the PSS of the
-whole process tree (every process's share of what it maps, so also of mapped block files, which the kernel takes back
-when it needs the room), the part of it that no file backs (Pss_Anon), and the most that one process had of its own
-(RssAnon), looked at four times a second. Disk is what lies in the cluster's directory and in the output. A case that
-must fail says with which words.
+Each case is one `jobrunner run` with three masters and two slots. Settings are the defaults, except for those of the
+case, --set, and attempt.memory_bytes (256 MiB, unless the case or --limit overrides it).
+
+Memory is sampled four times per second: the PSS of the whole process tree (including mapped block files, which the
+kernel can reclaim), its anonymous part (Pss_Anon), and the largest RssAnon of any one process. Disk use covers the
+cluster directory and the output. A case that is expected to fail specifies its error message.
 """
 
 import argparse
@@ -29,7 +29,7 @@ _LINE_BYTES = 1 << 30
 
 @dataclass(frozen=True)
 class Case:
-    """A job of memory_jobs.py on an input that `make` writes, at a scale; `fails`: the words it must end with."""
+    """A job from memory_jobs.py on a scalable input that `make` writes. `fails` is the expected error message."""
 
     job: str
     make: Callable[[Path, float], None]
@@ -37,11 +37,11 @@ class Case:
     params: tuple[str, ...] = ()
     reducers: int = 2
     fails: str = ""
-    limit: int = 256  # MiB an attempt may have.
+    limit: int = 256  # Memory limit per attempt, in MiB.
 
 
 def seeds(count: int, *, files: int = 4) -> Callable[[Path, float], None]:
-    """Files of numbers, one a line, `count` in all."""
+    """Return a function that writes `count` numbers, one per line, across several files."""
 
     def make(directory: Path, scale: float) -> None:
         for number in range(files):
@@ -52,7 +52,7 @@ def seeds(count: int, *, files: int = 4) -> Callable[[Path, float], None]:
 
 
 def one_line(directory: Path, scale: float) -> None:
-    """A line of 1 GiB between short ones."""
+    """Write a 1 GiB line between short ones."""
     with open(directory / "long.txt", "wb") as file:
         file.write(b"short\n")
         for _ in range(int(_LINE_BYTES * scale) >> 20):
@@ -61,7 +61,7 @@ def one_line(directory: Path, scale: float) -> None:
 
 
 def many_files(directory: Path, scale: float) -> None:
-    """100,000 files of one line in 100 directories."""
+    """Write 100,000 one-line files in 100 directories."""
     for number in range(int(100_000 * scale)):
         below = directory / f"{number % 100:02}"
         below.mkdir(exist_ok=True)
@@ -69,7 +69,7 @@ def many_files(directory: Path, scale: float) -> None:
 
 
 def text(directory: Path, scale: float) -> None:
-    """32 MiB of lines of 100 bytes."""
+    """Write 32 MiB of 100-byte lines."""
     row = ("words " * 16 + "%03d\n").encode()
     with open(directory / "text.txt", "wb") as file:
         for _ in range(int((32 << 20) * scale) // 100_000 + 1):
@@ -99,7 +99,7 @@ CASES = {
 
 @dataclass
 class Peaks:
-    """The most that was seen, in bytes."""
+    """The peak values observed, in bytes."""
 
     tree: int = 0
     own: int = 0
@@ -121,7 +121,7 @@ class Peaks:
 
 
 def descendants(root: int) -> list[int]:
-    """A process and all below it, as of now."""
+    """Return a process and its current descendants."""
     parents: dict[int, int] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -137,7 +137,7 @@ def descendants(root: int) -> list[int]:
 
 
 def memory_of(pid: int) -> tuple[int, int, int]:
-    """PSS, its share of memory that no file backs, and all of that, of a process in bytes; 0 of one that is gone."""
+    """Return the PSS, Pss_Anon and RssAnon of a process in bytes, or zeros if it has exited."""
     try:
         rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
         status = Path(f"/proc/{pid}/status").read_text()
@@ -160,7 +160,7 @@ def disk_of(directory: Path) -> int:
 
 
 def run_case(name: str, case: Case, root: Path, *, scale: float, limit: int, settings: list[str]) -> str:
-    """One row of the table. Raises RuntimeError if the job does not end as it should."""
+    """Run a case and return its table row. Raises RuntimeError if the job's outcome is unexpected."""
     source, scratch, output = root / "in", root / "tmp", root / "out"
     for directory in (source, scratch, output):
         directory.mkdir(parents=True)

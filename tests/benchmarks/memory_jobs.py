@@ -1,4 +1,4 @@
-"""Jobs that want more memory than they may have; memory.py runs them. Each line of their input is a number, a seed."""
+"""Memory-hungry jobs for memory.py. Each input line is a numeric seed."""
 
 from collections.abc import Iterator
 from itertools import repeat
@@ -7,22 +7,22 @@ import pyarrow as pa
 
 from jobrunner import Collect, Count, Job, Sum, batch, param
 
-_ROWS = 500_000  # Pairs a line, in the jobs that make many.
+_ROWS = 500_000  # Pairs per line, for the jobs that emit many.
 
 
 def one_key(line: str) -> Iterator[tuple[str, int]]:
-    """The same key, `_ROWS` times; values in no order."""
+    """Emit the same key `_ROWS` times, with unordered values."""
     first = int(line) * _ROWS
     return zip(repeat("heavy"), ((first + i) * 7919 % 1_000_003 for i in range(_ROWS)), strict=False)
 
 
 def add_up(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
-    """A sum by hand."""
+    """Sum values without a built-in reducer."""
     yield key, sum(values)
 
 
 def check_order(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
-    """How many values there are, if they come in order."""
+    """Count the values, checking that they are sorted."""
     last = count = 0
     for value in values:
         assert value >= last, f"{value} after {last}"
@@ -31,28 +31,28 @@ def check_order(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
 
 
 def many_keys(line: str) -> Iterator[tuple[str, int]]:
-    """`_ROWS` keys that no other line has."""
+    """Emit `_ROWS` keys that are unique to this line."""
     first = int(line) * _ROWS
     return zip(map("key {}".format, range(first, first + _ROWS)), repeat(1), strict=False)
 
 
 def length(line: str) -> Iterator[tuple[str, int]]:
-    """One small pair a line, however long the line."""
+    """Emit one small pair per line, regardless of its length."""
     yield "bytes", len(line)
 
 
 def amplify(line: str) -> Iterator[tuple[str, str]]:
-    """A hundred times the line."""
+    """Emit the line a hundred times over."""
     return zip(map("{:02}".format, range(100)), repeat(line), strict=False)
 
 
 def lengths(key: str, values: Iterator[str]) -> Iterator[tuple[str, int]]:
-    """Bytes of a key's values."""
+    """Emit the total size of a key's values."""
     yield key, sum(map(len, values))
 
 
 def huge(line: str) -> Iterator[tuple[str, bytes]]:
-    """A value of `mib` MiB, after some small ones that make nobody expect it."""
+    """Emit a few small values, followed by an unexpected one of `mib` MiB."""
     for number in range(3_000):
         yield f"small {number}", b"x"
     yield "huge", bytes(param("mib", default=32) << 20)
@@ -60,7 +60,7 @@ def huge(line: str) -> Iterator[tuple[str, bytes]]:
 
 @batch
 def huge_batch(lines: pa.RecordBatch) -> pa.Table:
-    """`rows` rows at a time, of 100 bytes and more each."""
+    """Return `rows` rows at once, each of at least 100 bytes."""
     rows = param("rows", default=4_000_000)
     return pa.table({"key": pa.array(range(rows)), "value": pa.array(["v" * 100] * rows)})
 

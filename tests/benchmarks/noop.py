@@ -1,11 +1,11 @@
-"""No-op map tasks a second on a running local cluster with synced masters, and the processor time they take, where.
+"""Benchmark of no-op map task throughput and per-process CPU time, on a running local cluster with fsync enabled.
 
     python -m tests.benchmarks.noop [--tasks 10000] [--rounds 3] [--masters 3] [--workers 1] [--slots 2]
                                     [--set section.key=value]... [--profile DIR]
 
-Each task reads one line of two bytes and emits nothing, so it leaves no file; one reduce task follows. A round is timed
-from the call of submit to the job's commit. `us` is user and system time, in microseconds a task: it hardly depends on
-what else the machine does, as the rate does. `--profile DIR` records each process with py-spy (it must be installed).
+Each task reads one two-byte line and emits nothing, so it writes no file; one reduce task follows. A round is timed
+from submission to commit. `us` is user and system time in microseconds per task, which is much less sensitive to
+machine load than throughput is. `--profile DIR` profiles each process with py-spy, which must be installed.
 """
 
 import argparse
@@ -35,7 +35,7 @@ job = Job(map=nothing, reduce=Count())
 
 
 def cpu_s(pids: list[int]) -> float:
-    """User and system time of processes, of those that run, and of their children that are buried."""
+    """Return the user and system time of the running processes and their reaped children."""
     total = 0.0
     for pid in pids:
         try:
@@ -53,7 +53,7 @@ class Bench:
         self._jobs = 0
 
     def run(self, tasks: int) -> tuple[float, int, dict[str, float]]:
-        """Seconds of one job, entries of the log, and the seconds of processor time that each kind of process used."""
+        """Run one job. Return its duration, its number of log entries, and the CPU seconds per process role."""
         self._jobs += 1
         source = self._root / f"in-{tasks}"
         if not source.exists():
@@ -71,7 +71,7 @@ class Bench:
         return max(master.commit_index for master in self._cluster.status().masters)
 
     def processes(self) -> dict[str, list[int]]:
-        """Pids by what they are."""
+        """Return the pids by role."""
         leader = self._cluster.leader().id
         kinds: dict[str, list[int]] = {"client": [os.getpid()]}
         for master in self._cluster.masters:
@@ -83,7 +83,7 @@ class Bench:
 
 
 def record(directory: Path, daemons: list[Daemon], seconds: int) -> list[subprocess.Popen[bytes]]:
-    """py-spy on each daemon, and on what workers forked."""
+    """Start py-spy on each daemon, including the workers' child processes."""
     directory.mkdir(parents=True, exist_ok=True)
     pids = {f"daemon-{one.address.rpartition(':')[2]}-{one.pid}": one.pid for one in daemons}
     for one in daemons:
@@ -112,7 +112,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="jobrunner-noop-") as name:
         with LocalCluster(asked.masters, asked.workers, asked.slots, settings=settings) as cluster:
             bench = Bench(cluster, Path(name))
-            bench.run(100)  # Connections, and imports that wait for their first use.
+            bench.run(100)  # Warm up connections and lazy imports.
             spies = record(asked.profile, [*cluster.masters, *cluster.workers], 20) if asked.profile else []
             rates = []
             for number in range(asked.rounds):

@@ -1,14 +1,14 @@
-"""A cluster on Ray: how long it takes to start, a word count on 1, 2 and 4 nodes, and what a loss costs; beside Ray
-Data and hand-written Ray tasks.
+"""Benchmark of a cluster on Ray against Ray Data and plain Ray tasks: startup, word count and failure recovery.
 
     python -m tests.benchmarks.on_ray --peers PEERS [--python PYTHON] [--mib 128] [--nodes 1 2 4] [--rounds 3]
                                       [--only start words losses]
 
-All nodes are on this machine, so that more nodes bring no more processors: what is to be seen is what they cost. PEERS
-is the folder of the other frameworks' scripts (peer_ray.py there), PYTHON the interpreter that has them; without PEERS
-only our side runs. Every output is compared with a count made here. Both sides take turns in each round; a job's time
-is from submission by a Python client to its end, without any start. Prints medians, least and most of the rounds in
-seconds, and the ratios of medians, ours to theirs, by number of nodes.
+All nodes run on this machine, so more nodes add no CPUs; the benchmark shows their overhead. PEERS is the directory of
+the other frameworks' scripts (with peer_ray.py), and PYTHON an interpreter that has those frameworks. Without PEERS,
+only jobrunner runs. Every output is verified against an independent count.
+
+The sides alternate in each round. A job is timed from submission by a Python client to completion, excluding startup.
+Prints the median, minimum and maximum in seconds, and the ratio of our median to theirs, by number of nodes.
 """
 
 import argparse
@@ -35,7 +35,7 @@ PEERS = {"Ray tasks, by hand": "w1core", "Ray Data, map_batches": "w1mb"}
 
 
 class Rows(dict[str, list[float]]):
-    """Seconds of each row; each is shown on stderr as it is measured."""
+    """The timings for each table row, also logged to stderr as they are measured."""
 
     def add(self, name: str, seconds: float) -> None:
         print(f"{seconds:8.2f} s  {name}", file=sys.stderr, flush=True)
@@ -51,7 +51,7 @@ class Rows(dict[str, list[float]]):
 
 
 class Words:
-    """Text in 8 files, of words with the frequencies of a language, and how often each is there."""
+    """Eight text files with natural-language word frequencies, and their expected counts."""
 
     def __init__(self, directory: Path, mib: int) -> None:
         self.directory = directory
@@ -67,7 +67,7 @@ class Words:
         self.counts = {word: 8 * times * count for word, count in Counter(block.split()).items()}
 
     def check(self, output: Path) -> None:
-        """Raises SystemExit for a wrong one."""
+        """Raise SystemExit if the output is wrong."""
         found: Counter[str] = Counter()
         for path in output.iterdir():
             if path.name[0] not in "._":
@@ -104,7 +104,7 @@ def main() -> None:
 
 
 def on_nodes(home: Path, data: Words, count: int, only: list[str], rows: Rows) -> None:
-    """Start, a word count and another one, losses if there are nodes to lose, end."""
+    """Measure startup, two word counts, failures (if there are enough nodes) and shutdown."""
     home.mkdir()
     began = time.monotonic()
     nodes = Nodes(count)
@@ -140,7 +140,7 @@ def word_count(cluster: RayCluster, data: Words, output: Path) -> None:
 
 
 def peer(asked: argparse.Namespace, name: str, data: Words, output: Path, count: int, rows: Rows) -> None:
-    """Its own time of the job, without its start: as ours is that of a job on a cluster that runs."""
+    """Record the peer's self-reported job time, which like ours excludes startup."""
     argv = [asked.python, str(asked.peers / "peer_ray.py"), PEERS[name], "--input", str(data.directory)]
     argv += ["--output", str(output), "--object-store-gib", "1", "--nodes", str(count)]
     found = subprocess.run(argv, check=True, capture_output=True, text=True)

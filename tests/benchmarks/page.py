@@ -1,9 +1,9 @@
-"""The page of a job with very many tasks, beside Spark's: seconds from the click in a list to the picture, in Chromium.
+"""Benchmark of the web UI against Spark's: the time from click to render in Chromium for a job with many tasks.
 
     python -m tests.benchmarks.page [--tasks 10000] [--rounds 5] [--spark PYTHON]
 
-PYTHON is an interpreter with PySpark, for Spark's history server, which needs Java. The first round of each is shown
-apart, because servers compile and cache then.
+PYTHON is an interpreter with PySpark, for Spark's history server, which needs Java. The first round is reported
+separately, because it includes the servers' compilation and cache warm-up.
 """
 
 import argparse
@@ -52,7 +52,7 @@ def seconds_to(page: Page, listed: str, link: str, seen: Callable[[Page], None])
 
 
 def heading(page: Page) -> None:
-    """The first picture: name, state and progress of the job."""
+    """Wait for the first render: the job's name, state and progress."""
     page.locator("h1:not(.hidden)").wait_for()
 
 

@@ -1,9 +1,9 @@
-"""jobrunner as a peer of a benchmark of coordination services: what its `bench.py --peer jobrunner` loads.
+"""The jobrunner adapter for the coordination service benchmark, loaded by its `bench.py --peer jobrunner`.
 
-The benchmark (a folder of its own, see coordination.py) measures etcd and ZooKeeper through modules with the names
-below, and this one in the same way. One sequential client, locks one at a time and everything about failures go through
-the public `Client`, as a user's program would. Many clients at once are coroutines on one connection to each master, in
-one process, as in etcd's module: there each is a session of its own that asks one thing after another.
+That benchmark (see coordination.py) drives etcd and ZooKeeper through modules with the same interface. Sequential
+writes, single locks and all failure scenarios use the public `Client`, as a user's program would. Concurrent clients
+are coroutines in one process that share one connection per master, as in the etcd adapter; each has its own session and
+sends requests sequentially.
 """
 
 import asyncio
@@ -40,11 +40,11 @@ from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
 from jobrunner.spec.settings import ClusterSection, LimitsSection, Settings
 
-PROFILES = {"default": Settings()}  # Three masters, every setting as it is delivered.
+PROFILES = {"default": Settings()}  # Three masters with default settings.
 TTL_S = 5.0
 _READY_S = 60.0
 _LOOK_S = 0.02
-_TTL_MS = 600_000  # Longer than any load runs: nothing but the load is measured.
+_TTL_MS = 600_000  # Longer than any load, so that session renewal is not measured.
 _LOADERS = 128
 
 summary: Callable[..., dict[str, Any]] = importlib.import_module("common").summary
@@ -52,7 +52,7 @@ handoffs: Callable[..., dict[str, Any]] = importlib.import_module("lockutil").ha
 
 
 class Proc:
-    """One master."""
+    """One master process."""
 
     def __init__(self, argv: list[str], log: Path, env: dict[str, str]) -> None:
         self._argv, self._log, self._env = argv, log, env
@@ -115,7 +115,7 @@ class Cluster:
         return Client(asked, token=self._directory.token, cluster_id=self._directory.cluster_id, settings=settings)
 
     def masters(self) -> MasterClient:
-        """Connections for a load, inside a running loop."""
+        """Create connections for a load. Requires a running event loop."""
 
         def on_push(connection: Connection, message: object) -> None:
             if isinstance(message, LeaderChanged):
@@ -138,7 +138,7 @@ class Cluster:
         self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Until one leads, and all that run have applied nearly the same."""
+        """Wait until there is a leader and all running masters have nearly caught up."""
         end = time.monotonic() + _READY_S
         while time.monotonic() < end:
             infos = [one for one in self._infos() if one.role in ("leader", "follower")]
@@ -181,7 +181,7 @@ class Cluster:
 
 
 def c1_seq(cl: Cluster, sec: float, val: bytes, where: str = "leader") -> dict[str, Any]:
-    """A client always speaks to the leader, so `where` changes nothing."""
+    """Measure sequential writes. `where` is ignored, because a client always uses the leader."""
     run = time.monotonic_ns()
     with cl.client() as client:
         for number in range(50):
@@ -196,7 +196,7 @@ def c1_seq(cl: Cluster, sec: float, val: bytes, where: str = "leader") -> dict[s
 
 
 class _Session:
-    """One client of many: its requests one after another, over connections that it shares."""
+    """One of many clients, sending sequential requests over shared connections."""
 
     def __init__(self, masters: MasterClient) -> None:
         self._masters = masters
@@ -218,7 +218,7 @@ class _Session:
         await self.ask(Transact([], [Put(key, value)], []))
 
     async def acquire(self, name: str) -> int:
-        """The ticket, once the lock is held."""
+        """Wait until the lock is held and return the ticket."""
         outcome = await self.ask(Acquire(name, False, True, 1_000))
         ticket = self.sequence
         while not isinstance(outcome, Granted):
@@ -235,7 +235,7 @@ Body = Callable[[_Session, int, int], Awaitable[None]]
 
 
 def _load(cl: Cluster, n: int, sec: float, body: Body) -> dict[str, Any]:
-    """`n` sessions, each `body(session, its number, count)` again and again for `sec`."""
+    """Run `n` sessions for `sec` seconds, each repeatedly calling `body(session, its number, count)`."""
 
     async def main() -> dict[str, Any]:
         masters = cl.masters()
@@ -278,7 +278,7 @@ def c1_conc(cl: Cluster, n: int, sec: float, val: bytes) -> dict[str, Any]:
 
 
 def native(cl: Cluster, sec: float) -> None:
-    """There is no other load tool of ours."""
+    """Do nothing: jobrunner has no native load generator."""
 
 
 # --- c2: locks
@@ -325,7 +325,7 @@ def c2_contended(cl: Cluster, n: int, sec: float) -> dict[str, Any]:
 
 
 class Writer:
-    """One write after another through a `Client`, which looks for the leader by itself: `attempt` is not needed."""
+    """A sequential writer. `attempt` is ignored, because `Client` discovers the leader itself."""
 
     def __init__(self, cl: Cluster, first: int, attempt: float | None = None, val: bytes = b"x" * 128) -> None:
         self.acks: list[float] = []
@@ -354,14 +354,14 @@ class Writer:
         self._thread.join()
 
     def lost(self) -> int:
-        """How many acknowledged writes are not there."""
+        """Count the acknowledged writes that are missing."""
         with self._cl.client() as client:
             found = {item.key for item in client.kv.list(self._base)}
         return sum(1 for number in range(len(self.acks)) if f"{self._base}{number:09}" not in found)
 
 
 class Contenders:
-    """Threads with a client each that take one lock in turn; intervals on one clock."""
+    """Threads with one client each that contend for one lock and record their hold intervals on a shared clock."""
 
     def __init__(self, cl: Cluster, n: int = 4, hold: float = 0.02) -> None:
         self.iv: list[tuple[float, float, float, int]] = []
@@ -394,7 +394,7 @@ class Contenders:
         return self.iv
 
 
-# A holder that can reach only a stopped leader does not exist: a client learns all masters from the first it reaches.
+# A holder that knows only a stopped leader cannot occur, since a client discovers all masters from the first one.
 pinned_holder = None
 
 
@@ -419,7 +419,7 @@ def load_keys(cl: Cluster, n: int, val: bytes) -> None:
 
 
 def first_write(cl: Cluster, deadline: float = 120.0) -> float | None:
-    """Seconds from now until one write is acknowledged."""
+    """Return the seconds until a write is acknowledged."""
     begun = time.monotonic()
     with cl.client(reach_s=deadline) as client:
         try:

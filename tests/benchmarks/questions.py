@@ -1,9 +1,9 @@
-"""What questions cost the leader, with a very large job: processor time of its event loop, and the size of the answers.
+"""Benchmark of queries to the leader with a very large job: event loop CPU time and response size.
 
     python -m tests.benchmarks.questions [--tasks 1000000] [--workers 1000] [--jobs 500] [--rounds 5]
 
-The job has as many maps, all done, as reduces, half of them done. A master may be silent for half a second before the
-others elect a new leader. So no answer may take more than 5 ms. Each figure is the best of some rounds.
+The job has equal numbers of maps (all done) and reduces (half done). A leader that is unresponsive for half a second
+triggers an election, so no response may take more than 5 ms. Each result is the best of several rounds.
 """
 
 import argparse
@@ -27,7 +27,7 @@ from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
 
 
 class LeaderOfState:
-    """A leader with a state and nothing else."""
+    """A minimal leader that only holds a state."""
 
     settings = Settings()
 

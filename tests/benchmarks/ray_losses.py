@@ -1,4 +1,4 @@
-"""What a loss costs a cluster on Ray: seconds from each until what was lost is there again, as the masters say."""
+"""Recovery times of a cluster on Ray: the seconds from each failure until the masters report a replacement."""
 
 import os
 import time
@@ -17,7 +17,7 @@ class Times(Protocol):
 
 
 def measure_losses(cluster: RayCluster, nodes: Nodes, times: Times) -> None:
-    """Of a worker's, a follower's and the leader's actor, then of the leader's node; there is a node to spare."""
+    """Measure losing a worker, follower and leader actor, and then the leader's node. Requires a spare node."""
     with Client.from_dir(cluster.directory) as client:
 
         def whole_without(*pids: int) -> bool:

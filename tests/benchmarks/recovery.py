@@ -1,11 +1,12 @@
-"""How long a job stands still when a process is killed: median, minimum and maximum of several kills.
+"""Benchmark of how long a job stalls when a process is killed: median, minimum and maximum over several kills.
 
     python -m tests.benchmarks.recovery [--rounds 5] [--set section.key=value]...
 
-(a) The leading master is killed while short maps run: until the first attempt that the next leader assigns starts.
-(b) The same, with the leader stopped (SIGSTOP) instead: its sockets stay open, so only its silence tells.
-(c) A worker's agent is killed while a long map runs: until another worker starts that map.
-Times are from just before the signal to the first line of the attempt's user code, by the wall clock of this machine.
+(a) The leader is killed while short maps run. Measured until the first attempt assigned by the next leader starts.
+(b) The same, but the leader is stopped (SIGSTOP). Its sockets stay open, so only a timeout detects the failure.
+(c) A worker's agent is killed while a long map runs. Measured until another worker starts that map.
+
+Times are wall-clock times from just before the signal to the first line of the attempt's user code.
 """
 
 import argparse
@@ -27,11 +28,11 @@ from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import committed_entries
 
 _SHORT_S, _LONG_S = 0.05, 2.0
-_CALM_S = 0.5  # Between a start and the next kill.
+_CALM_S = 0.5  # Delay between a restart and the next kill.
 
 
 def tell_start(line: str) -> Iterator[str]:
-    """One record a file: say when it was read and by which attempt, then take `seconds`."""
+    """Log the attempt and its start time, then sleep for `seconds`. Each file has one record."""
     with open(param("starts", default=""), "a", encoding="utf-8") as file:
         file.write(f"{task().partition} {task().attempt} {time.time()}\n")
     time.sleep(param("seconds", default=0.0))
@@ -58,7 +59,7 @@ class Round:
         )  # fmt: skip
 
     def started(self) -> list[tuple[int, int, float]]:
-        """(partition, attempt, seconds since 1970), as written."""
+        """Return the logged (partition, attempt, Unix time) tuples, in order."""
         rows = []
         for line in self.starts.read_text().splitlines():
             partition, number, at = line.split()
@@ -67,7 +68,7 @@ class Round:
 
 
 def wait_whole(cluster: LocalCluster) -> None:
-    """Every master follows or leads: one killed before may still be starting."""
+    """Wait until every master is a leader or follower, since one killed earlier may still be starting."""
     wait_until(lambda: all(master.role in ("leader", "follower") for master in cluster.status().masters))
     time.sleep(_CALM_S)
 
@@ -99,7 +100,7 @@ def _without_leader(cluster: LocalCluster, root: Path, strike: Callable[[Daemon]
 
 
 def assigned_after(cluster: LocalCluster, job: JobId, epoch: Epoch, *, except_slot: int) -> set[int]:
-    """Partitions of the map stage that were assigned in an epoch after `epoch`."""
+    """Return the map partitions that were assigned in an epoch after `epoch`."""
     found: set[int] = set()
     for master in cluster.masters:
         if master.id == except_slot:

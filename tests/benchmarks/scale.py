@@ -1,15 +1,16 @@
-"""The real state, scheduler and leader with thousands of workers and a job of a million tasks, in one process.
+"""Single-process benchmark of the real state machine, scheduler and leader with thousands of workers.
 
     python -m tests.benchmarks.scale [--workers 10000] [--slots 1] [--tasks 1000000] [--task-ms 1000] [--map-only]
                                       [--jobs 1] [--beside TREE [--rounds 3]]
 
-No sockets and no other masters: each entry is encoded, decoded and applied once, each instruction encoded, as a leader
-does. Workers are as simple as can be: they run what they are told, report it, and beat when it is due. Time is
-simulated; what is measured is processor time. With --map-only each task seals an output file of its own. With --jobs
-the tasks are divided among as many jobs. Printed: entries and messages per task, their sizes, time per task by step,
-snapshot, `status`, a change of leader, and memory.
+There are no sockets and no other masters. As on a leader, each entry is encoded, decoded and applied once, and each
+instruction is encoded. Workers are minimal: they run their assignments, report them, and send heartbeats. Time is
+simulated, and CPU time is measured. With --map-only, each task seals its own output file. With --jobs, the tasks are
+divided among that many jobs.
 
-With --beside, this version and the one in TREE take turns, each time in a new process. Printed: medians and ratios.
+Prints entries and messages per task, their sizes, time per task by step, the cost of a snapshot, of `status` and of a
+leader change, and memory use. With --beside, this version and the one in TREE alternate, each time in a new process,
+and medians and ratios are printed.
 """
 
 import argparse
@@ -64,7 +65,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Clock:
-    """Processor seconds by what they were spent on."""
+    """CPU seconds by activity."""
 
     def __init__(self) -> None:
         self.spent: Counter[str] = Counter()
@@ -140,10 +141,10 @@ class Cluster:
         user = f"user{number % 20}"
         self.propose(Submit(SubmitJob(job, "scale", f"/out{number}", plan, plan, stages, 4, 0, user)))
 
-    # --- a turn ------------------------------------------------------------------------------------------------------
+    # --- one iteration ---
 
     def turn(self) -> None:
-        """Beats that are due, ends, then the leader's tick until it has no more to say."""
+        """Process due heartbeats and finished attempts, then tick the leader until it is idle."""
         self.now += 0.05
         for session in self._running:
             if self._beat_at[session] <= self.now:
@@ -231,7 +232,7 @@ def report(cluster: Cluster, tasks: int) -> None:
 
 
 def measured(what: str, action: "object", times: int = 3) -> object:
-    """Run an action, print the least of its times."""
+    """Run an action several times and print its best time."""
     best, result = float("inf"), None
     for _ in range(times):
         began = time.process_time()
@@ -242,7 +243,7 @@ def measured(what: str, action: "object", times: int = 3) -> object:
 
 
 def figures(cluster: Cluster, asked: argparse.Namespace) -> dict[str, float]:
-    """Return what --beside compares. Workers register only once, so that is no cost of a task."""
+    """Return the metrics that --beside compares. Worker registration is a one-time cost and is excluded."""
     spent = cluster.clock.spent
     joining = sum(seconds for name, seconds in spent.items() if name.endswith(RegisterSession.__name__))
     return {
@@ -255,8 +256,8 @@ def figures(cluster: Cluster, asked: argparse.Namespace) -> dict[str, float]:
 
 
 def compare(other: Path, rounds: int) -> None:
-    """Run this file with the masters of both versions."""
-    if not (other / "jobrunner").is_dir():  # The installed version would be measured instead.
+    """Run this file against the master code of both versions."""
+    if not (other / "jobrunner").is_dir():  # Otherwise the installed version would be measured.
         sys.exit(f"--beside: found {other}, allowed: a directory that contains the package jobrunner")
     trees = other.resolve(), Path(__file__).resolve().parents[2]
     runs: tuple[list[dict[str, float]], ...] = [], []
@@ -315,7 +316,7 @@ def show_all(asked: argparse.Namespace) -> None:
             halfway = True
             report(cluster, cluster.done)
             show_state(cluster, "half way")
-            cluster.lead(2)  # The next leader knows nothing but the state: it hears everybody again.
+            cluster.lead(2)  # A new leader has only the replicated state, so all workers report again.
             measured("  first turn of a new leader", cluster.turn, 1)
     job_mib = resident_mib()
     report(cluster, asked.tasks)

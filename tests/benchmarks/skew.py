@@ -1,15 +1,16 @@
-"""Zipf data and a partition far above the others: what reducing it in parts gains.
+"""Benchmark of splitting a skewed partition, on Zipf-distributed data.
 
     python -m tests.benchmarks.skew [--values 6000000] [--maps 16] [--reducers 8] [--slots 2] [--rounds 3]
                                      [--zipf 1.5] [--range 20]
 
-The job counts distinct values (`Distinct()`), whose rows no combiner takes away: so a hot key is a large partition.
-Keys are Zipf-distributed: with an exponent of 2.5 one has three of four values. Values are drawn from `range` times as
-many as a map has: below 1 most of them come from several maps, and merging a part of these leaves less to reduce.
-Each round runs it with and without splitting, alternately, in embedded clusters of one master, and prints as JSON the
-seconds of each job, what its largest partition and the median have, and the seconds of all attempts together; outputs
-must be the same. With fewer free processors than parts the gain cannot be more than that of the processors which wait
-for the one large reduce: run it alone on the machine.
+The job counts distinct values (`Distinct()`), which a combiner cannot shrink, so a hot key makes a large partition.
+With a Zipf exponent of 2.5, one key has three quarters of the values. The value domain is `range` times the number of
+values per map. Below 1, most values occur in several maps, so merging a subset of the maps leaves less to reduce.
+
+Each round runs the job with and without splitting, in embedded single-master clusters, and checks that the outputs are
+equal. Prints JSON with each job's duration, its largest and median partition sizes, and the total duration of all
+attempts. The gain is limited by the CPUs that would otherwise idle during the large reduce, so run this on an idle
+machine.
 """
 
 import argparse
@@ -30,7 +31,7 @@ from jobrunner import Distinct, Job, batch
 
 @batch
 def pairs(lines: pa.RecordBatch) -> pa.Table:
-    """Each line is a seed, a number of values, Zipf's exponent and how many values there are: (key by Zipf, value)."""
+    """Generate (Zipf key, value) pairs. Each line holds a seed, a count, the Zipf exponent and the domain size."""
     tables = []
     for line in lines.column("line").to_pylist():
         seed, number, exponent, most = line.split()

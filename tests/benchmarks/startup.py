@@ -1,12 +1,13 @@
-"""Where the milliseconds of a tiny job go: a cold `jobrunner run` with three masters, and a job on a running cluster.
+"""Latency breakdown of a tiny job: a cold `jobrunner run` with three masters, and a job on a running cluster.
 
     python -m tests.benchmarks.startup [--rounds 10] [--masters 3]
 
-Cold, from the start of the process: until the job is planned (imports, forks and the check of the input meanwhile),
-until its output is there (`_SUCCESS`), until the command has ended. Warm, from the call of submit: what the job's story
-tells, and until wait() returns; of jobs that come after a pause, and of some that follow each other at once. Medians,
-and the best; `cpu` is user and system time of all processes together. Modules are compiled in a round that does not
-count, as pip compiles what it installs.
+Cold times run from process start until the job is planned (including imports, forks and the input check), until
+`_SUCCESS` exists, and until the command exits. Warm times run from submission until each event in the job's history and
+until wait() returns, both for jobs after a pause and for back-to-back jobs.
+
+Prints the median and the best; `cpu` is the total user and system time of all processes. An uncounted first round
+compiles the modules, as pip does on installation.
 """
 
 import argparse
@@ -27,7 +28,7 @@ from tests.benchmarks.wordcount_python import gen
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "wordcount.py"
 
-_PAUSE_S = 0.4  # After which a worker is ready for the next job.
+_PAUSE_S = 0.4  # Long enough for a worker to get ready for the next job.
 
 Phases = dict[str, list[float]]
 

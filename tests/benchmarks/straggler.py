@@ -1,14 +1,14 @@
-"""A word count on 4 workers of which one is ten times slower, beside the same on the 3 others alone.
+"""Benchmark of a word count on 4 workers, one of them ten times slower, against the other 3 alone.
 
     python -m tests.benchmarks.straggler [INPUT...] [--rounds 3] [--python PATH]... [--spark PATH]
 
-The slow worker's agent and all processes of its slots are stopped (SIGSTOP) for 90 ms of every 100. Each `--python`
-names the interpreter of another build, which takes turns in the same run, and `--spark` one with PySpark, which runs as
-many executors with speculation. All outputs must have the same number of words. Times are from the call of submit until
-the output is published, on a cluster that has just run a small job.
+The slow worker's agent and slot processes are stopped (SIGSTOP) for 90 ms of every 100. Each `--python` names the
+interpreter of another build to interleave with this one. `--spark` names one with PySpark, which runs the same number
+of executors with speculation. All outputs must have the same word total. Times run from submission until the output is
+published, on a cluster warmed up by a small job.
 
-Without INPUT, 16 maps and 4 reduces wait for 2 s and 0.5 s in short steps. They need no processor, so this shows what
-the scheduling costs, also on a busy machine.
+Without INPUT, 16 maps and 4 reduces sleep for 2 s and 0.5 s in short steps. They use no CPU, so this isolates the cost
+of scheduling even on a busy machine.
 """
 
 import argparse
@@ -38,7 +38,7 @@ def words(line: str) -> Iterator[tuple[str, int]]:
 
 
 def wait(line: str) -> Iterator[tuple[str, int]]:
-    """Do nothing for 10 ms for each line."""
+    """Sleep for 10 ms per line."""
     time.sleep(0.01)
     yield line, 1
 
@@ -61,7 +61,7 @@ def make_lines(directory: Path) -> list[str]:
 
 
 def family(pid: int) -> list[int]:
-    """Return a process and its descendants. This must cost little, because it happens ten times a second."""
+    """Return a process and its descendants. This must be cheap, because it runs ten times per second."""
     pids = [pid]
     for parent in pids:
         with suppress(OSError):
@@ -78,7 +78,7 @@ def send(pids: list[int], number: signal.Signals) -> None:
 
 @contextmanager
 def slowed(worker: int) -> Iterator[None]:
-    """Let a worker's process and all its descendants run for a tenth of the time."""
+    """Throttle a worker's process and its descendants to a tenth of the time."""
     done = threading.Event()
 
     def stop_and_go() -> None:

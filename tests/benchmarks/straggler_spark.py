@@ -1,9 +1,9 @@
-"""The word count of straggler.py on PySpark's `local-cluster` with speculation. Needs pyspark and Java, not jobrunner.
+"""The word count of straggler.py on PySpark's `local-cluster` with speculation. Needs pyspark and Java only.
 
     python straggler_spark.py EXECUTORS OUTPUT INPUT...
 
-It starts executors with one core each and runs a small job. Then it prints "ready", waits for a line, counts the words,
-and prints the seconds. straggler.py slows an executor in between.
+Starts single-core executors and runs a warm-up job. Then prints "ready", waits for a line on stdin, counts the words,
+and prints the seconds. straggler.py slows one executor in between.
 """
 
 import sys

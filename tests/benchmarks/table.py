@@ -1,18 +1,18 @@
-"""One table of jobrunner beside its peers: both sides in one interleaved run of the peers' own comparison.
+"""The comparison table of jobrunner and its peers, measured in interleaved runs of the peers' benchmark harness.
 
     python -m tests.benchmarks.table PEERS [SUITE ...] [--only NAME,NAME] [--runs 5] [--slow-runs 1]
                                      [--data DIR] [--venvs DIR] [--out DIR]
     python -m tests.benchmarks.table PEERS --print
 
-PEERS is the folder of the comparison (compare.py, suites.py); its README says how to make the data and the virtual
-environments. Each suite is one run of compare.py, which alternates the commands, checks every output and measures
-time from start to exit and memory of the process tree. What one command has left to write is written before the next
-begins: ours syncs its output, the others do not, and it would wait for theirs. What was measured is kept in
-OUT/table.json, row by row, so that the table may be made in several calls.
+PEERS is the harness directory (compare.py, suites.py); its README explains how to create the data and virtual
+environments. Each suite is one run of compare.py, which alternates the commands, verifies every output, and measures
+wall time and the memory of the process tree. Dirty pages are flushed between commands, because only jobrunner syncs its
+output and would otherwise wait for the others' writes. Results are saved row by row in OUT/table.json, so the table can
+be built over several invocations.
 
-A virtual machine's pace may change by half within minutes. So what is nearly as quick as ours takes turns with it, more
-often than the slow ones, which have turns of their own; and the ratio of two programs that took turns is the median of
-those of each turn.
+A virtual machine's speed can vary by half within minutes. Programs that are nearly as fast as jobrunner are therefore
+interleaved with it, and run more often than the slow ones, which run separately. The ratio of two interleaved programs
+is the median of their per-round ratios.
 """
 
 import argparse
@@ -36,21 +36,21 @@ _W1, _W64, _TINY = (_WORDS.format(name) for name in ("words-512m", "words-64m", 
 _CSV = " --input {data}/tables/orders-csv --users {data}/tables/users.csv --output {out}"
 _PARQUET = " --input {data}/tables/orders-parquet --users {data}/tables/users.parquet --output {out}"
 _SYNC = "sync-before-"
-_SLOW = ("pyspark", "hadoop", "ray", "dask", "mrjob")  # What the names of the slow ones begin with.
+_SLOW = ("pyspark", "hadoop", "ray", "dask", "mrjob")  # Name prefixes of the slow programs.
 _PACKAGES = ("polars", "duckdb", "pyarrow", "pyspark", "dask", "ray", "mrjob")
 
 
 @dataclass(frozen=True)
 class Suite:
-    """A suite of the comparison: ours by name and arguments, the first for ratios, and which others take part."""
+    """A benchmark suite: our variants by name and arguments (the first is the baseline), and the other participants."""
 
     work: str
     ours: dict[str, str]
     others: tuple[str, ...]
-    figure: str = ""  # What the programs measured themselves and say on their last line; "": time from start to exit.
+    figure: str = ""  # A metric that programs report on their last line; "" means wall time.
 
     def cost(self, row: dict[str, Any]) -> float:
-        """Seconds, of the whole or of one job or task."""
+        """Return the seconds in total, per job or per task."""
         if not self.figure:
             return float(row["wall_median"])
         value = float(row["report_median"][self.figure])
@@ -63,7 +63,7 @@ class Suite:
         return f"{1000 * cost:.0f} ms" if self.figure or cost < 1 else f"{cost:.1f} s"
 
     def ratio(self, row: dict[str, Any], other: dict[str, Any]) -> float:
-        """What a row costs for each second of the other."""
+        """Return a row's cost relative to the other's."""
         if self.figure or row["turns"] != other["turns"] or not row["ok"] == other["ok"] == len(row["runs"]):
             return self.cost(row) / self.cost(other)
         return statistics.median(
@@ -72,7 +72,7 @@ class Suite:
 
 
 def _ours(arguments: str, **names: str) -> dict[str, str]:
-    """Workloads by what the user writes."""
+    """Return our workloads, labeled by programming style."""
     return {
         f"jobrunner-{name.replace('_', '-')}": f"tests.benchmarks.workloads {workload}{arguments}"
         for name, workload in names.items()
@@ -133,7 +133,7 @@ SUITES = {
 
 
 def measure(name: str, asked: argparse.Namespace, kept: dict[str, dict[str, Any]]) -> None:
-    """Run one suite and put its rows into `kept`."""
+    """Run one suite and store its rows in `kept`."""
     suite = SUITES[name]
     wanted = asked.only.split(",") if asked.only else [*suite.others, *suite.ours]
     theirs = _theirs(asked.peers, name)
@@ -153,7 +153,7 @@ def measure(name: str, asked: argparse.Namespace, kept: dict[str, dict[str, Any]
 def _take_turns(
     name: str, asked: argparse.Namespace, programs: dict[str, str], runs: int, theirs: Iterable[str]
 ) -> dict[str, dict[str, Any]]:
-    """One run of compare.py; `theirs` are all programs that it would run by itself."""
+    """Run compare.py once. `theirs` lists the programs that it runs by default."""
     began = time.time()
     command = [f"{asked.venvs}/native/bin/python", f"{asked.peers}/compare.py", name, "--skip", ",".join(theirs)]
     for row, program in programs.items():
@@ -167,7 +167,7 @@ def _take_turns(
 
 
 def _theirs(peers: str, suite: str) -> dict[str, str]:
-    """All commands of a suite of theirs, with their placeholders."""
+    """Return all commands of a peer suite, with their placeholders."""
     source = (
         "import json, suites, sys; print(json.dumps({n: c for n, (c, _) in suites.SUITES[sys.argv[1]][1].items()}))"
     )
@@ -176,7 +176,7 @@ def _theirs(peers: str, suite: str) -> dict[str, str]:
 
 
 def lines(kept: dict[str, dict[str, Any]]) -> Iterator[str]:
-    """The table: by suite, the quickest first."""
+    """Yield the table's lines by suite, fastest first."""
     yield "| work | program | time | to the best other | jobrunner's, faster | peak MiB (PSS) | runs | right |"
     yield "|---|---|---|---|---|---|---|---|"
     for name, suite in SUITES.items():
@@ -202,7 +202,7 @@ def lines(kept: dict[str, dict[str, Any]]) -> Iterator[str]:
 
 
 def machine(kept: dict[str, dict[str, Any]], venvs: Path) -> str:
-    """What it was measured on and with."""
+    """Describe the hardware and software used."""
     model = re.search(r"^model name\s*:\s*(.*)$", Path("/proc/cpuinfo").read_text(), re.M)
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / (1 << 30)
     versions = []
@@ -238,7 +238,7 @@ def main() -> None:
     unknown = set(asked.suites) - set(SUITES)
     if unknown:
         words.error(f"found suites {', '.join(sorted(unknown))}, allowed: {', '.join(SUITES)}")
-    compileall.compile_dir(ROOT / "jobrunner", quiet=1)  # As an installed package is; theirs are.
+    compileall.compile_dir(ROOT / "jobrunner", quiet=1)  # Precompile, like the installed peers.
     file = asked.out / "table.json"
     kept: dict[str, dict[str, Any]] = json.loads(file.read_text()) if file.exists() else {}
     for name in [] if asked.print else asked.suites or SUITES:

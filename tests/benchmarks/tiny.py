@@ -1,16 +1,17 @@
-"""A word count of 10 kB: this tree, earlier trees and other programs, in turns. Every side's output is checked.
+"""Benchmark of a 10 kB word count against earlier trees and other programs. Runs are interleaved and verified.
 
     python -m tests.benchmarks.tiny warm INPUT --base TREE [--peers PEERS --python PYTHON] [--rounds 5]
     python -m tests.benchmarks.tiny cold INPUT --base TREE [--rounds 15]
 
 INPUT is a directory with a text file. TREE is a worktree of an earlier version; there may be several. PEERS is the
-folder with the other programs' scripts, and PYTHON has Ray and Dask.
+directory of the other programs' scripts, and PYTHON an interpreter with Ray and Dask.
 
-warm: 40 jobs with four parts, one behind the other, on three masters and two slots. Time is the median from the call of
-submit until wait() returns. Processor time is that of all processes, for each job.
-cold: `jobrunner run`, beside a process that only imports the libraries that a run needs.
+warm: 40 consecutive jobs with four parts, on three masters and two slots. Time is the median from submission until
+wait() returns. CPU time is the total of all processes, per job.
 
-Printed are medians of the rounds, and the median of each round's ratio of this tree to the side.
+cold: `jobrunner run`, compared with a process that only imports the libraries that a run needs.
+
+Prints the medians of the rounds, and the median per-round ratio of this tree to each other side.
 """
 
 import argparse
@@ -49,7 +50,7 @@ Figures = dict[str, float]  # In seconds.
 
 
 def processor_s(cluster: LocalCluster) -> float:
-    """Return the processor time of this process and of the cluster's, also of those that have ended."""
+    """Return the CPU time of this process and the cluster's processes, including those that have exited."""
     seconds = time.process_time()
     for daemon in (psutil.Process(one.pid) for one in (*cluster.masters, *cluster.workers)):
         for process in (daemon, *daemon.children(recursive=True)):  # Earlier trees have no `jobrunner.system`.
@@ -105,7 +106,7 @@ def checked(side: Callable[[Path, Path], Figures], source: Path) -> Figures:
 
 
 def compare(sides: dict[str, Callable[[], Figures]], rounds: int) -> None:
-    """The first round does not count: it compiles modules."""
+    """Run and compare all sides. The first round compiles modules and is not counted."""
     _, *results = [{name: side() for name, side in sides.items()} for _ in range(1 + rounds)]
     for name in sides:
         print(f"{name:16}", end="")

@@ -1,11 +1,11 @@
-"""Blocks from one process to another over loopback: our block server, bare sockets, and Arrow Flight.
+"""Benchmark of block transfer between two processes over loopback: our block server, raw sockets and Arrow Flight.
 
     python -m tests.benchmarks.transfer [--maps 8] [--mib 32] [--rounds 3]
 
-`ours` is what a reducer does, checksums included: fetch_runs from the agent's handler. `sendfile` and `mmap` are a bare
-socket fed by os.sendfile, or from a mapped file, and read into one buffer, nothing checked: the least that it can cost.
-`flight` is do_get of the same streams of rows. Prints as JSON MB/s and processor seconds a GB of server and client
-together: medians of interleaved rounds over the same maps, each of MIB of records without compression.
+`ours` is a reducer's real path, including checksums: fetch_runs against the agent's handler. `sendfile` and `mmap` are
+lower bounds: a raw socket fed by os.sendfile or from a mapped file, read into one buffer without verification. `flight`
+is do_get on the same row streams. Prints JSON with MB/s and the combined server and client CPU seconds per GB, as
+medians of interleaved rounds over the same maps, each with MIB of uncompressed records.
 """
 
 import argparse
@@ -59,7 +59,7 @@ def make(root: Path, maps: int, mib: int) -> None:
 
 
 def serve(kind: str, root: Path, maps: int) -> None:
-    """Say the port, then answer until killed."""
+    """Print the port, then serve until killed."""
     if kind == "ours":
         uvloop.run(serve_blocks(root))  # As the agent does.
     elif kind == "flight":
@@ -186,7 +186,7 @@ def main() -> None:
                     seconds = time.perf_counter() - began
                     used = cpu_of(server.pid) + own_cpu() - before
                     server.kill()
-                if number:  # The first one imports.
+                if number:  # The first round is warm-up.
                     found[kind].append((gigabytes * 1000 / seconds, used / gigabytes))
     shown = {
         kind: {

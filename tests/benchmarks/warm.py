@@ -1,11 +1,11 @@
-"""Our side of workloads on a running cluster, under the command line of other frameworks' scripts.
+"""Workloads on a running cluster, with the same command line as the other frameworks' scripts.
 
     python -m tests.benchmarks.warm w5warm --input DATA --output OUT [--repeat 20] [--parts 4] [--workers 2]
     python -m tests.benchmarks.warm w6 [--tasks 10000] [--workers 2]
 
-w5warm counts the words of a tiny input again and again, in one cluster of three masters; the last output stays. w6 runs
-tasks that do nothing, every step of them synced by a majority; it wants no --input. The last line is what they
-measured, as JSON: start of the cluster and jobs, each job from the call of submit until wait() returns.
+w5warm repeats a word count of a tiny input on one cluster with three masters, and keeps the last output. w6 runs no-op
+tasks, with every state change synced by a majority; it takes no --input. The last line of output is JSON with the
+cluster's startup time and the job times, each from submission until wait() returns.
 """
 
 import argparse
@@ -30,7 +30,7 @@ def job_seconds(cluster: LocalCluster, job: Job, source: Path, output: Path, red
 
 
 def count_again(cluster: LocalCluster, source: Path, output: Path, *, parts: int, repeat: int) -> dict[str, float]:
-    """Every job has an output of its own; the last one is renamed to `output` once all is measured."""
+    """Time repeated jobs, each with its own output. The last is renamed to `output` after the measurement."""
     outputs = [output.with_name(f"{output.name}-{number}") for number in range(repeat)]
     for old in (*outputs, output):
         shutil.rmtree(old, ignore_errors=True)
@@ -47,7 +47,7 @@ def count_again(cluster: LocalCluster, source: Path, output: Path, *, parts: int
 
 
 def run_noops(cluster: LocalCluster, root: Path, tasks: int) -> dict[str, float]:
-    for count in (100, tasks):  # The first for connections, and imports that wait for their first use.
+    for count in (100, tasks):  # The first job warms up connections and lazy imports.
         (root / "in").write_bytes(b"x\n" * count)
         seconds = job_seconds(cluster, noop, root / "in", root / f"out-{count}", 1)
     return {"tasks": tasks, "tasks_s": seconds, "tasks_per_s": tasks / seconds}

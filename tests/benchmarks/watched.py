@@ -1,10 +1,10 @@
-"""What it costs a cluster that people look at its pages: tasks that do nothing, with and without readers, in turns.
+"""Benchmark of web UI overhead: no-op tasks, alternately with and without simulated viewers.
 
     python -m tests.benchmarks.watched [--tasks 10000] [--rounds 3] [--readers 10]
 
-Each reader makes the requests of the page of the running job, and reads the events, as jobrunner/web/static/app.js and
-job.js do. Nothing is drawn. Processor time is that of masters, workers and tasks: it hardly depends on what else the
-machine does, as the time does.
+Each reader sends the requests of the running job's page and consumes the event stream, as jobrunner/web/static/app.js
+and job.js do. Nothing is rendered. CPU time covers masters, workers and tasks, and is much less sensitive to machine
+load than wall time is.
 """
 
 import argparse
@@ -25,11 +25,11 @@ from jobrunner.testing.local import LocalCluster
 from tests.benchmarks.noop import Bench
 from tests.support.loop_thread import LoopThread
 
-OFTEN_S, PAUSE, WHOLE_S, WHOLE_PAUSE = 1.0, 10, 2.0, 20  # As in the page.
+OFTEN_S, PAUSE, WHOLE_S, WHOLE_PAUSE = 1.0, 10, 2.0, 20  # As in the web UI.
 
 
 class Reader:
-    """Somebody who looks at the newest job."""
+    """A simulated user viewing the newest job."""
 
     def __init__(self, address: str, token: str) -> None:
         self._base = f"http://{address}/api/v1"

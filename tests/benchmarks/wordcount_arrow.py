@@ -1,4 +1,4 @@
-"""Word count by batch functions."""
+"""Word count with batch functions."""
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -13,7 +13,7 @@ def words(lines: pa.RecordBatch) -> pa.RecordBatch:
 
 @batch
 def kernel_words(lines: pa.RecordBatch) -> pa.RecordBatch:
-    """With nothing but Arrow's kernels."""
+    """Split words using only Arrow kernels."""
     found = pc.list_flatten(pc.utf8_split_whitespace(lines["line"]))
     return pa.record_batch({"key": found.filter(pc.not_equal(found, ""))})
 

@@ -1,4 +1,4 @@
-"""Word count by Python functions: a generator, a list, bare keys."""
+"""Word count with Python functions that return a generator, a list of pairs, or bare keys."""
 
 from collections.abc import Iterator
 

@@ -1,13 +1,18 @@
-"""Our side of common workloads, under the command line of other frameworks' scripts: one job, cold, in its own process.
+"""Common workloads as one cold job per process, with the same command line as the other frameworks' scripts.
 
     python -m tests.benchmarks.workloads WORKLOAD --input DATA [--users USERS] --output OUT [--parts N] [--workers 2]
 
-w1 word count by a Python generator, w1list by a list, w1listcount by a list with Count(), w1count by bare keys; w2 by
-the built-in word counter, w2batch by a batch function with split_words(), w2kernels by one with Arrow's kernels only;
-w3 global sort of 100-byte records; w4py sum and count of amount by the user's country with a Python function over CSV,
-called once a split (w4pyclass: once a line), w4 with batch functions over Parquet; w5 is w1 on a tiny input. To
-alternate it with others, give their runner this command with its own placeholders: `... workloads.py w3 --input
-{data}/records --output {out}`.
+    w1, w1list             word count with a Python generator, or a list
+    w1listcount, w1count   word count with Count(), from a list of pairs or from bare keys
+    w2                     word count with the built-in word counter
+    w2batch, w2kernels     word count with a batch function, using split_words() or only Arrow kernels
+    w3                     global sort of 100-byte records
+    w4py, w4pyclass        sum and count of amounts by user country over CSV, called per split or per line
+    w4                     the same with batch functions over Parquet
+    w5                     w1 on a tiny input
+
+To interleave it with other frameworks, pass this command to their runner with its placeholders:
+`... workloads.py w3 --input {data}/records --output {out}`.
 """
 
 import argparse
@@ -45,7 +50,7 @@ def main() -> None:
     words.add_argument("--workers", default="2", help="slots")
     words.add_argument("--masters", default="3")
     asked = words.parse_args()
-    shutil.rmtree(asked.output, ignore_errors=True)  # As the others do.
+    shutil.rmtree(asked.output, ignore_errors=True)  # As the other frameworks' scripts do.
     file, _, name = TARGETS[asked.workload].partition(":")
     target = f"{(HERE / file).resolve()}:{name}"
     sys.argv[1:] = ["run", target, asked.input, "--output", asked.output, "--reducers", asked.parts]

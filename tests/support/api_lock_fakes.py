@@ -15,12 +15,15 @@ from jobrunner.protocol.locks import Ask
 from jobrunner.spec.settings import Settings
 from tests.support.master_invariants import check_state
 
-TTL = 1.0  # For so long a busy machine may leave a test without the processor.
+TTL = 1.0  # A busy machine may starve a test of CPU for nearly this long.
 
 
 class FakeMasters:
-    """One master that always leads; `silent` answers nothing, `deaf` no request or operation of this class,
-    `doubled` carries every request out twice."""
+    """A single master that is always the leader.
+
+    `silent` ignores all requests, `deaf` ignores requests or operations of one class, and `doubled` executes every
+    request twice.
+    """
 
     settings = Settings()
 

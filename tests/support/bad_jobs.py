@@ -1,4 +1,4 @@
-"""Jobs whose functions harm their own process and those around it, or wait at a gate for what the test does."""
+"""Jobs whose functions misbehave at the process level, or block at a gate that the test controls."""
 
 import os
 import subprocess
@@ -12,10 +12,10 @@ from tests.support.crash_jobs import words
 
 
 class Gate:
-    """A directory through which a test holds user code, and sees who has come: `stage` is "map" or "reduce"."""
+    """A directory through which a test blocks user code and sees what has arrived. `stage` is "map" or "reduce"."""
 
     def __init__(self, directory: Path, *stages: str) -> None:
-        """Hold these stages until they are opened."""
+        """Block these stages until they are opened."""
         self.directory = directory
         directory.mkdir(parents=True)
         for stage in stages:
@@ -26,14 +26,14 @@ class Gate:
         return {"gate": str(self.directory)}
 
     def open(self, stage: str, what: str = "") -> None:
-        """Let all of a stage pass, or only the one that has come with `what`."""
+        """Unblock a whole stage, or only the task that arrived with `what`."""
         if what:
             (self.directory / f"pass.{stage}.{what}").touch()
         else:
             (self.directory / f"hold.{stage}").unlink()
 
     def pids(self, stage: str) -> list[int]:
-        """Of the processes that came to the gate."""
+        """Return the pids of the processes that reached the gate."""
         return [int(path.name.rpartition(".")[2]) for path in self.directory.glob(f"seen.{stage}.*")]
 
 
@@ -48,21 +48,21 @@ def _pass_gate(stage: str, what: str) -> None:
 
 
 def held_words(line: str) -> Iterator[tuple[str, int]]:
-    """Word count; waits at the gate at each line that begins with "slow0"."""
+    """Count words, blocking at the gate on each line that starts with "slow0"."""
     if line.startswith("slow0"):
         _pass_gate("map", line.split()[1])
     yield from words(line)
 
 
 def held_total(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
-    """Sum; waits at the gate at each key that begins with "slow"."""
+    """Sum values, blocking at the gate on each key that starts with "slow"."""
     if key.startswith("slow"):
         _pass_gate("reduce", key)
     yield key, sum(values)
 
 
 def by_slow_word(key: str, reducers: int) -> int:
-    """The key slowN to partition N, the others anywhere."""
+    """Send the key slowN to partition N, and other keys to arbitrary partitions."""
     return int(key[4:]) % reducers if key.startswith("slow") else zlib.crc32(key.encode()) % reducers
 
 
@@ -71,7 +71,7 @@ def all_to_first(key: str, reducers: int) -> int:
 
 
 def leave_child(line: str) -> Iterator[tuple[str, int]]:
-    """Word count that at the line "bad" starts processes, says their numbers in the file `pids`, and hangs."""
+    """Count words. On the line "bad", start child processes, write their pids to the file `pids`, and hang."""
     if line == "bad":
         group = subprocess.Popen(["sleep", "1000"])
         session = subprocess.Popen(["sleep", "1000"], start_new_session=True)
@@ -81,14 +81,14 @@ def leave_child(line: str) -> Iterator[tuple[str, int]]:
 
 
 def exit_in_reduce(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
-    """Sum that ends the process at the key "bad"."""
+    """Sum values, but exit the process on the key "bad"."""
     if key == "bad":
         os._exit(9)
     yield key, sum(values)
 
 
 def unsteady(line: str) -> Iterator[tuple[str, int]]:
-    """Word count, and other values each time it runs, of the sum 0: no two runs have the same digest."""
+    """Count words, adding random values that sum to 0, so that no two runs have the same digest."""
     if line.startswith("slow0"):
         noise = int.from_bytes(os.urandom(6), "big")
         yield "noise", noise
@@ -97,7 +97,7 @@ def unsteady(line: str) -> Iterator[tuple[str, int]]:
 
 
 def bulky(line: str) -> Iterator[tuple[str, str]]:
-    """100 kB that do not compress, for every line."""
+    """Emit 100 kB of incompressible data per line."""
     yield line, os.urandom(50_000).hex()
 
 

@@ -1,4 +1,4 @@
-"""A cluster of one in memory: answers a client's messages as the masters do, without sockets."""
+"""An in-memory cluster that responds to client messages like the masters, without sockets."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -53,7 +53,7 @@ ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)
 
 
 def status_of(state: JobState, *, version: int = 1, output: str = "/data/out", job: JobId = JOB) -> JobStatus:
-    """A job in `state`, with what the masters say of it."""
+    """Return the status that the masters would report for a job in `state`."""
     ended = state in ENDED
     return JobStatus(
         id=job,
@@ -94,7 +94,7 @@ def failed_attempt(worker: str = "") -> AttemptInfo:
 
 @dataclass
 class FakeMasters:
-    """Walks each submitted job through `states`, one step a question; keeps all it was told."""
+    """Fake masters that record all messages and advance each job through `states`, one step per request."""
 
     states: list[JobState] = field(default_factory=lambda: [JobState.RUNNING, JobState.COMMITTED])
     told: list[Any] = field(default_factory=list)
@@ -209,7 +209,7 @@ def masters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeMasters:
 
 
 def invoke(*words: str, status: int = 0) -> tuple[str, str]:
-    """(stdout, stderr) of a command that must end with `status`."""
+    """Run a command, assert that it exits with `status`, and return (stdout, stderr)."""
     result = CliRunner().invoke(make_app(), words)
     assert result.exit_code == status, (result.exit_code, result.output)
     assert 'Traceback (most recent call last):\n  File "/' not in result.stderr

@@ -1,7 +1,7 @@
-"""Processes that run a commit's steps one file operation at a time, in an order the test chooses.
+"""Simulated processes that run a commit one file operation at a time, in an order that the test chooses.
 
-Each actor is a thread that waits before every operation; `step` lets one pass. A stopped process is an actor that is
-not stepped, a killed one an actor whose next operation raises Killed.
+Each actor is a thread that blocks before every operation until `step` is called. A suspended process is an actor that
+is not stepped, and a killed one is an actor whose next operation raises Killed.
 """
 
 import os
@@ -14,11 +14,11 @@ _HANG_S = 60
 
 
 class Killed(BaseException):
-    """kill -9: nothing catches it."""
+    """A simulated SIGKILL, which the code under test does not catch."""
 
 
 class Actor:
-    """One process. `next_call` is the operation it waits before; `result` and `error` are set once it has ended."""
+    """A simulated process. `next_call` is its pending operation; `result` and `error` are set when it exits."""
 
     def __init__(self, name: str, body: Callable[["SteppedDisk"], object]) -> None:
         self.name = name
@@ -35,7 +35,7 @@ class Actor:
         self._await()
 
     def step(self) -> None:
-        """Let one operation happen."""
+        """Run one operation."""
         if not self.is_done:
             self._go.release()
             self._await()
@@ -50,7 +50,7 @@ class Actor:
         self.finish()
 
     def pass_gate(self, call: str) -> None:
-        """Called by the actor's own thread before each operation."""
+        """Block until stepped. Called on the actor's thread before each operation."""
         self.next_call = call
         self._waits.release()
         assert self._go.acquire(timeout=_HANG_S)
@@ -70,7 +70,7 @@ class Actor:
 
 
 class SteppedDisk(PosixDisk):
-    """The real disk, a gate before each operation; no syncs, since nobody cuts the power."""
+    """The real disk with a gate before each operation. Syncs are skipped, since power never fails here."""
 
     def __init__(self, actor: Actor) -> None:
         self._actor = actor
@@ -112,7 +112,7 @@ class SteppedDisk(PosixDisk):
         self._actor.pass_gate(f"sync_directory {path}")
 
     def remove_tree(self, path: str) -> None:
-        """One entry an operation, deepest first, as rmtree does; ends when it finds nothing."""
+        """Remove one entry per operation, deepest first like rmtree, until nothing is left."""
         for _ in range(1000):
             self._actor.pass_gate(f"remove_tree {path}")
             if not os.path.lexists(path):

@@ -1,8 +1,8 @@
-"""A commit's disk in memory, whose power may be cut between any two operations.
+"""An in-memory disk for commits that can lose power between any two operations.
 
-A process sees every change at once. A change of names is durable after `sync_directory` of a directory that it touched,
-with all earlier changes in the same directories; a file's bytes are durable after its sink's `sync`. At a power cut a
-die is thrown for everything else, or all of it is lost.
+Processes see every change immediately. A directory change becomes durable after `sync_directory` on a directory that it
+touched, together with all earlier changes in the same directories. A file's data becomes durable after its sink's
+`sync`. On power loss, everything else is either lost or survives at random.
 """
 
 import errno
@@ -16,12 +16,12 @@ from jobrunner.commit.directory.disk import SinkLike, fill, make_parents
 
 
 class PowerCut(BaseException):
-    """The operation, and all after it, are not carried out: call `restart`."""
+    """A power failure: this and all later operations fail until `restart`."""
 
 
 @dataclass(eq=False)
 class Node:
-    """A file or a directory. What is `durable` survives; `seen` is what processes see."""
+    """A file or directory. `durable` survives a power failure; `seen` is visible to processes."""
 
     is_directory: bool = True
     seen: dict[str, "Node"] = field(default_factory=dict)
@@ -32,7 +32,7 @@ class Node:
 
 @dataclass(eq=False)
 class Change:
-    """Names that come and go together."""
+    """Directory entries that change atomically."""
 
     names: list[tuple[Node, str, Node | None]]
 
@@ -52,20 +52,20 @@ def put(names: dict[str, Node], name: str, node: Node | None) -> None:
 
 
 class CommitDisk:
-    """Implements jobrunner.commit.directory.disk.Disk. `operations_left` until the power goes; None: it stays."""
+    """An implementation of jobrunner.commit.directory.disk.Disk. Power fails after `operations_left`, unless None."""
 
     must_verify = False
 
     def __init__(self, rng: Random | None = None) -> None:
-        """Without `rng` a power cut takes all that is not durable."""
+        """Without `rng`, a power failure loses everything that is not durable."""
         self.operations_left: int | None = None
         self._rng = rng
         self.root = Node()
         self._pending: list[Change] = []
 
     def restart(self) -> None:
-        """Bring the machine back after its power was cut."""
-        lost: set[Node] = set()  # Later changes of these directories are lost too.
+        """Restart the machine after a power failure."""
+        lost: set[Node] = set()  # Later changes to these directories are lost too.
         for change in self._pending:
             if self._rng is None or self._rng.random() < 0.5 or change.touches(lost):
                 lost |= change.directories
@@ -111,7 +111,7 @@ class CommitDisk:
             raise _error(errno.ENOENT, path)
         return node
 
-    # --- what a commit calls -----------------------------------------------------------------------------------------
+    # --- Disk interface ---
 
     def mkdir(self, path: str) -> None:
         self._count()

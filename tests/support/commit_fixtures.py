@@ -1,5 +1,4 @@
-"""Plans, whole jobs and disks for the tests of commit/, on directories and (with tests/support/stores/jobs.py) on
-stores."""
+"""Plans, whole jobs and disks for commit tests on directories and, with stores/jobs.py, on object stores."""
 
 import contextlib
 import os
@@ -21,7 +20,7 @@ AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 def make_plan(
     number: int, url: str, if_exists: IfExists = "error", commit: CommitKind = "directory", **capabilities: bool
 ) -> CommitPlan:
-    """The plan of a job with one input file. `capabilities` are those of OutputPlan: `can_swap` and others."""
+    """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
     output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
     return CommitPlan(job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], 3, 500)
 
@@ -44,8 +43,10 @@ def make_commit(
 def run_attempt(
     commit: AnyCommit, partition: int, *, attempt: int = 0, token: int = 0, text: str = "", bad: str = ""
 ) -> Winner:
-    """One attempt from its start to seal; its text names job, partition, attempt and token unless given. `bad`: what it
-    writes beside the output's parts."""
+    """Run one attempt up to its seal. By default, its text identifies the job, partition, attempt and token.
+
+    `bad` is written to the bad records output.
+    """
     token = token or 100 + partition
     data = (text or text_of(commit, partition, attempt, token)).encode()
     with commit.open_attempt(partition, attempt, token) as output:
@@ -61,19 +62,19 @@ def text_of(commit: AnyCommit, partition: int, attempt: int, token: int) -> str:
 
 
 def prepare(commit: AnyCommit, parts: int = 2) -> Winners:
-    """Set-up and every attempt of a job, up to CommitJob."""
+    """Run the setup and all attempts of a job, stopping before CommitJob."""
     commit.set_up()
     return Winners([run_attempt(commit, partition) for partition in range(parts)], {"lines": 7})
 
 
 def run_job(commit: AnyCommit, parts: int = 2) -> None:
-    """A whole job without accidents."""
+    """Run a whole job without faults."""
     commit.publish(prepare(commit, parts))
     commit.clean_up()
 
 
 def run_job_struck(commit: AnyCommit) -> None:
-    """A whole job of two parts in which an armed failpoint may end any step once; each is then done by another."""
+    """Run a two-part job in which an armed failpoint may abort any step once; a new attempt then repeats the step."""
     with contextlib.suppress(StorageFailed):
         commit.set_up()
     commit.set_up()
@@ -90,17 +91,17 @@ def run_job_struck(commit: AnyCommit) -> None:
 
 
 def contents(directory: Path | str) -> dict[str, str]:
-    """Names and texts of an output."""
+    """Return the file names and contents of an output."""
     return {name: (Path(directory) / name).read_text() for name in sorted(os.listdir(directory))}
 
 
 def beside(output: Path) -> list[str]:
-    """What is in the parent but for the output."""
+    """Return the names of the output's siblings."""
     return sorted(name for name in os.listdir(output.parent) if name != output.name)
 
 
 class FaultyDisk(PosixDisk):
-    """The real disk, but for the calls that `fault` answers with an error."""
+    """The real disk, except that calls fail if `fault` returns an error for them."""
 
     def __init__(self, fault: Callable[[str, str], OSError | None]) -> None:
         self.fault = fault

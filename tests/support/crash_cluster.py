@@ -1,7 +1,7 @@
-"""What the crash tests share: input, a cluster with short time-outs, and the proof that an output is right.
+"""Shared crash test fixtures: input data, a cluster with short timeouts, and output verification.
 
-Every test ends with `check_output`: the counts equal an independent count, each partition was committed once (audited
-from the masters' logs), and nothing but the output directory is left beside it.
+Every test ends with `check_output`: the counts match an independent count, each partition was committed once (audited
+from the masters' logs), and nothing is left next to the output directory.
 """
 
 import collections
@@ -22,22 +22,22 @@ from jobrunner.raft.core.messages import Entry, EntryKind
 from jobrunner.raft.storage.segment import decode_header, read_frames
 from jobrunner.testing.local import LocalCluster
 
-# Short enough for a test that waits for a lease, long enough for a machine that is busy with other tests.
-# One map a file: small files would otherwise share one. On a busy machine tasks would get second attempts by chance.
+# Timeouts are short enough to wait out a lease, but long enough for a machine that is busy with other tests. Each file
+# gets its own map, and speculation is off because a busy machine would trigger it at random.
 SETTINGS = {"session.ttl_ms": 2000, "session.beat_ms": 200, "input.split_files_max": 1,
             "attempt.speculation_percent": 0, "cluster.start_timeout_ms": 120_000}  # fmt: skip
 
 
 @dataclass(frozen=True)
 class Text:
-    """Input files, and the count of every word in them."""
+    """Input files and their expected word counts."""
 
     directory: Path
     counts: dict[str, int]
 
 
 def make_text(directory: Path, *, files: int = 8, lines: int = 400, slow: int = 3) -> Text:
-    """`files` files of `lines` lines; `slow` lines of each begin with a word "slowN" (see jobs.py)."""
+    """Write `files` files of `lines` lines, of which `slow` start with a word "slowN" (see crash_jobs.py)."""
     directory.mkdir(parents=True)
     counts: collections.Counter[str] = collections.Counter()
     for number in range(files):
@@ -52,7 +52,7 @@ def make_text(directory: Path, *, files: int = 8, lines: int = 400, slow: int = 
 
 @contextmanager
 def cluster_for(tmp_path: Path, settings: dict[str, int] = SETTINGS, **options: object) -> Iterator[LocalCluster]:
-    """A LocalCluster in tmp_path whose logs are printed when the test fails."""
+    """Run a LocalCluster in tmp_path, printing its logs if the test fails."""
     cluster = LocalCluster(settings=settings, directory=tmp_path / "cluster", **options)  # type: ignore[arg-type]
     with cluster:
         try:
@@ -63,7 +63,7 @@ def cluster_for(tmp_path: Path, settings: dict[str, int] = SETTINGS, **options: 
 
 
 def entries(directory: Path, pattern: str) -> list[Path]:
-    """What matches just now, while others make and delete directories: a plain glob raises for one that goes."""
+    """Glob while directories are being created and deleted. A plain glob raises if one disappears."""
     try:
         return list(directory.glob(pattern))
     except FileNotFoundError:
@@ -81,7 +81,7 @@ def read_counts(output: Path) -> dict[str, int]:
 
 
 def check_output(cluster: LocalCluster, status: JobStatus, text: Text) -> None:
-    """The output is right, whole, decided once, and alone."""
+    """Assert that the output is correct, complete and committed once, with no leftovers."""
     assert status.state == JobState.COMMITTED, status
     output = Path(status.output)
     assert read_counts(output) == text.counts
@@ -92,13 +92,13 @@ def check_output(cluster: LocalCluster, status: JobStatus, text: Text) -> None:
 
 
 def check_alone(output: Path) -> None:
-    """Nothing of ours is beside the output (which may be absent)."""
+    """Assert that no temporary files are left next to the output, which may itself be absent."""
     left = [entry.name for entry in output.parent.iterdir() if ".jr-" in entry.name]
     assert not left, f"left behind: {left}"
 
 
 def audit_seals(cluster: LocalCluster, job: JobId) -> None:
-    """Replay the log of every master: a winner is decided once, never changes, and is what was published."""
+    """Replay every master's log, asserting that each winner is chosen once, never changes, and was published."""
     output = Path(cluster.client.job(job).status().output)
     manifest = json.loads((output / "_SUCCESS").read_bytes())
     published = {part["partition"]: (part["attempt"], part["token"]) for part in manifest["parts"]}
@@ -121,10 +121,10 @@ def audit_seals(cluster: LocalCluster, job: JobId) -> None:
 
 
 def committed_entries(directory: Path) -> list[Entry]:
-    """The entries that a master knows to be committed, from its segment files; it may be running or dead."""
+    """Read a master's committed entries from its segment files. The master may be running or dead."""
     try:
         return _read_committed(directory)
-    except (CorruptData, FileNotFoundError):  # A record that is being written, or a segment dropped: it is running.
+    except (CorruptData, FileNotFoundError):  # A running master is writing a record or dropped a segment.
         return _read_committed(directory)
 
 

@@ -1,4 +1,4 @@
-"""Failpoints of a running cluster, armed one at a time by files; and looks at what a test has struck."""
+"""Arming the failpoints of a running cluster through files, and inspecting the affected processes."""
 
 import contextlib
 import os
@@ -18,7 +18,7 @@ ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)
 
 
 class Faults:
-    """The directory of JOBRUNNER_FAILPOINTS_DIR: whichever process passes an armed point first acts, once; or `pid`."""
+    """JOBRUNNER_FAILPOINTS_DIR. An armed failpoint fires once, in `pid` or the first process to hit it."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True)
@@ -35,7 +35,7 @@ class Faults:
         draft.rename(self._directory / (f"{name}@{pid}" if pid else name))
 
     def struck(self, name: str) -> int:
-        """Pid of the process that acted; 0 if none has. Waits for nothing."""
+        """Return the pid of the process in which the failpoint fired, or 0. Does not wait."""
         found = list(self._directory.glob(f"{name}.[0-9]*"))
         return int(found[0].name.rpartition(".")[2]) if found else 0
 
@@ -54,7 +54,7 @@ class Faults:
 
 
 def process_state(pid: int) -> str:
-    """The letter of /proc/PID/stat; "" if it is gone."""
+    """Return the state letter from /proc/PID/stat, or "" if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -62,9 +62,9 @@ def process_state(pid: int) -> str:
 
 
 def make_ready(cluster: LocalCluster, *, workers: int | None = None) -> None:
-    """No daemon is stopped or missing, whatever the test before has left, and the cluster accepts jobs.
+    """Resume or restart any daemons that the previous test left stopped or dead, and wait until jobs are accepted.
 
-    With `workers` it is enough that so many have a session; the others may still be starting.
+    With `workers`, wait only until that many have a session; the others may still be starting.
     """
     for daemon in [*cluster.masters, *cluster.workers]:
         if daemon.alive:
@@ -76,13 +76,13 @@ def make_ready(cluster: LocalCluster, *, workers: int | None = None) -> None:
 
 
 def live_workers(cluster: LocalCluster) -> int:
-    """Workers with a session, of those that run."""
+    """Count the running workers that have a session."""
     running = {daemon.pid for daemon in cluster.workers if daemon.alive}
     return sum(worker.state == "live" and worker.pid in running for worker in cluster.status().workers)
 
 
 def end_stopped(pids: list[int]) -> None:
-    """Let stopped processes whose parents were killed find that out."""
+    """Resume stopped orphans so that they notice that their parent was killed."""
     for pid in pids:
         try:
             os.kill(pid, signal.SIGCONT)
@@ -91,19 +91,19 @@ def end_stopped(pids: list[int]) -> None:
 
 
 def committed_commands(cluster: LocalCluster, slot: int) -> Iterator[AnyCommand]:
-    """Every command in the log of one master, in order, up to what it knows to be committed."""
+    """Yield the commands in one master's log, up to its commit index."""
     for entry in committed_entries(cluster.directory / f"master-{slot}"):
         if entry.kind == EntryKind.DATA:
             yield decode_entry(entry.data).command
 
 
 def count_commands(cluster: LocalCluster, kind: type) -> int:
-    """How many commands of a kind are committed, by the master that knows most."""
+    """Count the committed commands of one type, using the most up-to-date master."""
     return max(sum(isinstance(c, kind) for c in committed_commands(cluster, m.id)) for m in cluster.masters)
 
 
 def worker_of(cluster: LocalCluster, pid: int) -> int:
-    """The number of the worker that `pid` is, or is a child of."""
+    """Return the number of the worker that `pid` is or descends from."""
     for daemon in cluster.workers:
         if pid == daemon.pid or pid in descendants(daemon.pid):
             return daemon.id
@@ -111,7 +111,7 @@ def worker_of(cluster: LocalCluster, pid: int) -> int:
 
 
 def kill_worker_of(cluster: LocalCluster, pid: int) -> None:
-    """Kill the agent that `pid` is or belongs to, and see its children go."""
+    """Kill the agent that `pid` is or belongs to, and wait for its children to exit."""
     number = worker_of(cluster, pid)
     forked = descendants(cluster.workers[number].pid)
     cluster.kill_worker(number)
@@ -134,5 +134,5 @@ def stopped_slots(cluster: LocalCluster, number: int) -> list[int]:
 def wake_slots(cluster: LocalCluster) -> None:
     for number in range(len(cluster.workers)):
         for pid in stopped_slots(cluster, number):
-            with contextlib.suppress(ProcessLookupError):  # It was killed since it was seen.
+            with contextlib.suppress(ProcessLookupError):  # It has exited in the meantime.
                 os.kill(pid, signal.SIGCONT)

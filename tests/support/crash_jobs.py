@@ -1,4 +1,4 @@
-"""Jobs for the crash tests: slow where a test needs time to strike, and told by parameters how slow."""
+"""Jobs for the crash tests, with configurable delays that give a test time to inject faults."""
 
 import os
 import time
@@ -20,7 +20,7 @@ def _wait_for_gate(name: str) -> None:
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
-    """Word count; `map_s` seconds for every line that begins with the word "slow", and until `map_gate` exists."""
+    """Count words. On each line that starts with "slow", sleep `map_s` seconds and wait until `map_gate` exists."""
     if line.startswith("slow"):
         _delay("map")
         _wait_for_gate("map")
@@ -29,15 +29,15 @@ def words(line: str) -> Iterator[tuple[str, int]]:
 
 
 def total(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
-    """Sum by hand; `reduce_s` seconds for keys that begin with "slow"; every key waits until `reduce_gate` exists."""
-    _wait_for_gate("reduce")  # Every partition has keys, whatever the hash; not every one has slow ones.
+    """Sum values. Sleep `reduce_s` seconds on keys that start with "slow"; all keys wait for `reduce_gate`."""
+    _wait_for_gate("reduce")  # Every partition has some keys, but not necessarily slow ones.
     if key.startswith("slow"):
         _delay("reduce")
     yield key, sum(values)
 
 
 def misbehave(line: str) -> Iterator[tuple[str, int]]:
-    """Word count that does what `how` says at the line "bad", as long as the file `once` does not exist."""
+    """Count words, but misbehave as `how` specifies on the line "bad", unless the file `once` exists."""
     if line == "bad" and not _already():
         how = param("how")
         if how == "exit":
@@ -64,12 +64,12 @@ def misbehave(line: str) -> Iterator[tuple[str, int]]:
 
 
 def numbered(line: str) -> list[tuple[str, int]] | int:
-    """A number where pairs are wanted, at the line "bad"."""
+    """Return a number instead of pairs on the line "bad"."""
     return 5 if line == "bad" else []
 
 
 def _already() -> bool:
-    """With a parameter `once`, misbehave only the first time."""
+    """Return True if the parameter `once` is set and the job has already misbehaved."""
     path = param("once", default="")
     if not path:
         return False

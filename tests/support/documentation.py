@@ -1,9 +1,9 @@
-"""Reads a page as a person does: every block in order, in one shell and one Python, in a directory like a fresh clone.
+"""Runs a documentation page: every block in order, in one shell and one Python namespace, as in a fresh clone.
 
-- A command must end well, unless its comment says that it fails, or ends with another status than 0.
-- A Python block that begins with `# NAME.py` is also saved as that file.
-- The lines of a `text` block must be in what the commands before it printed; `...` stands for any text. What follows
-  `(Pdb)` is typed into them.
+- A command must succeed, unless its comment says that it fails or exits with a non-zero status.
+- A Python block that starts with `# NAME.py` is also saved as that file.
+- The lines of a `text` block must appear in the output of the preceding commands; `...` matches any text. Text after
+  `(Pdb)` is sent to their stdin.
 """
 
 import ast
@@ -21,39 +21,39 @@ from typing import Any
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-FIRST_PAGES = [ROOT / "README.md", ROOT / "docs/tutorial.md"]  # What a newcomer types.
-# tests/integration/external_locks, tests/integration/stores and tests/integration/ray have what these need.
+FIRST_PAGES = [ROOT / "README.md", ROOT / "docs/tutorial.md"]  # The pages that a new user follows.
+# These pages are run by tests/integration/external_locks, tests/integration/stores and tests/integration/ray.
 SERVER_PAGES = [ROOT / "docs" / name for name in ("external-locks.md", "object-stores.md", "ray.md")]
 
 INSTALL = "python3 -m venv .venv && .venv/bin/pip install --quiet ."
-REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/integration/e2e/test_docs.py runs it once as it stands.
-NOT_RUN = {  # Commands that begin like this, and why. tests/unit/test_documentation.py checks their files and options.
+REPLACED = {INSTALL: f"ln -s {sys.prefix} .venv"}  # tests/integration/e2e/test_docs.py runs it unmodified once.
+NOT_RUN = {  # Command prefixes and reasons. tests/unit/test_documentation.py checks their files and options.
     "python3 -m venv .venv-test": "the test command itself",
     "pip install '.[": "the tests' own environment has these extras",
     "sudo ": "changes this machine",
     "kubectl ": "needs Kubernetes",
 }
-SIGPIPE = 141  # How `sort` ends when `head` has read enough.
+SIGPIPE = 141  # The exit status of `sort` when `head` closes the pipe.
 MARK = "=== the command has ended with status"
 
 
 def blocks(page: Path) -> list[tuple[str, str]]:
-    """Language and text of every fenced block."""
+    """Return the language and text of every fenced block."""
     return re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
 def commands(text: str) -> list[str]:
-    """The commands of a block for the shell, one a line unless a line ends with a backslash."""
+    """Return the commands of a shell block: one per line, with backslash continuations."""
     return [line for line in text.replace("\\\n", " ").splitlines() if line.strip() and not line.startswith("#")]
 
 
 def is_run(command: str) -> bool:
-    """tests/faults/hosts runs the commands for /etc/jobrunner, on hosts that each have their own."""
+    """Return whether to run a command here. Those for /etc/jobrunner run on isolated hosts in tests/faults/hosts."""
     return not command.startswith(tuple(NOT_RUN)) and "/etc/jobrunner" not in command
 
 
 class Shell:
-    """One bash for a whole page: variables and the directory stay from command to command."""
+    """A single bash process for a whole page, so variables and the working directory persist across commands."""
 
     def __init__(self) -> None:
         self._bash = subprocess.Popen(
@@ -62,7 +62,7 @@ class Shell:
         self.run(f"set -o pipefail; export PATH={Path(sys.executable).parent}:$PATH")
 
     def run(self, command: str, typed: str = "") -> str:
-        """What it prints. Raises AssertionError if it ends in another way than its comment says."""
+        """Run a command and return its output. Raises AssertionError if its exit status contradicts its comment."""
         assert self._bash.stdin is not None and self._bash.stdout is not None
         script = f"{{ {command}\n}} <<'TYPED'\n{typed}TYPED\nprintf '\\n{MARK} %s\\n' $?\n"
         self._bash.stdin.write(script)
@@ -83,7 +83,7 @@ class Shell:
 
 @contextmanager
 def clone(directory: Path) -> Iterator[None]:
-    """Work in a directory that has what pages name; stop the clusters that they leave."""
+    """Work in a directory with the files that pages refer to, and stop any clusters that they leave running."""
     for name in ("README.md", "LICENSE", "conf", "docs", "examples"):
         (directory / name).symlink_to(ROOT / name)
     before = Path.cwd()
@@ -94,11 +94,11 @@ def clone(directory: Path) -> Iterator[None]:
         os.chdir(before)
         for made in directory.glob("*/cluster.json"):
             command = [sys.executable, "-m", "jobrunner", "cluster", "down", "--dir", str(made.parent)]
-            subprocess.run(command, stdout=subprocess.DEVNULL, check=False)  # Also on Ray.
+            subprocess.run(command, stdout=subprocess.DEVNULL, check=False)  # Also stops clusters on Ray.
 
 
 def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) -> None:
-    """Do all that the page says. Raises what its Python raises, and AssertionError for a command or its output."""
+    """Run a page. Propagates Python errors; raises AssertionError for a failed command or wrong output."""
     names: dict[str, Any] = {"__name__": "documentation"}
     printed = ""
     with clone(directory):
@@ -119,7 +119,7 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
 
 
 def run_python(text: str, name: str, names: dict[str, Any]) -> None:
-    """Run a block after those before it, also one with `await`."""
+    """Run a block in the page's namespace, with support for top-level `await`."""
     if saved := re.match(r"# (\w+\.py)\n", text):
         Path(saved[1]).write_text(text)
     result = eval(compile(text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)

@@ -50,7 +50,7 @@ MAP, REDUCE = StageName("map"), StageName("reduce")
 
 
 class FakeCluster:
-    """One state, one leader, fake workers that hold what they are told to."""
+    """A state machine, a leader, and fake workers that hold the attempts assigned to them."""
 
     def __init__(self) -> None:
         self.state = MasterState()
@@ -103,7 +103,7 @@ class FakeCluster:
         self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
 
     def tick(self, *, beats: bool = True) -> None:
-        """One round: beats, the leader's tick, its proposals applied, its instructions delivered."""
+        """Run one round: send heartbeats, tick the leader, apply its proposals and deliver its instructions."""
         if beats:
             for session in list(self.held):
                 if session in self.state.sessions.live:
@@ -123,7 +123,7 @@ class FakeCluster:
                     self.forgotten.append(item.job)
 
     def listen(self, seconds: float) -> None:
-        """Time passes in steps of a real leader's ticks, and no worker says anything."""
+        """Advance time at a real leader's tick interval, without any messages from workers."""
         for _ in range(round(seconds * 10)):
             self.now += 0.1
             self.tick(beats=False)
@@ -205,7 +205,7 @@ def finish_maps(cluster: FakeCluster) -> None:
 
 
 def beat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:
-    """Let all attempts of a worker have run for so long."""
+    """Send a heartbeat reporting that all of a worker's attempts have run for `run_ms`."""
     held = [HeldAttempt(start.token, True, run_ms=run_ms) for start in cluster.held[session].values()]
     cluster.leader.on_heartbeat(
         WorkerHeartbeat(session, Epoch(cluster.epoch), cluster.sequence[session], held), cluster.now
@@ -213,7 +213,7 @@ def beat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:
 
 
 def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int) -> None:
-    """Let the slow worker run on for so long, while the others have nothing to do."""
+    """Keep the slow worker running for `run_ms` while the others are idle."""
     for _ in range(3):
         for session in cluster.held:
             if session in cluster.state.sessions.live:
@@ -222,7 +222,7 @@ def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int) -> None:
 
 
 def state_with_tasks(tasks: int) -> MasterState:
-    """One job with that many maps, each assigned once."""
+    """Return a state with one job of `tasks` maps, each assigned once."""
     state, session = MasterState(), WorkerSession(1, "d", "p", 0, "h:1", 1, HOST, 1)  # type: ignore[arg-type]
     state.sessions.register(session)
     state.assigned.begin_session(session.id, session.slots, session.capacity)

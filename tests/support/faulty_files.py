@@ -1,11 +1,11 @@
-"""A disk in memory that loses what was not synced, tears what it was writing, fails, and flips bits.
+"""An in-memory disk that simulates lost unsynced writes, torn writes, I/O errors and bit flips.
 
-Two states are kept for every file and directory: what a running process sees, and what would be there after a crash.
-`sync` copies a file's, `sync_dir` a directory's names. `crash` throws a die for everything in between: each pending
-name and each pending piece of a file may have become durable, in part and in any order.
+Every file and directory has two states: what a running process sees, and what is durable. `sync` makes a file's data
+durable, and `sync_dir` a directory's entries. `crash` decides everything in between at random: each pending entry and
+each pending write may have become durable, partially and in any order.
 
-A failed `sync` drops the mark of what was to be written, as Linux does (Rebello et al., Can Applications Recover from
-fsync Failures?, ATC 2020): every process goes on reading it, later syncs succeed, and the disk has none of it.
+A failed `sync` marks the dirty data as clean, as Linux does (Rebello et al., Can Applications Recover from fsync
+Failures?, ATC 2020): processes can still read it and later syncs succeed, but it never reaches the disk.
 """
 
 import errno
@@ -17,12 +17,12 @@ SECTOR = 512
 
 
 class PowerCut(Exception):
-    """The operation, and all after it, are not carried out: call `crash`."""
+    """A power failure: this and all later operations fail until `crash`."""
 
 
 @dataclass
 class Inode:
-    """`pending` is what a process sees; `durable` survives any crash; `dirty` is what of `pending` is to be written."""
+    """A file. `pending` is visible to processes, `durable` survives a crash, and `dirty` lists the unwritten ranges."""
 
     pending: bytearray = field(default_factory=bytearray)
     durable: bytes = b""
@@ -37,37 +37,37 @@ class Inode:
         self.dirty = [(start, min(end, length)) for start, end in self.dirty if start < length]
 
     def written(self) -> bytes:
-        """What is durable when all that is to be written was."""
+        """Return the durable contents after all dirty ranges are written."""
         disk = bytearray(self.durable[: len(self.pending)])
         for start, end in self.dirty:
-            disk += bytes(max(end - len(disk), 0))  # A hole, where a failed sync gave something up.
+            disk += bytes(max(end - len(disk), 0))  # A hole left by a failed sync.
             disk[start:end] = self.pending[start:end]
         return bytes(disk)
 
 
 @dataclass
 class FaultyDisk:
-    """One machine's disk: it outlives the process that uses it through `FaultyFiles`."""
+    """One machine's disk, which outlives the processes that use it through `FaultyFiles`."""
 
     rng: Random
-    names: dict[str, Inode] = field(default_factory=dict)  # As a process sees them.
+    names: dict[str, Inode] = field(default_factory=dict)  # As seen by processes.
     durable_names: dict[str, Inode] = field(default_factory=dict)
     directories: set[str] = field(default_factory=set)
     locked: set[str] = field(default_factory=set)
     bytes_free: int | None = None  # None: no limit.
     fail_syncs: bool = False
-    operations_left: int | None = None  # Then the power goes; None: it stays.
-    lose_all: bool = False  # At a crash, nothing pending survives: the hardest case for early acknowledgements.
+    operations_left: int | None = None  # Operations until power fails; None: never.
+    lose_all: bool = False  # A crash loses all pending data: the worst case for premature acknowledgments.
 
     def count(self) -> None:
-        """One operation that changes something."""
+        """Count one mutating operation."""
         if self.operations_left is not None:
             if self.operations_left == 0:
                 raise PowerCut
             self.operations_left -= 1
 
     def crash(self) -> None:
-        """Cut the power: decide the fate of all that is pending, drop all locks."""
+        """Simulate a power failure: keep or discard each pending change, and drop all locks."""
         for inode in {id(inode): inode for inode in [*self.names.values(), *self.durable_names.values()]}.values():
             inode.durable = self._survivor(inode)
             inode.pending, inode.dirty = bytearray(inode.durable), []
@@ -82,11 +82,11 @@ class FaultyDisk:
         self.locked.clear()
 
     def kill(self) -> None:
-        """Kill the process only: what it wrote stays visible, and is no more durable than before."""
+        """Kill only the process. Its writes stay visible but do not become durable."""
         self.locked.clear()
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
-        """Damage a byte at rest."""
+        """Flip a bit in stored data."""
         inode = self.names[path]
         inode.pending[offset] ^= 1 << bit
         damaged = bytearray(inode.durable)
@@ -98,11 +98,11 @@ class FaultyDisk:
         return not self.lose_all and self.rng.random() < 0.5
 
     def _survivor(self, inode: Inode) -> bytes:
-        """What a crash leaves of a file whose last bytes were not synced."""
+        """Return the contents of a file with unsynced writes after a crash."""
         pending, durable = inode.written(), inode.durable
         if pending == durable or self.lose_all:
             return durable
-        if len(pending) < len(durable):  # A cut that was not synced.
+        if len(pending) < len(durable):  # An unsynced truncation.
             return pending if self.rng.random() < 0.5 else durable
         fate = self.rng.random()
         if fate < 0.2:
@@ -111,7 +111,7 @@ class FaultyDisk:
             return pending
         if fate < 0.6 and len(pending) > len(durable):
             return pending[: self.rng.randint(len(durable), len(pending.rstrip(b"\0")) + SECTOR)]
-        torn = bytearray(pending)  # The size is there; some sectors are what they were, or holes.
+        torn = bytearray(pending)  # The size is updated, but some sectors are stale or holes.
         before = durable.ljust(len(torn), b"\0")
         starts = range(0, len(torn), SECTOR)
         changed = [start for start in starts if torn[start : start + SECTOR] != before[start : start + SECTOR]]

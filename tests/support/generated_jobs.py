@@ -1,6 +1,6 @@
-"""Jobs that are drawn from a seed, and a reference that runs them with dicts and lists.
+"""Jobs generated from a seed, and a reference implementation that runs them with dicts and lists.
 
-The functions depend on the order of their input and on the task that gets it, so any difference changes the output.
+The functions are sensitive to input order and task boundaries, so any deviation changes the output.
 """
 
 from collections import Counter
@@ -17,7 +17,7 @@ from jobrunner.shuffle.kernels.partition import hash_column, partition_of
 from jobrunner.testing import run_inline
 
 Pairs = list[tuple[Any, Any]]
-Outcome = tuple[Pairs, dict[str, int]] | str  # The output and the counters, or the message of the error.
+Outcome = tuple[Pairs, dict[str, int]] | str  # The output and counters, or the error message.
 
 POISON = "found the poison"
 COUNTERS = ("mapped", "reduced")
@@ -47,7 +47,7 @@ def digest(value: Any) -> int:
 
 @dataclass
 class Mapper:
-    """Gives up to two pairs for a record, and one at the end of its task."""
+    """A mapper that emits up to two pairs per record, and one at the end of its task."""
 
     key_type: str
     keys: int
@@ -71,7 +71,7 @@ class Mapper:
 
 @dataclass
 class Reducer:
-    """Gives one pair for a key. With `renames`, the keys of its output are in no order."""
+    """A reducer that emits one pair per key. With `renames`, its output keys are unordered."""
 
     renames: bool
     poison: int | None
@@ -116,7 +116,7 @@ def draw_step(chance: Random, *, is_only: bool) -> Step:
 
 @dataclass
 class Case:
-    """A job with its splits, which have one size, as `run_inline` cuts them."""
+    """A job and its equally sized splits, as `run_inline` creates them."""
 
     job: Job
     splits: list[list[str]]
@@ -184,7 +184,7 @@ class Case:
 
     def _partition(self, step: Step, key: Any) -> int:
         if isinstance(step.partition, TotalOrder):
-            return 0  # Wherever the parts begin, together they are in order.
+            return 0  # The concatenated parts are sorted regardless of their boundaries.
         if step.partition is not None:
             return step.partition(key, self.reducers)
         return int(partition_of(hash_column(encode_keys([key])), self.reducers)[0])

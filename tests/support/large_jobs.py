@@ -1,4 +1,4 @@
-"""States of masters with a very large job, made in a moment. Tests and benchmarks ask them questions."""
+"""Fast construction of master states with a very large job, for tests and benchmarks of queries."""
 
 from array import array
 
@@ -71,7 +71,7 @@ def apply(state: MasterState, command: Command) -> object:
 
 
 def _finish(state: MasterState, stage: Stage, done: int, owners: list[SessionId]) -> None:
-    """Let the first tasks of a stage be done, as if each had run once."""
+    """Mark the first tasks of a stage as done, with one attempt each."""
     first = state.locks.last_token + 1
     state.locks.last_token += done
     stage.state = bytearray([TaskState.DONE]) * done

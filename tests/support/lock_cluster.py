@@ -17,7 +17,7 @@ from tests.support.fake_cluster import FakeCluster
 
 
 class LockCluster(FakeCluster):
-    """Adds clients, and time that passes."""
+    """A FakeCluster with lock clients and a simulated clock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class LockCluster(FakeCluster):
         return self.propose(RunOperation(client, sequence, 1, Acquire(name, False, True, delay)))
 
     def ticks(self, seconds: float, *, beat: ClientId | None = None) -> None:
-        """Time passes in ticks; what the leader proposes is applied."""
+        """Advance time in ticks, applying the leader's proposals."""
         end = self.now + seconds
         while self.now < end:
             self.now = round(self.now + 0.1, 3)
@@ -46,7 +46,7 @@ class LockCluster(FakeCluster):
 
 
 class Front:
-    """The master of Requests, over a LockCluster."""
+    """The master interface that Requests needs, backed by a LockCluster."""
 
     def __init__(self, cluster: LockCluster) -> None:
         self.cluster, self.state, self.settings = cluster, cluster.state, Settings()

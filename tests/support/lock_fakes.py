@@ -1,4 +1,4 @@
-"""A lock service and its clients in one thread, checked after every step."""
+"""A single-threaded lock service and clients, with invariants checked after every step."""
 
 import msgspec
 
@@ -10,7 +10,7 @@ from tests.support.lock_invariants import broken_locks
 
 
 class Bench:
-    """`clients` by name; each asks under its next number unless told otherwise."""
+    """A lock service with named `clients`. Each request uses the client's next sequence number by default."""
 
     def __init__(self, **limits: int) -> None:
         self.tokens = 0
@@ -33,7 +33,7 @@ class Bench:
         return client
 
     def ask(self, client: ClientId, operation: object, *, sequence: int = 0, lowest: int = 1) -> AnyOutcome:
-        """Answers are kept (lowest 1) unless acknowledged by the caller. Requests cross the wire format."""
+        """Send a request through the wire format. Responses are retained unless `lowest` acknowledges them."""
         if not sequence:
             self.numbers[client] += 1
             sequence = self.numbers[client]
@@ -44,7 +44,7 @@ class Bench:
             self.check()
 
     def lock(self, client: ClientId, name: str = "x", *, shared: bool = False, wait: bool = True, delay: int = 0):  # type: ignore[no-untyped-def]
-        """(ticket, outcome)."""
+        """Request a lock and return (ticket, outcome)."""
         outcome = self.ask(client, Acquire(name, shared, wait, delay))
         return self.numbers[client], outcome
 
@@ -62,6 +62,6 @@ class Bench:
         return ended
 
     def token(self, client: ClientId, ticket: int, name: str = "x") -> Token | None:
-        """The token that a ticket holds, if any."""
+        """Return the fencing token that a ticket holds, if any."""
         outcome = self.service.names.outcome(client, name, ticket)
         return outcome.token if isinstance(outcome, Granted) else None

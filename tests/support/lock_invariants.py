@@ -8,7 +8,7 @@ from jobrunner.locks.service import LockService
 
 
 def broken_locks(service: LockService) -> Iterator[str]:
-    """Return a text for every invariant that does not hold."""
+    """Yield a message for each violated invariant."""
     yield from _clients(service)
     for name, lock in service.names.locks.items():
         yield from (f"lock {name}: {text}" for text in _lock(service, lock))

@@ -1,4 +1,4 @@
-"""An event loop in a thread of its own, for tests that are not asynchronous themselves."""
+"""An event loop on a background thread, for synchronous tests."""
 
 import asyncio
 import threading
@@ -21,11 +21,11 @@ class LoopThread:
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Its result. Raises what it raises, TimeoutError after a minute."""
+        """Run a coroutine and return its result. Propagates its exception, or raises TimeoutError after a minute."""
         return self.spawn(work).result(_CALL_S)
 
     def call(self, work: Callable[[], object]) -> None:
-        """Call it in the loop's thread, and wait until it returned."""
+        """Call a function on the loop's thread and wait for it to return."""
 
         async def run() -> None:
             work()
@@ -33,7 +33,7 @@ class LoopThread:
         self.run(run())
 
     def close(self) -> None:
-        """Cancel what is left, and wait for its end."""
+        """Cancel the remaining tasks and wait for them to finish."""
         self.run(_cancel_others())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(5)

@@ -1,4 +1,4 @@
-"""A map function over a file, without a worker around it."""
+"""Running a map function over a file without a worker."""
 
 import time
 from pathlib import Path
@@ -14,7 +14,7 @@ from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 
 
 def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
-    """A split of two pieces of one file, and the function over it."""
+    """Return a runner that applies the function to a split of two byte ranges of one file."""
     size = path.stat().st_size
     file = InputFile(url=path.as_uri(), bytes=size, mtime_ns=path.stat().st_mtime_ns, etag="")
     words = InputPlan(Text(), "replace", 1 << 20)

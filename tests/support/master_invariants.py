@@ -1,4 +1,4 @@
-"""Conditions that must hold for every MasterState. Tests and the simulator check them after every entry."""
+"""Invariants of a MasterState. Tests and the simulator check them after every entry."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -19,7 +19,7 @@ _PUBLISH = StageName(TaskKind.PUBLISH.value)
 
 
 def check_state(state: MasterState) -> None:
-    """Raises AssertionError with all conditions that do not hold."""
+    """Raise AssertionError listing all violated invariants, if any."""
     broken = list(_broken(state))
     assert not broken, "; ".join(broken)
 
@@ -80,8 +80,8 @@ def _sessions(state: MasterState) -> Iterator[str]:
 
 
 def _slots(state: MasterState) -> Iterator[str]:
-    """Each attempt has its slots, or waits for them, or follows another attempt."""
-    submits: list[SubmitJob] = []  # Of the job of each slot that is in use.
+    """Check that each attempt holds its slots, is waiting for them, or is chained to another attempt."""
+    submits: list[SubmitJob] = []  # The job of each slot in use.
     for id, attempts in state.attempts.items():
         waiting: Mapping[int, SubmitJob] = state.assigned.waiting.get(id, {})
         free = state.sessions.live[id].slots
@@ -187,7 +187,7 @@ def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
 
 
 def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:
-    """Check that an attempt has something to read, or follows the attempt that makes it."""
+    """Check that an attempt's input exists, or that it is chained to the attempt that produces it."""
     before = state.assigned.by_token.get(running.after)
     source = job.source(stage, running.attempt.partition)
     if before is not None:
@@ -198,7 +198,7 @@ def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAt
 
 
 def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
-    """Check that every job that has not ended has a running attempt, a task to assign, or a commit to decide."""
+    """Check that every unfinished job has a running attempt, a task to assign, or a commit to decide."""
     if job.cleaned_up or (job.phase == JobPhase.RUNNING and job.all_sealed()):
         return
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):

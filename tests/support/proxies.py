@@ -1,4 +1,4 @@
-"""A worker whose way to the masters can be cut, while it still reaches everything else."""
+"""A worker that can be partitioned from the masters while it still reaches everything else."""
 
 import asyncio
 import os
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.loop_thread import LoopThread
 
-# The network as this worker sees it: masters are reached through `proxy`, whatever address they are known by.
+# Routes this worker's connections to any master through `proxy`.
 CUT_WORKER = """
 import os
 import sys
@@ -26,7 +26,7 @@ main()
 
 
 class Proxy:
-    """Forwards TCP connections until `cut`; then nothing passes, and nobody is told."""
+    """A TCP proxy that silently drops all traffic after `cut`."""
 
     def __init__(self, addresses: list[str]) -> None:
         self._loop = LoopThread("proxy")
@@ -72,7 +72,7 @@ class Proxy:
 
 @contextmanager
 def worker_behind(proxy: Proxy, cluster: LocalCluster) -> Iterator["subprocess.Popen[bytes]"]:
-    """A worker of the cluster started by hand, whose way to the masters is the proxy."""
+    """Start a standalone worker that reaches the masters through the proxy."""
     words = ["worker", "--config", str(cluster.directory / "cluster.toml"), "--id", "9"]
     env = {**os.environ, "PYTHONHASHSEED": str(cluster.cluster.file.hash_seed),
            "ROUTES": ",".join(f"{real}={here}" for real, here in proxy.routes.items())}  # fmt: skip
@@ -89,7 +89,7 @@ def worker_behind(proxy: Proxy, cluster: LocalCluster) -> Iterator["subprocess.P
 
 @contextmanager
 def only_worker(cluster: LocalCluster, pid: int) -> Iterator[None]:
-    """No other worker is given anything, until `resume_all`."""
+    """Keep all other workers from receiving tasks until `resume_all`."""
     for worker in cluster.status().workers:
         if worker.pid != pid and worker.state == "live":
             cluster.client.drain_worker(worker.id)

@@ -35,7 +35,7 @@ def contents(store: Store) -> list[Entry]:
 
 
 class Disk:
-    """One directory, on either kind of file system."""
+    """A store directory on either the real or the simulated file system."""
 
     def __init__(self, directory: str, files: Files) -> None:
         self.directory, self.files = directory, files

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 @dataclass
 class Counter:
-    """A machine that adds, refuses what is negative, and breaks on what is not a number."""
+    """A state machine that adds numbers, rejects negative ones, and crashes on anything else."""
 
     total: int = 0
     applied: list[int] = field(default_factory=list)
@@ -80,13 +80,13 @@ class Group:
         return driver
 
     async def kill(self, member: MemberId) -> None:
-        """The process ends and its connections close."""
+        """Simulate a process exit, closing its connections."""
         await self.drivers.pop(member).stop()
         for driver in self.drivers.values():
             driver.peer_disconnected(member)
 
     async def leader(self) -> Driver:
-        """The driver whose machine was told that it leads."""
+        """Return the driver whose state machine was notified of leadership."""
 
         def found() -> Driver | None:
             for member, driver in self.drivers.items():
@@ -134,7 +134,7 @@ def play(
     body: Callable[[Group], Coroutine[Any, Any, None]],
     settings: RaftSettings = SETTINGS,
 ) -> None:
-    """Run `body` on a started group; stop what still runs."""
+    """Run `body` on a started group, then stop the remaining members."""
 
     async def run() -> None:
         group = Group(directory, count, settings)

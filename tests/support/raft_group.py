@@ -1,7 +1,7 @@
-"""Engines side by side, moved by hand: every message, save and millisecond is somebody's explicit step.
+"""A manually driven group of Raft engines: every message, save and clock tick is an explicit step.
 
-For text scripts and unit tests. Nothing is random: a draw gives its lowest value. What a member has saved is kept as
-plain values, so that it can be restarted from exactly that.
+Used by text scripts and unit tests. It is deterministic: random draws return their lowest value. Saved state is kept as
+plain values, so a member can be restarted from exactly that state.
 """
 
 from dataclasses import dataclass, field
@@ -53,7 +53,7 @@ class Disk:
 
     def write(self, save: Save) -> None:
         self.state = save.state
-        if save.snapshot is not None:  # What it covers is never asked for again.
+        if save.snapshot is not None:  # Entries covered by the snapshot are never read again.
             index, term = save.snapshot.index, save.snapshot.term
             self.entries = [Entry(place, term, EntryKind.NOOP) for place in range(1, index + 1)]
         if save.entries:
@@ -62,7 +62,7 @@ class Disk:
 
 
 def load_log(entries: list[Entry], settings: RaftSettings = SETTINGS) -> Log:
-    """A log whose older entries are read from `entries`, as they are then."""
+    """Return a log that lazily reads its older entries from `entries`."""
 
     def read_older(first: int, last: int, bytes_max: int) -> list[Entry]:
         return entries[first - 1 : last]
@@ -75,7 +75,7 @@ def load_log(entries: list[Entry], settings: RaftSettings = SETTINGS) -> Log:
 
 
 def entries_of_terms(members: tuple[Member, ...], terms: list[int]) -> list[Entry]:
-    """The first entry, then one DATA entry for each of `terms`."""
+    """Return the first entry, followed by one DATA entry for each of `terms`."""
     data = [Entry(index, term, EntryKind.DATA, b"old%d" % index) for index, term in enumerate(terms, 2)]
     return [first_entry(members), *data]
 
@@ -99,7 +99,7 @@ class RaftGroup:
         self.story.clear()
 
     def join(self, member: MemberId) -> Engine:
-        """A fresh directory, which no member knows of yet."""
+        """Start a member from a fresh directory, unknown to the group."""
         self.disks[member] = Disk([], HardState(0, None, 0))
         return self.restart(member)
 
@@ -114,7 +114,7 @@ class RaftGroup:
         return self.restart(member)
 
     def restart(self, member: MemberId) -> Engine:
-        """Begin anew from what is saved; a save under way, and messages to it, are lost."""
+        """Restart a member from its saved state. Its pending save and incoming messages are lost."""
         disk = self.disks[member]
         self.saving.pop(member, None)
         self.network = [sent for sent in self.network if sent.to != member]
@@ -125,7 +125,7 @@ class RaftGroup:
         return engine
 
     def pump(self, member: MemberId) -> None:
-        """Take what the engine hands out: messages into the network, a save under way."""
+        """Collect an engine's output: put its messages in flight and record its pending save."""
         engine = self.engines[member]
         self._tell(engine)
         engine.applied(engine.commit_index)
@@ -137,7 +137,7 @@ class RaftGroup:
             self.story.append(f"{member} saves {describe_save(ready.save)}")
 
     def save(self, member: MemberId) -> None:
-        """The save under way becomes durable."""
+        """Make the pending save durable."""
         save, after = self.saving.pop(member)
         self.disks[member].write(save)
         self._put(member, after)
@@ -159,7 +159,7 @@ class RaftGroup:
         self.pump(member)
 
     def stabilize(self, only: set[MemberId] | None = None, *, rounds_max: int = 1_000) -> int:
-        """Deliver and save until nothing is left among `only`; the number of rounds it took."""
+        """Deliver and save until the members in `only` are quiescent. Return the number of rounds."""
         among = only or set(self.engines)
         for rounds in range(rounds_max):
             for member in list(self.engines):
@@ -175,7 +175,7 @@ class RaftGroup:
         raise AssertionError(f"not stable after {rounds_max} rounds")
 
     def elect(self, member: MemberId) -> Engine:
-        """Make `member` the leader, with everybody up to date."""
+        """Make `member` the leader and bring all members up to date."""
         self.engines[member].campaign()
         self.stabilize()
         engine = self.engines[member]
@@ -185,21 +185,21 @@ class RaftGroup:
         return engine
 
     def compact(self, member: MemberId) -> None:
-        """The member's snapshot of all it has applied is durable; no entry before it is kept."""
+        """Save a snapshot of the member's applied state and discard all entries that it covers."""
         engine = self.engines[member]
         term = engine.log.term_at(engine.applied_index)
         assert term is not None
         engine.compact(
             Kept(Snapshot(engine.applied_index, term, engine.log.memberships.at(engine.applied_index), b"state")), 0
         )
-        engine.log.compact(engine.applied_index)  # Also what is held for members that answer, as after a long time.
+        engine.log.compact(engine.applied_index)  # Also discards entries retained for responsive followers.
 
     def propose(self, member: MemberId, data: bytes) -> None:
         self.engines[member].propose(data)
         self.pump(member)
 
     def sent(self, kind: type[Message], to: MemberId | None = None) -> list[InFlight]:
-        """Messages of one kind that are under way."""
+        """Return the in-flight messages of one type."""
         return [sent for sent in self.network if isinstance(sent.message, kind) and to in (None, sent.to)]
 
     def _put(self, sender: MemberId, sends: tuple[Send, ...]) -> None:

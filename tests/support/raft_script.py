@@ -1,21 +1,21 @@
-"""Plays text scripts on a `RaftGroup`: a command, a line of dashes, what it printed.
+"""A runner for text scripts on a `RaftGroup`. Each entry is a command, a line of dashes, and the expected output.
 
-    members N [BYTES]             a new group of N, nothing in flight; entries of at most BYTES in one append
-    log M TERM...                 M restarts with the first entry and one entry of each TERM
-    term M TERM                   M restarts having heard of TERM, and voted for nobody in it
-    restart M                     from what it had saved
+    members N [BYTES]             a new group of N, nothing in flight; at most BYTES of entries per append
+    log M TERM...                 restart M with the first entry and one entry for each TERM
+    term M TERM                   restart M in TERM, without a vote
+    restart M                     restart M from its saved state
     campaign M / tick M MS / propose M TEXT / lost M PEER / found M PEER / read M / transfer M TARGET
-    join M                        a fresh directory's process begins; nobody knows it
-    add M NEW / promote M PEER / remove M PEER    M is asked to change the group
-    compact M                     its snapshot of all that it applied replaces its log
-    save M                        the save under way at M becomes durable
-    deliver A->B [KIND]           what is under way from A to B (* is anybody), or only messages of a class
-    drop A->B [KIND]              the same, lost
-    repeat A->B [KIND]            the same, delivered and still under way
-    stabilize [M...]              deliver and save until nothing is left, among M... or all
-    status                        role, log and commit of each; the members, if they are not the first ones
+    join M                        start M from a fresh directory, unknown to the group
+    add M NEW / promote M PEER / remove M PEER    request a membership change from M
+    compact M                     replace M's log with a snapshot of its applied state
+    save M                        complete M's pending save
+    deliver A->B [KIND]           deliver messages in flight from A to B (* matches any), optionally of one class
+    drop A->B [KIND]              drop them instead
+    repeat A->B [KIND]            deliver them but keep them in flight
+    stabilize [M...]              deliver and save until quiescent, among M... or all members
+    status                        each member's role, log and commit index; the membership, if it has changed
 
-Source of the idea: etcd-io/raft, testdata/ and rafttest/.
+Inspired by testdata/ and rafttest/ in etcd-io/raft.
 """
 
 from msgspec.structs import replace
@@ -33,7 +33,7 @@ class RaftScript:
         self.group = RaftGroup(1)
 
     def run(self, line: str) -> str:
-        """What the command `line` prints."""
+        """Run one command and return its output."""
         name, *words = line.split()
         self.group.story.clear()
         try:
@@ -140,7 +140,7 @@ class RaftScript:
 
 
 def play(text: str) -> str:
-    """The script `text` with everything that is printed replaced by what is printed now; comments stay."""
+    """Return the script with its expected output replaced by the actual output. Comments are preserved."""
     script = RaftScript()
     out: list[str] = []
     for block in text.strip().split("\n\n"):

@@ -1,4 +1,4 @@
-"""What the tests of rpc with real sockets share: words, a handler, a server, and waiting for a condition."""
+"""Shared fixtures for RPC tests on real sockets: messages, a handler, a server and a polling helper."""
 
 import asyncio
 import contextlib
@@ -45,7 +45,7 @@ SETTINGS = Settings(
 
 
 class Recorder:
-    """A handler that answers with the upper case, and remembers what happened."""
+    """A handler that responds with the uppercased request and records all events."""
 
     def __init__(self) -> None:
         self.opened: list[Connection] = []
@@ -53,7 +53,7 @@ class Recorder:
         self.pushed: list[tuple[Connection, msgspec.Struct]] = []
         self.asked: list[str] = []
         self.cancelled: list[str] = []
-        self.gate = asyncio.Event()  # "wait" is answered when it is set.
+        self.gate = asyncio.Event()  # The response to "wait" is delayed until this is set.
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         return decode(body)
@@ -105,7 +105,7 @@ async def until(condition: Callable[[], object], timeout_s: float = 60) -> None:
 
 @contextlib.asynccontextmanager
 async def serving(handler: Any, **options: Any) -> AsyncIterator[RpcServer]:
-    """A running server for `handler`."""
+    """Run a server for `handler`."""
     port = options.pop("port", 0)
     given: dict[str, Any] = {"cluster_id": CLUSTER, "cluster_token": TOKEN, "settings": SETTINGS, "identity": MEMBER}
     server = RpcServer(handler=handler, **(given | options))
@@ -125,7 +125,7 @@ async def dial(address: str, **options: Any) -> Connection:
 
 
 async def outcome(call: Coroutine[Any, Any, Any]) -> JobrunnerError:
-    """The error that `call` raises."""
+    """Return the error that `call` raises."""
     try:
         result = await call
     except JobrunnerError as error:

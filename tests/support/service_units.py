@@ -1,4 +1,4 @@
-"""Runs the commands of the systemd units and Kubernetes manifests in conf/."""
+"""Helpers that run the commands of the systemd units and Kubernetes manifests in conf/."""
 
 import os
 import re
@@ -20,7 +20,7 @@ CONF = ROOT / "conf"
 
 @contextmanager
 def machines(home: Path, settings: list[str]) -> Iterator[Path]:
-    """A cluster's files, as `cluster init` makes them; logs of the machines' daemons are printed when a test fails."""
+    """Create a cluster's files with `cluster init`. Prints the daemons' logs if the test fails."""
     files = home / "files"
     addresses = [f"127.0.0.1:{port}" for port in free_ports("127.0.0.1", 3)]
     resolved = settings_of(ClusterOptions(), config=None, sets=settings)
@@ -40,7 +40,7 @@ def daemon(home: Path, name: str, argv: list[str], env: dict[str, str]) -> "subp
 
 
 def exec_start(unit: str, machine: Path, **names: str) -> list[str]:
-    """The command of a unit, on a machine whose /etc/jobrunner is `machine`."""
+    """Return a unit's command for a machine whose /etc/jobrunner is `machine`."""
     line = re.search(r"^ExecStart=(.*)$", (CONF / unit).read_text(), re.M)
     assert line is not None
     text = line[1].replace("/etc/jobrunner", str(machine))

@@ -16,7 +16,7 @@ RULES = SharingRules({"default": QueueRule(0.2), "etl": QueueRule(0.5), "web": Q
 
 
 class SharedCluster(FakeCluster):
-    """A cluster whose leader knows queues. Checks the turn of every placement if `rules` say who has which share."""
+    """A cluster with queues. Checks the fairness of every placement if `rules` define shares."""
 
     def __init__(self, rules: SharingRules = RULES) -> None:
         self.rules = rules
@@ -43,7 +43,7 @@ class SharedCluster(FakeCluster):
         return super().propose(command, epoch)
 
     def _check_turns(self, command: Assign) -> None:
-        """Compute by hand who was furthest below their share at each of these placements."""
+        """Independently compute which job was furthest below its share at each placement."""
         counts, slots = self.state.assigned.slots, sum(one.slots for one in self.state.sessions.live.values())
         has: Counter[object] = Counter(counts.queues) + Counter(counts.users) + Counter(counts.jobs)
         wants = {job: sum(stage.open_count for stage in one.open_stages()) for job, one in self.state.begun.items()
@@ -51,7 +51,7 @@ class SharedCluster(FakeCluster):
         for placement in command.placements:
             if placement.stage != MAP:
                 continue
-            if placement.is_chained:  # It gets a free slot with its set-up, because nobody else wants the slot.
+            if placement.is_chained:  # It gets a free slot along with its setup, since no other job wants the slot.
                 queue = self.state.jobs[placement.job].submit.queue
                 assert not any(wants.values()), f"not the turn of {placement.job}"
                 assert self.rules.of(queue).share_max == 1, f"{queue} may have no more slots"
@@ -78,13 +78,13 @@ class SharedCluster(FakeCluster):
         return [self.state.assigned.slots.jobs.get(job, 0) for job in jobs]
 
     def settle(self) -> None:
-        """Let the leader do all that is due, while no map ends."""
+        """Tick until the leader is idle, without finishing any map."""
         for _ in range(6):
             self.tick()
             self.finish_all("setup")
 
     def end_one(self, job: JobId, run_us: int = 1_000_000) -> None:
-        """One map of a job ends, the oldest first."""
+        """Finish a job's oldest running map."""
         session, start = min((pair for pair in self.running("map") if pair[1].attempt.job == job), key=_token)
         self.finish(session, start)
         self.leader.reported(session, [MapDone(start.attempt, start.token, 0, 0, 0, {})], run_us, self.now)
@@ -98,7 +98,7 @@ QUEUES = {"default": QueueRule(0.3), "etl": QueueRule(0.3), "web": QueueRule(0.3
 
 
 class PreemptingCluster(SharedCluster):
-    """Preempts after 10 s. Each slot has one processor, and each worker one GPU."""
+    """A cluster that preempts after 10 s. Each slot has one CPU, and each worker one GPU."""
 
     def __init__(self, *workers: int, preempt_s: float = 10.0) -> None:
         super().__init__(SharingRules(QUEUES, preempt_s=preempt_s))

@@ -1,4 +1,4 @@
-"""Runs the whole shuffle in one process, next to a plain Python model of it."""
+"""The whole shuffle in one process, and a plain Python model of it."""
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -27,7 +27,7 @@ Pairs = list[tuple[Any, Any]]
 
 
 def write(directory: Path, pairs: Any, *, number: int = 0, reducers: int = 1, combine: Any = None, **how: Any) -> Any:
-    """One map attempt; its path and summary."""
+    """Write one map attempt's output, and return its path and summary."""
     attempt = AttemptId(JobId("j-x"), StageName("map"), number, 0)
     path = block_path(directory / "blocks", attempt, Token(7 + number))
     scratch = directory / f"scratch-{number}"
@@ -43,7 +43,7 @@ def write(directory: Path, pairs: Any, *, number: int = 0, reducers: int = 1, co
 
 
 def run(maps: list[Any], reducers: int, reduce: Any, combine: Any = None, **how: Any) -> tuple[list[Pairs], int]:
-    """Output pairs of each reducer, and how many spills there were."""
+    """Return the output pairs of each reducer, and the number of spills."""
     with TemporaryDirectory() as name:
         directory = Path(name)
         written = [
@@ -84,7 +84,7 @@ keys = (
 
 
 def small(test: Callable[..., None]) -> Callable[..., None]:
-    """Flush after every few rows and spill after every few flushes, so that short inputs take every path."""
+    """Decorate a test to flush and spill frequently, so that short inputs exercise every path."""
 
     def wrapped(*args: Any, **kwargs: Any) -> None:
         with (

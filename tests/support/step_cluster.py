@@ -18,7 +18,7 @@ STAGES = [
 
 
 class Chain(FakeCluster):
-    """Two workers with a slot for every task; the digest of what a task makes follows from what it has read."""
+    """Two workers with a slot for every task. A task's output digest is derived from its input."""
 
     def __init__(self, stages: list[StageSpec] = STAGES) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class Chain(FakeCluster):
         return MapDone(start.attempt, start.token, digest, 1, 10, {}, input_digest)
 
     def end(self, stage: str) -> list[Verdict]:
-        """All tasks of a stage that are to run now end well."""
+        """Successfully finish all currently runnable tasks of a stage."""
         self.tick()
         self.tick()
         ended = self.running(stage)
@@ -55,7 +55,7 @@ class Chain(FakeCluster):
         return [self.report(session, self.result(start)) for session, start in ended]
 
     def lose(self, worker: int) -> None:
-        """A worker is gone, with all that it has made, and starts again with an empty disk."""
+        """Lose a worker and all its output, and restart it with an empty disk."""
         self.propose(EndSession(self.sessions[worker], "gone"))
         self.sessions[worker] = self.register(worker, slots=4, process=f"again {self.now}")
 

@@ -21,8 +21,8 @@ from tests.support.crash_cluster import Text, cluster_for, make_text
 from tests.support.crash_faults import Faults, make_ready
 from tests.support.crash_jobs import wordcount
 
-# Every step of the commit, and the leader at its decisions; several in one job, no more than three of one task, which
-# may fail so often.
+# Failpoints at every commit step and leader decision. A job combines several, but at most three per task, which is its
+# failure limit.
 KILLED = [
     ["commit.setup.before", "commit.attempt.mkdir", "commit.record.temp", "commit.record.after", "commit.move.one",
      "commit.cleanup.trash"],
@@ -42,7 +42,7 @@ class Field:
     text: Text
     store: ObjectStore
     scheme: str = "s3"
-    replaces: bool = False  # Whether one output may replace another there, if the scheme alone does not say so.
+    replaces: bool = False  # Whether the store supports replacing an output, if the scheme does not imply it.
     used: list[str] = field(default_factory=list)
 
     def new_output(self) -> str:
@@ -56,7 +56,7 @@ class Field:
         )  # fmt: skip
 
     def check(self, status: JobStatus) -> None:
-        """Right, whole, and nothing else of ours below or beside the output."""
+        """Assert that the output is correct and complete, with no leftovers in or next to it."""
         assert status.state == JobState.COMMITTED, status
         assert status.not_promised
         path = status.output.partition("://")[2]
@@ -66,7 +66,7 @@ class Field:
 
 
 def counts_of(store: ObjectStore, path: str, job: str = "") -> dict[str, int]:
-    """Of what the manifest lists. Raises FileNotFoundError if there is none."""
+    """Return the counts in the parts that the manifest lists. Raises FileNotFoundError if there is no manifest."""
     manifest = read_manifest(store, path)
     assert not job or manifest["job"] == job
     return count_parts(store, path, manifest)
@@ -77,12 +77,12 @@ def read_manifest(store: ObjectStore, path: str) -> dict[str, Any]:
 
 
 def place_of(part: dict[str, Any]) -> str:
-    """Where a part is, from the output."""
+    """Return a part's path relative to the output."""
     return part.get("path") or part["name"]  # type: ignore[no-any-return]
 
 
 def count_parts(store: ObjectStore, path: str, manifest: dict[str, Any]) -> dict[str, int]:
-    """They must all be there, as the manifest says."""
+    """Return the counts in all parts, which must exist and match the manifest."""
     counts: Counter[str] = Counter()
     for part in manifest["parts"]:
         data = store.read(f"{path}/{place_of(part)}")[0]
@@ -95,16 +95,16 @@ def count_parts(store: ObjectStore, path: str, manifest: dict[str, Any]) -> dict
 
 
 class Poller:
-    """A reader that never stops looking at one output: nothing, then all of `right`, for good.
+    """A reader that polls one output continuously. It must see nothing, and then permanently all of `right`.
 
-    `replaces`: the output of one job, perhaps nothing, then that of the next, for good. What is replaced while it is
-    read may be found damaged, but only once its manifest has gone.
+    With `replaces`, it must see one job's output, possibly nothing, and then permanently the next job's. An output that
+    is replaced while being read may appear incomplete, but only after its manifest has been removed.
     """
 
     def __init__(self, store: ObjectStore, path: str, right: dict[str, int], *, replaces: bool = False) -> None:
         self.looks = 0
         self.wrong: list[object] = []
-        self.jobs: list[str] = []  # Whose outputs were seen, each once, in their order.
+        self.jobs: list[str] = []  # The distinct jobs whose outputs were seen, in order.
         self._replaces = replaces
         self._store, self._path, self._right = store, path, right
         self._stop = threading.Event()
@@ -153,7 +153,7 @@ class Poller:
 
 @contextmanager
 def field_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Field]:
-    """A cluster whose daemons, as this process, find a store's server by `env`."""
+    """Run a cluster whose daemons, like this process, locate the store's server through `env`."""
     faults = Faults(root / "faults")
     text = make_text(root / "in", files=2, lines=50)
     before = dict(os.environ)
@@ -171,7 +171,7 @@ def field_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Field]:
 
 @contextmanager
 def ready(field: Field) -> Iterator[None]:
-    """For one test: every daemon runs, and no fault is left of the test before."""
+    """Prepare for a test: ensure that every daemon is running and that no earlier fault is still armed."""
     field.faults.clear()
     make_ready(field.cluster, workers=2)
     yield

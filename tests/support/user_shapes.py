@@ -1,4 +1,4 @@
-"""Jobs that give something of some shape at some place: small to import, as workers do for each of them."""
+"""Jobs that return values of various shapes from various hooks. Kept small, since workers import it for each job."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -46,7 +46,7 @@ def total(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def job_of(place: str, give: Callable[[], Any]) -> Job:
-    """A job that gives something at this place only, once."""
+    """Return a job that calls `give` exactly once, in the hook named by `place`."""
     kind, _, part = place.partition(".")
 
     class Giver:
@@ -68,7 +68,7 @@ def job_of(place: str, give: Callable[[], Any]) -> Job:
 
 
 def stop(*given: Any) -> Any:
-    return next(iter(()))  # The user's line.
+    return next(iter(()))  # The line that the error must point to.
 
 
 STOPPING: dict[str, Job] = {

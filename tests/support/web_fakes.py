@@ -1,4 +1,4 @@
-"""A source of pages and REST in memory, above the fake masters of the command line's tests."""
+"""An in-memory data source for the web UI and REST API, built on the fake masters of the CLI tests."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +11,7 @@ from tests.support.cli_fakes import FakeMasters
 
 
 class FakeSource:
-    """Asks `masters`. `logs` has streams by name."""
+    """A source that forwards requests to `masters`. `logs` maps stream names to their contents."""
 
     def __init__(self, masters: FakeMasters | None = None, **logs: bytes) -> None:
         self.settings = Settings()

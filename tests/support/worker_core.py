@@ -35,7 +35,7 @@ def failed(item: Start, cause: EndCause = EndCause.EXCEPTION) -> Failed:
 
 
 class Worker:
-    """The core with a session, and instructions numbered for it."""
+    """The core with an open session, and sequence numbering for its instructions."""
 
     def __init__(self, slots: int = 2, **options: int) -> None:
         self.core = Attempts(slots, **options)
@@ -47,7 +47,7 @@ class Worker:
         return self.core.instruct(Instruct(Epoch(epoch), SessionId(7), next(self._sequence), list(items)))
 
     def run(self, *items: Start, timeout_s: float = 10.0) -> list[todo.Action]:
-        """Start and prepare; what follows from it."""
+        """Start and prepare attempts, and return the resulting actions."""
         self.tell(*items)
         return [action for item in items for action in self.core.prepared(item.token, timeout_s)]
 

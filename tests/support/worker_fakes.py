@@ -1,4 +1,4 @@
-"""A master made of a script: it gives a session, serves blobs, takes reports, and says what a test tells it to say."""
+"""A scripted master that grants a session, serves blobs, accepts reports, and sends a test's instructions."""
 
 import asyncio
 import itertools
@@ -61,7 +61,7 @@ _jobs = itertools.count(1)
 
 
 async def until(condition: Callable[[], Any], what: str = "") -> Any:
-    """Wait for a condition; returns what it returned."""
+    """Wait until a condition is truthy and return its value."""
     end = time.monotonic() + DEADLINE_S
     while not (found := condition()):
         assert time.monotonic() < end, f"waited {DEADLINE_S:g} s for {what or condition}"
@@ -70,7 +70,7 @@ async def until(condition: Callable[[], Any], what: str = "") -> Any:
 
 
 class FakeJob:
-    """A job of one input file a map task."""
+    """A job with one input file per map task."""
 
     def __init__(
         self,
@@ -127,26 +127,26 @@ class FakeJob:
 
 
 class FakeMaster:
-    """One master, always the leader. `verdict` decides about a report."""
+    """A single master that is always the leader. `verdict` decides the response to a report."""
 
     def __init__(self) -> None:
         self.blobs: dict[Hash, bytes] = {}
         self.registered: list[RegisterWorker] = []
         self.beats: list[WorkerHeartbeat] = []
-        self.beats_at_offer: list[WorkerHeartbeat] = []  # Those heard before blocks were offered.
+        self.beats_at_offer: list[WorkerHeartbeat] = []  # Heartbeats received before blocks were offered.
         self.ended: list[Ended] = []
         self.offered: list[OfferBlocks] = []
         self.lost: list[ReportLostOutput] = []
-        self.lost_owner: BlockOwner | None = None  # Where map outputs are said to be, instead of where they are.
-        self.page_rows = 1_000  # Rows in one answer about map outputs or winners.
+        self.lost_owner: BlockOwner | None = None  # A false location to report for map outputs.
+        self.page_rows = 1_000  # Rows per response for map outputs and winners.
         self.verdict: Callable[[Ended], Verdict] = lambda _: Verdict.ACCEPTED
         self.asked_jobs: list[JobId] = []
-        self.tidy = False  # What GetJob says.
+        self.tidy = False  # Returned by GetJob.
         self.session_over = False
-        self.keep = True  # What is said of offered blocks.
-        self.mute = False  # Answers nothing but Unavailable.
+        self.keep = True  # The response to offered blocks.
+        self.mute = False  # Respond to everything with Unavailable.
         self.encloses = False
-        self.asked: list[str] = []  # Blobs, and questions about map outputs and winners.
+        self.asked: list[str] = []  # Requests for blobs, map outputs and winners.
         self.beat_ms = 50
         self.session = 100
         self.epoch = 1
@@ -178,7 +178,7 @@ class FakeMaster:
             connection.push(message)
 
     def _enclose(self, message: Instruct) -> Instruct:
-        """Send all along that would be asked for."""
+        """Piggyback everything that the worker would otherwise request."""
         answers: dict[Token, MapOutputs | Winners] = {}
         for item in message.items:
             if isinstance(item, Start) and item.reads:
@@ -188,7 +188,7 @@ class FakeMaster:
         return msgspec.structs.replace(message, blobs=tuple(self.blobs.values()), answers=answers)
 
     async def do(self, job: FakeJob, kind: TaskKind, partition: int = 0, **options: int) -> Ended:
-        """Run one attempt and wait for its end."""
+        """Run one attempt and wait for it to finish."""
         start = job.start(self.token(), kind, partition, **options)
         self.tell(start)
         return await self.end_of(start)
@@ -199,7 +199,7 @@ class FakeMaster:
         )
         return found[0]
 
-    # --- the handler of RpcServer ---
+    # --- RpcServer handler ---
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         return self._decoder.decode(body)
@@ -326,7 +326,7 @@ def failed(report: Ended) -> Failed:
 
 
 def sealed_text(job: FakeJob, report: Ended) -> str:
-    """What an OutputDone's only file holds."""
+    """Return the contents of an OutputDone's only file."""
     assert isinstance(report, OutputDone), report
     (file,) = report.files
     assert isinstance(file, OutputFile)
@@ -337,7 +337,7 @@ def sealed_text(job: FakeJob, report: Ended) -> str:
 
 
 def alive(pid: int) -> bool:
-    """Whether a process runs; a zombie does not."""
+    """Return whether a process is running and is not a zombie."""
     try:
         os.kill(pid, 0)
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"

@@ -1,4 +1,4 @@
-"""A store in memory that passes the tests of the real ones, and the ways in which real ones are wrong."""
+"""An in-memory object store that passes the same tests as real ones, and variants with real-world defects."""
 
 import errno
 import itertools
@@ -11,7 +11,7 @@ Gate = Callable[[str, str], None]
 
 
 class FakeStore:
-    """Objects, pending uploads and moves. `gate` is called before each request, `after` when it has happened."""
+    """Objects, pending uploads and moves. `gate` is called before each request, and `after` once it took effect."""
 
     honours_create = True
 
@@ -156,7 +156,7 @@ class FakeSink:
 
 
 class WithoutConditions(FakeStore):
-    """A server that ignores headers it does not know, as most did before 2024."""
+    """A server that ignores conditional headers, as most did before 2024."""
 
     def create(self, path: str, data: bytes) -> bool:
         self.put(path, data)
@@ -175,14 +175,14 @@ class WithoutConditions(FakeStore):
 
 
 class WeakAborts(FakeStore):
-    """An abort returns while the upload lives on: it can still be completed, as S3 itself was seen to do."""
+    """A store whose aborted uploads can still be completed, as has been observed on S3 itself."""
 
     def withdraw(self, staged: Staged) -> None:
         self.gate("withdraw", staged.target)
 
 
 class LateAnswers(FakeStore):
-    """Every write happens, and every second one's answer is a time-out; the library then sends it again."""
+    """A store where every write takes effect but every other response times out, causing a retry."""
 
     def __init__(self, kind: Kind = "multipart") -> None:
         super().__init__(kind)
@@ -196,7 +196,7 @@ class LateAnswers(FakeStore):
 
 
 class StaleListings(FakeStore):
-    """Listings show what was there when the prefix was listed first."""
+    """A store whose listings are frozen at the first listing of each prefix."""
 
     def __init__(self, kind: Kind = "multipart") -> None:
         super().__init__(kind)

@@ -1,6 +1,6 @@
-"""Google Cloud Storage as gcsfs speaks to it, in memory: generations, preconditions, resumable uploads, moveTo.
+"""An in-memory Google Cloud Storage server for gcsfs: generations, preconditions, resumable uploads and moveTo.
 
-A fake of the server's documented JSON API: no package carries the real one, and fake-gcs-server knows no moveTo.
+It follows the documented JSON API. The real server is not available, and fake-gcs-server lacks moveTo.
 """
 
 import itertools
@@ -25,7 +25,7 @@ class Handler(BaseHTTPRequestHandler):
     numbers = itertools.count(1_700_000_000)
     lock = threading.Lock()
     protocol_version = "HTTP/1.1"
-    wbufsize = 1 << 16  # One packet an answer: two cost 40 ms each.
+    wbufsize = 1 << 16  # One packet per response, since a second one adds a 40 ms delay.
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
@@ -159,7 +159,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def gcs_endpoint() -> Iterator[str]:
-    """The address of a fake server of its own."""
+    """Start a fake server and yield its address."""
     handler = type("OneServer", (Handler,), {"objects": {}, "sessions": {}})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, daemon=True)
@@ -174,7 +174,7 @@ def gcs_endpoint() -> Iterator[str]:
 
 @contextmanager
 def gcs_store() -> Iterator[GcsStore]:
-    """A store of gcsfs, speaking HTTP to a fake server of its own."""
+    """Yield a gcsfs-backed store that is connected to a new fake server."""
     import gcsfs
 
     with gcs_endpoint() as endpoint:

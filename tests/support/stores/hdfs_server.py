@@ -1,6 +1,6 @@
-"""HDFS as its two clients see it: WebHDFS over HTTP, and pyarrow's file system, both on a tree in memory.
+"""Fake HDFS for both clients, WebHDFS over HTTP and pyarrow's file system, backed by an in-memory tree.
 
-Fakes of documented behaviour, not the real thing: a NameNode needs Java and takes long to start.
+The fakes follow the documented behavior. A real NameNode needs Java and is slow to start.
 """
 
 import io
@@ -19,17 +19,17 @@ from jobrunner.storage.hdfs import FsspecTree
 from tests.support.stores.trees import FakeTree, MovesInside
 
 _PREFIX = "/webhdfs/v1"
-BLOCK_BYTES = 1_024  # The blocks of a file lie on the hosts d1, d0, d1 ...
+BLOCK_BYTES = 1_024  # A file's blocks alternate between the hosts d1 and d0.
 
 
 class Handler(BaseHTTPRequestHandler):
-    """`knows_options`: a NameNode; an HttpFS gateway ignores `renameoptions` and renames as libhdfs does."""
+    """A NameNode if `knows_options`; otherwise an HttpFS gateway, which ignores `renameoptions` like libhdfs."""
 
     tree: FakeTree
     lock: threading.Lock
     knows_options: bool
     protocol_version = "HTTP/1.1"
-    wbufsize = 1 << 16  # One packet an answer: two cost 40 ms each.
+    wbufsize = 1 << 16  # One packet per response, since a second one adds a 40 ms delay.
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
@@ -144,7 +144,7 @@ def _failed(name: str, message: str) -> tuple[int, dict[str, str], bytes]:
 
 @contextmanager
 def webhdfs(*, knows_options: bool = True) -> Iterator[tuple[str, FakeTree]]:
-    """A server's URL (`webhdfs://host:port`), and what it holds."""
+    """Start a server, and yield its URL (`webhdfs://host:port`) and its tree."""
     tree = FakeTree(moves_inside=True)
     handler = type("OneServer", (Handler,), {"tree": tree, "lock": threading.Lock(), "knows_options": knows_options})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
@@ -172,7 +172,7 @@ class _Pipe(io.BytesIO):
 
 
 class ArrowHandler(FileSystemHandler):  # type: ignore[misc]
-    """What pyarrow.fs.HadoopFileSystem does with libhdfs, on a tree."""
+    """An emulation of pyarrow.fs.HadoopFileSystem and libhdfs on a tree."""
 
     def __init__(self, tree: FakeTree) -> None:
         self.tree = tree
@@ -230,7 +230,7 @@ class ArrowHandler(FileSystemHandler):  # type: ignore[misc]
 
 
 def arrow_tree() -> FsspecTree:
-    """fsspec's wrapper of pyarrow, as for hdfs:// URLs."""
+    """Return a tree that goes through fsspec's pyarrow wrapper, as hdfs:// URLs do."""
     from fsspec.implementations.arrow import ArrowFSWrapper
 
     return FsspecTree(ArrowFSWrapper(PyFileSystem(ArrowHandler(MovesInside()))), "hdfs")

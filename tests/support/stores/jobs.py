@@ -1,4 +1,4 @@
-"""Commits to stores, and what their readers see; whole jobs are run by tests/support/commit_fixtures.py."""
+"""Helpers for committing to object stores and reading the result. `commit_fixtures.py` runs whole jobs."""
 
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.manifest import decode_manifest
@@ -26,7 +26,7 @@ def make_commit(
 
 
 def seen_by_readers(store: ObjectStore, path: str = OUTPUT) -> tuple[JobId, dict[str, bytes]] | None:
-    """What a reader finds that trusts only the manifest: the job and its parts, each with the size that is listed."""
+    """Return the job and parts that a reader of the manifest sees, checking each part's size."""
     try:
         manifest = decode_manifest(store.read(f"{path}/_SUCCESS")[0], where=path)
     except FileNotFoundError:
@@ -42,5 +42,5 @@ def expected(commit: ObjectStoreCommitter, parts: int = 2, *, attempt: int = 0) 
 
 
 def files(store: ObjectStore, path: str = OUTPUT) -> list[str]:
-    """All that is below an output."""
+    """Return all files below an output."""
     return [name.removeprefix(f"{path}/") for name in store.list_files(path)]

@@ -1,4 +1,4 @@
-"""A proxy before a store's server: it holds requests, as slow networks do, or refuses them, as other servers would."""
+"""A proxy in front of a store's server that delays requests like a slow network, or rejects them like other servers."""
 
 import http.client
 import threading
@@ -12,19 +12,19 @@ _WAIT_S = 60.0
 
 
 class Held:
-    """Requests that wait for `let_go`; `arrived` is set with the first of them, `answered` when one has passed."""
+    """Requests blocked until `let_go`. `arrived` is set by the first one, `answered` once one has completed."""
 
     def __init__(self, matches: Matches) -> None:
         self.matches = matches
         self.arrived, self.let_go, self.answered = threading.Event(), threading.Event(), threading.Event()
-        self.status = 0  # The server's answer.
+        self.status = 0  # The status of the server's response.
 
     def wait(self) -> None:
         assert self.arrived.wait(_WAIT_S), "no such request has come"
 
 
 class Proxy:
-    """`refuses`: what is answered with 501, as by a server that does not know it."""
+    """The proxy's controls. Requests that match `refuses` get a 501, as from a server that does not support them."""
 
     def __init__(self, endpoint: str) -> None:
         self.target = urlsplit(endpoint).netloc
@@ -46,7 +46,7 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def handle_expect_100(self) -> bool:
-        """botocore waits for this before it sends a body."""
+        """Send 100 Continue, which botocore waits for before it sends a body."""
         sent = super().handle_expect_100()
         self.wfile.flush()
         return sent
@@ -65,7 +65,7 @@ class Handler(BaseHTTPRequestHandler):
         connection = http.client.HTTPConnection(self.proxy.target, timeout=_WAIT_S)
         try:
             connection.putrequest(self.command, self.path, skip_host=True, skip_accept_encoding=True)
-            for name, value in self.headers.items():  # Host too, which is signed.
+            for name, value in self.headers.items():  # Including Host, which is signed.
                 if name.lower() != "expect":
                     connection.putheader(name, value)
             connection.endheaders(body or None)
@@ -97,7 +97,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def proxy_before(endpoint: str) -> Iterator[tuple[str, Proxy]]:
-    """Its own endpoint, and what it does."""
+    """Start a proxy, and yield its endpoint and controls."""
     proxy = Proxy(endpoint)
     handler = type("OneProxy", (Handler,), {"proxy": proxy})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)

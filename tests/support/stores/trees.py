@@ -1,4 +1,4 @@
-"""A tree in memory that renames as HDFS does, and the ways in which renames lie."""
+"""An in-memory tree with HDFS rename semantics, and variants with unreliable renames."""
 
 import errno
 import io
@@ -11,9 +11,10 @@ Gate = Callable[[str, str], None]
 
 
 class FakeTree:
-    """`moves_inside`: a rename to a directory that exists moves into it, as FileSystem.rename of HDFS does.
+    """An in-memory tree. `gate` is called before each request.
 
-    Otherwise it is refused, as with Rename.NONE. `gate` is called before each request.
+    With `moves_inside`, renaming onto an existing directory moves the source into it, like HDFS's FileSystem.rename.
+    Otherwise the rename fails, as with Rename.NONE.
     """
 
     def __init__(self, *, moves_inside: bool = False) -> None:
@@ -97,7 +98,7 @@ class FakeTree:
 
 
 class MovesInside(FakeTree):
-    """libhdfs: and it cannot delete a directory only if that is empty."""
+    """A tree that behaves like libhdfs, which also lacks a non-recursive delete."""
 
     def __init__(self) -> None:
         super().__init__(moves_inside=True)
@@ -107,7 +108,7 @@ class MovesInside(FakeTree):
 
 
 class SaysYes(FakeTree):
-    """Every second rename does nothing; all are answered with success, as of a library that ignores `false`."""
+    """A tree where every other rename does nothing but reports success, like a library that ignores `false`."""
 
     _count = 0
 
@@ -121,7 +122,7 @@ class SaysYes(FakeTree):
 
 
 class FailsAfterwards(FakeTree):
-    """Every rename is done, and its answer lost."""
+    """A tree where every rename succeeds but its response is lost."""
 
     def do_rename(self, source: str, target: str) -> None:
         super().do_rename(source, target)
@@ -129,7 +130,7 @@ class FailsAfterwards(FakeTree):
 
 
 class Replaces(FakeTree):
-    """A rename replaces a directory with all that is in it: no use to anybody."""
+    """A tree where a rename replaces a non-empty directory, which makes it unsafe for publishing."""
 
     def do_rename(self, source: str, target: str) -> None:
         for name in [name for name in self.entries if name == target or name.startswith(f"{target}/")]:

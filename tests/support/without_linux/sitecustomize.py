@@ -1,6 +1,7 @@
-"""With this directory on PYTHONPATH, every Python process lacks what macOS lacks, and jobrunner uses its fallback.
+"""Hides Linux-only features from every Python process with this directory on PYTHONPATH, to emulate macOS.
 
-Only psutil may still read /proc and /sys: on macOS it has other sources. The kernel is still Linux.
+jobrunner then uses its fallbacks. Only psutil may still read /proc and /sys, since it has other sources on macOS. The
+kernel is still Linux.
 """
 
 import errno
@@ -53,5 +54,5 @@ def _checked_readlink(path, **options):
 for _module, _names in _MISSING.items():
     for _name in _names:
         vars(_module).pop(_name, None)
-os.readlink = _checked_readlink  # It has no audit event.
+os.readlink = _checked_readlink  # readlink raises no audit event.
 sys.addaudithook(_audit)
