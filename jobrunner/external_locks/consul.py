@@ -49,7 +49,7 @@ class ConsulSession:
                 who = f"jobrunner job {job}"
                 if self._client.kv.put(key, who, acquire=self.id, flags=_LOCK_FLAGS):
                     return ""
-                return "nobody: Consul keeps it closed for a while after its last holder was lost"
+                return "Consul's lock delay, after the previous holder was lost"
             _, session = self._client.session.info(holder)
         value = (found["Value"] or b"").decode(errors="replace")
         return value or (f"{session['Name']} at {session['Node']}" if session else f"session {holder[:8]}")
@@ -79,4 +79,4 @@ def _errors() -> Any:
     try:
         yield
     except (ACLDisabled, ACLPermissionDenied):
-        raise ExternalLockError("Consul does not allow it: see the option auth", is_final=True) from None
+        raise ExternalLockError("Consul denied permission; check the auth option", is_final=True) from None

@@ -30,9 +30,9 @@ class EtcdSession:
         with _errors():
             if secret := read_secret(address):
                 user, _, password = secret.partition(":")
-                question = {"name": user, "password": password}
-                answer = self._client.post(self._client.get_url("/auth/authenticate"), json=question)
-                http.headers["Authorization"] = answer["token"]
+                credentials = {"name": user, "password": password}
+                response = self._client.post(self._client.get_url("/auth/authenticate"), json=credentials)
+                http.headers["Authorization"] = response["token"]
             self._lease = Lease(int(id), self._client) if id else self._client.lease(TTL_S)
         self.id = str(self._lease.id)
 
@@ -44,14 +44,14 @@ class EtcdSession:
     def take(self, lock: str, job: JobId) -> str:
         own = self._key(lock)
         with _errors():
-            line = self._line(lock)
-            if own not in line:
+            queue = self._queue(lock)
+            if own not in queue:
                 self._client.create(own, f"jobrunner job {job}", self._lease)
-                line = self._line(lock)
-        holder = next(iter(line), "")
-        return "" if holder == own else line.get(holder) or f"lease {holder.rpartition('/')[2]}"
+                queue = self._queue(lock)
+        holder = next(iter(queue), "")
+        return "" if holder == own else queue.get(holder) or f"lease {holder.rpartition('/')[2]}"
 
-    def _line(self, lock: str) -> dict[str, str]:
+    def _queue(self, lock: str) -> dict[str, str]:
         """Return the keys of the holder and the waiters in queue order, mapped to their owners' descriptions."""
         found = self._client.get_prefix(f"{lock}/", sort_order="ascend", sort_target="create")
         return {one["key"].decode(errors="replace"): value.decode(errors="replace").strip() for value, one in found}

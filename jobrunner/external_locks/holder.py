@@ -21,7 +21,7 @@ from jobrunner.ids import JobId
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 1.0
+_POLL_S = 1.0
 _CHARS_MAX = 200  # Limit on text from the lock service, such as a holder's name.
 
 
@@ -62,7 +62,7 @@ class LockHolder:
         self._wanted: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})
         self._changed = threading.Event()
         self._stopped = False
-        self._problem, self._answered_at = "", time.monotonic()
+        self._problem, self._responded_at = "", time.monotonic()
         self._thread = threading.Thread(target=self._run, name=f"guard {self._address.shown}", daemon=True)
 
     def want(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
@@ -80,13 +80,13 @@ class LockHolder:
     def _run(self) -> None:
         while not self._stopped:
             self._changed.clear()
-            report = self.look(*self._wanted)
+            report = self.poll(*self._wanted)
             if not self._stopped:
                 self._report(report)
-                self._changed.wait(_LOOK_S)
+                self._changed.wait(_POLL_S)
         self._leave()
 
-    def look(self, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
+    def poll(self, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         """Poll the lock service once for each lock."""
         try:
             if self._session is None or (id and self._session.id != id):
@@ -96,7 +96,7 @@ class LockHolder:
                 return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
             self._session.renew()
             report = self._take_all(self._session, locks)
-            self._problem, self._answered_at = "", time.monotonic()
+            self._problem, self._responded_at = "", time.monotonic()
             return report
         except ExternalSessionEnded:
             self._leave()
@@ -107,7 +107,7 @@ class LockHolder:
 
     def _failed(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         is_final = isinstance(error, ExternalLockError) and error.is_final
-        has_session = id and time.monotonic() - self._answered_at < TTL_S
+        has_session = id and time.monotonic() - self._responded_at < TTL_S
         if not has_session and all(lock.is_over for lock in locks.values()):
             return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
         before = self._problem
@@ -128,7 +128,7 @@ class LockHolder:
             socket.create_connection(self._address.hosts[0], CALL_S).close()
         except OSError as reason:
             return f"which cannot be reached: {reason.strerror or reason}"
-        return f"which gives no right answer: {type(error).__name__}"
+        return f"which returned an invalid response: {type(error).__name__}"
 
     def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         answers, users = [], dict[str, JobId]()

@@ -67,4 +67,4 @@ def read_secret(address: ExternalLockAddress) -> str:
             return file.read().strip()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or type(error).__name__
-        raise ExternalLockError(f"the file of its option auth cannot be read: {reason}", is_final=True) from None
+        raise ExternalLockError(f"cannot read the auth file: {reason}", is_final=True) from None

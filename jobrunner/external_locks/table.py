@@ -76,9 +76,9 @@ class ExternalLockTable(msgspec.Struct, array_like=True):
             self.sessions[guard] = session
         self.version += 1
 
-    def is_news(self, answer: ExternalLockResponse) -> bool:
+    def is_news(self, response: ExternalLockResponse) -> bool:
         """Return whether recording this response would change the table."""
-        lock = self.locks.get(answer.job)
-        if lock is None or answer.state is None:
+        lock = self.locks.get(response.job)
+        if lock is None or response.state is None:
             return lock is not None
-        return lock.after(answer.state, answer.detail, lock.since_ms) != lock
+        return lock.after(response.state, response.detail, lock.since_ms) != lock

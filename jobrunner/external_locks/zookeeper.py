@@ -19,7 +19,7 @@ from jobrunner.external_locks.session import CALL_S, TTL_S, ExternalLockError, E
 from jobrunner.ids import JobId
 
 _NODES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
-_IN_LINE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
+_QUEUE_NODE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
 
 logger = logging.getLogger(__name__)
 logger.setLevel(logging.ERROR)  # At lower levels, kazoo logs every disconnect and even passwords.
@@ -75,56 +75,58 @@ class ZooKeeperSession:
         number, password = self._client.client_id
         return f"{number}:{password.hex()}"
 
-    def _ask(self, call: str, *args: Any, **options: Any) -> Any:
+    def _call(self, call: str, *args: Any, **options: Any) -> Any:
         """Call a client method with a timeout of CALL_S."""
         if self._current() != self.id:
             raise ExternalSessionEnded
         try:
             return getattr(self._client, f"{call}_async")(*args, **options).get(timeout=CALL_S)
         except (AuthFailedError, NoAuthError):
-            raise ExternalLockError("ZooKeeper does not allow it: see the option auth", is_final=True) from None
+            raise ExternalLockError("ZooKeeper denied permission; check the auth option", is_final=True) from None
 
     def renew(self) -> None:
         """Sync the server with the ZooKeeper leader. kazoo sends the heartbeats itself."""
-        self._ask("sync", "/")
+        self._call("sync", "/")
 
     def take(self, lock: str, job: JobId) -> str:
-        line = self._line(lock)
-        own = self._own(line, job)
+        queue = self._queue(lock)
+        own = self._own(queue, job)
         if own is None:
             try:
-                self._ask("create", f"{lock}/{self._node.format(job)}", f"jobrunner job {job}".encode(), ephemeral=True,
-                          sequence=True, makepath=True)  # fmt: skip
+                self._call("create", f"{lock}/{self._node.format(job)}", f"jobrunner job {job}".encode(),
+                           ephemeral=True, sequence=True, makepath=True)  # fmt: skip
             except NodeExistsError:  # Another client created the path concurrently.
                 pass
-            line = self._line(lock)
-            own = self._own(line, job)
-        return "" if line and line[0] == own else self._describe(lock, line[0]) if line else "nobody"
+            queue = self._queue(lock)
+            own = self._own(queue, job)
+        return "" if queue and queue[0] == own else self._describe(lock, queue[0]) if queue else "nobody"
 
-    def _own(self, line: list[str], job: JobId) -> str | None:
-        return next((node for node in line if node.startswith(self._node.format(job))), None)
+    def _own(self, queue: list[str], job: JobId) -> str | None:
+        return next((node for node in queue if node.startswith(self._node.format(job))), None)
 
-    def _line(self, lock: str) -> list[str]:
+    def _queue(self, lock: str) -> list[str]:
         """Return the nodes of the holder and the waiters in queue order."""
         try:
-            found = [(match[1], node) for node in self._ask("get_children", lock) if (match := _IN_LINE.search(node))]
+            found = [
+                (match[1], node) for node in self._call("get_children", lock) if (match := _QUEUE_NODE.search(node))
+            ]
         except NoNodeError:
             return []
         return [node for _, node in sorted(found)]
 
     def _describe(self, lock: str, node: str) -> str:
         try:
-            data, status = self._ask("get", f"{lock}/{node}")
+            data, status = self._call("get", f"{lock}/{node}")
         except NoNodeError:
-            return "somebody who releases it"
+            return "a client that is releasing it"
         return data.decode(errors="replace").strip() or f"session {status.owner_session_id:#x}"
 
     def release(self, lock: str, job: JobId) -> None:
         """Delete this job's node. The parent path is kept because other clients may be about to use it."""
-        own = self._own(self._line(lock), job)
+        own = self._own(self._queue(lock), job)
         if own is not None:
             try:
-                self._ask("delete", f"{lock}/{own}")
+                self._call("delete", f"{lock}/{own}")
             except NoNodeError:
                 pass
 

@@ -79,10 +79,10 @@ class RunEvent(msgspec.Struct, frozen=True, rename="camel"):
     schema_url: str = msgspec.field(name="schemaURL", default=f"{_SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent")
 
 
-def run_event(notice: Notification, status: JobStatus, namespace: str) -> RunEvent:
+def run_event(notification: Notification, status: JobStatus, namespace: str) -> RunEvent:
     """Build the event for a job that has started or finished. Only committed jobs report output statistics."""
     run: dict[str, Facet] = {}
-    if notice.event == "failed" and status.error is not None:
+    if notification.event == "failed" and status.error is not None:
         run["errorMessage"] = ErrorMessageFacet(
             message=status.error.message, programming_language="PYTHON", stack_trace=status.error.traceback,
             **_facet("ErrorMessageRunFacet", "1-0-1"),
@@ -91,18 +91,18 @@ def run_event(notice: Notification, status: JobStatus, namespace: str) -> RunEve
         processing_type="BATCH", integration="JOBRUNNER", job_type="JOB", **_facet("JobTypeJobFacet", "2-0-4")
     )
     return RunEvent(
-        _TYPES[notice.event],
-        rfc3339(notice.at_ms),
+        _TYPES[notification.event],
+        rfc3339(notification.at_ms),
         LineageRun(str(uuid.UUID(int=job_number(status.id))), run),
         LineageJob(namespace, status.name, {"jobType": kind}),
         [dataset(url) for url in status.sources],
-        [_output(notice, status)],
+        [_output(notification, status)],
     )
 
 
-def _output(notice: Notification, status: JobStatus) -> LineageDataset:
+def _output(notification: Notification, status: JobStatus) -> LineageDataset:
     output, written = dataset(status.output), status.written
-    if notice.event != "committed":
+    if notification.event != "committed":
         return output
     statistics = OutputStatisticsFacet(
         row_count=written.records, size=written.bytes, file_count=written.files,

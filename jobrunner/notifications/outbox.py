@@ -34,8 +34,8 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
     def set_wanted(self, wanted: dict[str, tuple[NotificationEvent, ...]]) -> None:
         """Replace the subscriptions, and drop pending notifications that no longer match."""
         self.wanted = wanted
-        for job, notices in list(self.pending.items()):
-            self._keep(job, [one for one in notices if one.event in wanted.get(one.sink, ())])
+        for job, notifications in list(self.pending.items()):
+            self._keep(job, [one for one in notifications if one.event in wanted.get(one.sink, ())])
 
     def add(self, job: JobId, event: str, at_ms: int) -> None:
         """Add a notification for each sink that subscribes to `event`."""
@@ -46,27 +46,27 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
 
     def record(self, job: JobId, sink: str, event: NotificationEvent, problem: str) -> bool:
         """Record a delivery attempt (`problem` is "" on success). Return True if retries are now exhausted."""
-        notices = self.pending.get(job, [])
-        found = [one for one in notices if (one.sink, one.event) == (sink, event)]
+        notifications = self.pending.get(job, [])
+        found = [one for one in notifications if (one.sink, one.event) == (sink, event)]
         if not found:
             return False  # Already recorded by an earlier leader.
         one, failed = found[0], bool(problem)
         if failed and one.tries + 1 < TRIES_MAX:
-            notices[notices.index(one)] = msgspec.structs.replace(one, tries=one.tries + 1)
+            notifications[notifications.index(one)] = msgspec.structs.replace(one, tries=one.tries + 1)
             return False
-        self._keep(job, [other for other in notices if other is not one])
+        self._keep(job, [other for other in notifications if other is not one])
         if failed:
             self._count_given_up(one.sink)
         return failed
 
     def forget(self, job: JobId) -> None:
         """Drop the notifications of a purged job, whose status is no longer available."""
-        for notice in self.pending.pop(job, []):
-            self._count_given_up(notice.sink)
+        for notification in self.pending.pop(job, []):
+            self._count_given_up(notification.sink)
 
-    def _keep(self, job: JobId, notices: list[Notification]) -> None:
-        if notices:
-            self.pending[job] = notices
+    def _keep(self, job: JobId, notifications: list[Notification]) -> None:
+        if notifications:
+            self.pending[job] = notifications
         else:
             del self.pending[job]
 

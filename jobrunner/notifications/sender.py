@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 PAUSES_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Delay before each attempt, about an hour in total.
 _POLL_S = 0.1
-_AT_ONCE_MAX = 4  # Concurrent requests per sink, so that a hung sink cannot block the others.
+_CONCURRENCY_MAX = 4  # Concurrent requests per sink, so that a hung sink cannot block the others.
 _POST_S = 10.0
 _RECORD_S = 1.0  # Retry interval for recording a result.
 assert len(PAUSES_S) == TRIES_MAX
@@ -91,52 +91,58 @@ class NotificationSender:
         busy = Counter(sink for _, sink in self._sending)
         if self._due:
             self._due = {key: due for key, due in self._due.items() if key[0] in pending}
-        for job, notices in pending.items():
+        for job, notifications in pending.items():
             sinks: set[str] = set()
-            for notice in notices:
-                if busy[notice.sink] >= _AT_ONCE_MAX or notice.sink in sinks or (job, notice.sink) in self._sending:
+            for notification in notifications:
+                if (
+                    busy[notification.sink] >= _CONCURRENCY_MAX
+                    or notification.sink in sinks
+                    or (job, notification.sink) in self._sending
+                ):
                     continue  # The last two conditions keep a job's notifications in order.
-                sinks.add(notice.sink)
-                pause_s = PAUSES_S[notice.tries]  # A new leader restarts the delay: attempt times are not logged.
-                if notice.sink in self._sinks and now >= self._due.setdefault(_key(notice), now + pause_s):
-                    task = asyncio.create_task(self._send(session, notice))
-                    self._sending[job, notice.sink] = task
-                    busy[notice.sink] += 1
+                sinks.add(notification.sink)
+                pause_s = PAUSES_S[notification.tries]  # A new leader restarts the delay: attempt times are not logged.
+                if notification.sink in self._sinks and now >= self._due.setdefault(_key(notification), now + pause_s):
+                    task = asyncio.create_task(self._send(session, notification))
+                    self._sending[job, notification.sink] = task
+                    busy[notification.sink] += 1
 
-    async def _send(self, session: aiohttp.ClientSession, notice: Notification) -> None:
+    async def _send(self, session: aiohttp.ClientSession, notification: Notification) -> None:
         try:
-            problem = await self._post(session, notice)
+            problem = await self._post(session, notification)
             if not problem:
                 failpoint("master.notice.taken")
             while True:
                 try:
-                    await self._record(notice, problem)
+                    await self._record(notification, problem)
                     break
                 except NotLeader:
                     return
                 except JobrunnerError as error:  # The log is busy. Retry the write to avoid a duplicate delivery.
-                    logger.info("notice for %s: %s", notice.sink, error)
+                    logger.info("notification for %s: %s", notification.sink, error)
                     await asyncio.sleep(_RECORD_S)
             if problem:
-                logger.warning("notice %s of %s for %s: %s", notice.event, notice.job, notice.sink, problem)
-                self._due[_key(notice)] = self._now() + PAUSES_S[min(notice.tries + 1, TRIES_MAX - 1)]
+                logger.warning(
+                    "notification %s of %s for %s: %s", notification.event, notification.job, notification.sink, problem
+                )
+                self._due[_key(notification)] = self._now() + PAUSES_S[min(notification.tries + 1, TRIES_MAX - 1)]
         finally:
-            del self._sending[notice.job, notice.sink]
+            del self._sending[notification.job, notification.sink]
 
-    async def _post(self, session: aiohttp.ClientSession, notice: Notification) -> str:
+    async def _post(self, session: aiohttp.ClientSession, notification: Notification) -> str:
         """Make one delivery attempt. Return "" on success, or an error description that contains no secrets."""
-        sink = self._sinks[notice.sink]
+        sink = self._sinks[notification.sink]
         try:
             secret = await asyncio.to_thread(Path(sink.secret_file).read_text) if sink.secret_file else ""
-            body, headers = await self._content(notice, sink, secret.strip())
-            async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as answer:
-                return "" if 200 <= answer.status < 300 else f"answered {answer.status}"
+            body, headers = await self._content(notification, sink, secret.strip())
+            async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as response:
+                return "" if 200 <= response.status < 300 else f"answered {response.status}"
         except UnknownJob:
-            return "the job is forgotten"
+            return "the job has been purged"
         except JobrunnerError as error:
             return str(error)
         except TimeoutError:
-            return f"no answer within {_POST_S:g} s"
+            return f"no response within {_POST_S:g} s"
         except aiohttp.ClientConnectorError as error:
             return f"cannot connect: {error.strerror or type(error).__name__}"
         except aiohttp.ClientError as error:  # Its message may contain the URL.
@@ -144,17 +150,19 @@ class NotificationSender:
         except (OSError, UnicodeDecodeError) as error:
             return f"secret_file: {getattr(error, 'strerror', None) or type(error).__name__}"
         except Exception as error:  # A bug. Count it as a failed attempt so that retries stay bounded.
-            logger.exception("notice %s of %s for %s", notice.event, notice.job, notice.sink)
+            logger.exception("notification %s of %s for %s", notification.event, notification.job, notification.sink)
             return type(error).__name__
 
-    async def _content(self, notice: Notification, sink: SinkSection, secret: str) -> tuple[bytes, dict[str, str]]:
+    async def _content(
+        self, notification: Notification, sink: SinkSection, secret: str
+    ) -> tuple[bytes, dict[str, str]]:
         """Return the request body and headers."""
-        status = await self._ask(GetJob(notice.job, stale=True))
+        status = await self._ask(GetJob(notification.job, stale=True))
         assert isinstance(status, JobStatus)
         headers = {"Content-Type": "application/json"}
         if sink.kind == "webhook":
-            body = webhook.webhook_body(notice, status, sink.page)
-            id, seconds = webhook.webhook_id(notice), int(time.time())
+            body = webhook.webhook_body(notification, status, sink.page)
+            id, seconds = webhook.webhook_id(notification), int(time.time())
             headers |= {"webhook-id": id, "webhook-timestamp": str(seconds)}
             if secret:
                 headers["webhook-signature"] = webhook.signature(secret, id, seconds, body)
@@ -164,10 +172,10 @@ class NotificationSender:
             if "\n" in secret or "\r" in secret:
                 raise SpecError("secret_file: found several lines, allowed: one")
         if sink.kind == "openlineage":
-            return msgspec.json.encode(openlineage.run_event(notice, status, sink.namespace)), headers
-        return await self._trace(notice, status), headers
+            return msgspec.json.encode(openlineage.run_event(notification, status, sink.namespace)), headers
+        return await self._trace(notification, status), headers
 
-    async def _trace(self, notice: Notification, status: JobStatus) -> bytes:
+    async def _trace(self, notification: Notification, status: JobStatus) -> bytes:
         builder = TraceBuilder()
         for stage in status.stages:
             for offset in range(0, stage.tasks, COLUMN_ROWS_MAX):
@@ -181,8 +189,8 @@ class NotificationSender:
             assert isinstance(page, AttemptList)
             failed += page.attempts
             after = page.next or None
-        return await asyncio.to_thread(builder.trace, status, notice.at_ms, failed)
+        return await asyncio.to_thread(builder.trace, status, notification.at_ms, failed)
 
 
-def _key(notice: Notification) -> Key:
-    return notice.job, notice.sink, notice.event
+def _key(notification: Notification) -> Key:
+    return notification.job, notification.sink, notification.event

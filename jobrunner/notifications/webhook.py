@@ -28,16 +28,18 @@ class Webhook(msgspec.Struct, frozen=True):
     data: JobView
 
 
-def webhook_id(notice: Notification) -> str:
+def webhook_id(notification: Notification) -> str:
     """Return the notification's id. It is stable across retries so that receivers can deduplicate."""
-    return f"{notice.job}-{notice.event}"
+    return f"{notification.job}-{notification.event}"
 
 
-def webhook_body(notice: Notification, status: JobStatus, page: str) -> bytes:
+def webhook_body(notification: Notification, status: JobStatus, page: str) -> bytes:
     """Return the JSON payload. `page` is the base URL of the web UI, or ""."""
-    url = f"{page.rstrip('/')}/?job={notice.job}" if page else None
+    url = f"{page.rstrip('/')}/?job={notification.job}" if page else None
     view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
-    webhook = Webhook(f"job.{notice.event}", rfc3339(notice.at_ms), sentence(notice, status), url, view)
+    webhook = Webhook(
+        f"job.{notification.event}", rfc3339(notification.at_ms), sentence(notification, status), url, view
+    )
     body = msgspec.json.encode(webhook)
     if len(body) <= BYTES_MAX:
         return body
@@ -52,10 +54,10 @@ def _short(error: JobError | None) -> JobError | None:
     return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
 
 
-def sentence(notice: Notification, status: JobStatus) -> str:
+def sentence(notification: Notification, status: JobStatus) -> str:
     """Summarize the event in one sentence."""
-    seconds = max(0, notice.at_ms - status.submitted_ms) / 1000
-    text = f"{status.name} {'runs' if notice.event == 'running' else notice.event} after {seconds:.1f} s"
+    seconds = max(0, notification.at_ms - status.submitted_ms) / 1000
+    text = f"{status.name} {'runs' if notification.event == 'running' else notification.event} after {seconds:.1f} s"
     return f"{text}: {status.error.message[:_TEXT_MAX]}" if status.error is not None else text
 
 
@@ -67,6 +69,8 @@ def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:
     try:
         key = base64.b64decode(secret.strip().removeprefix(_PREFIX), validate=True)
     except (binascii.Error, ValueError):
-        raise SpecError("secret_file: found another text, allowed: whsec_ and at least 24 bytes in base64") from None
+        raise SpecError(
+            "secret_file: found an invalid secret, allowed: whsec_ and at least 24 bytes in base64"
+        ) from None
     signed = f"{id}.{timestamp}.".encode() + body
     return f"v1,{base64.b64encode(hmac.digest(key, signed, hashlib.sha256)).decode()}"

@@ -95,7 +95,7 @@ class PendingProposals:
             return
         for index in list(self.in_log):
             if index > engine.commit_index or engine.log.term_at(index) != self._term:
-                self._answer_unknown(index, "leadership was lost")
+                self._fail_unknown(index, "leadership was lost")
 
     def fail_all(self, reason: JobrunnerError) -> None:
         """Fail all proposals on shutdown."""
@@ -103,10 +103,10 @@ class PendingProposals:
         for _, on_result in queued:
             on_result(reason)
         for index in list(self.in_log):
-            self._answer_unknown(index, str(reason))
+            self._fail_unknown(index, str(reason))
 
-    def _answer_unknown(self, index: int, reason: str) -> None:
-        self.in_log.pop(index)(Unknown(f"{reason}; the request may or may not be carried out"))
+    def _fail_unknown(self, index: int, reason: str) -> None:
+        self.in_log.pop(index)(Unknown(f"{reason}; the request may or may not be executed"))
 
 
 class PendingReads:
@@ -190,7 +190,9 @@ class PendingTransfers:
             if leader != self._engine.member:
                 future.set_result(leader)
             else:
-                future.set_exception(Unavailable("the other master did not take over in time; this one leads on"))
+                future.set_exception(
+                    Unavailable("the other master did not take over in time; this one is still the leader")
+                )
 
     def fail_target(self, member: MemberId) -> None:
         """Fail the transfers to `member`, which has disconnected."""
@@ -324,7 +326,7 @@ class Driver:
         if not self._running:
             raise Unavailable("this master is stopping")
         if not isinstance(self._engine.role, Leader):
-            raise NotLeader("this master does not lead", leader=self._engine.leader_address())
+            raise NotLeader("this master is not the leader", leader=self._engine.leader_address())
         future: asyncio.Future[None] = self._loop.create_future()
         self._reads.add(future)
         self._schedule()
@@ -461,12 +463,12 @@ class Driver:
 
     def _apply_then_save(self, ready: Ready) -> None:
         """Respond to waiting clients first, then save."""
-        answered = self._apply()
-        if answered and self._on_answered is not None:
+        completed = self._apply()
+        if completed and self._on_answered is not None:
             self._on_answered()
         if ready.save is None:
             return
-        if answered:  # Save in the next loop iteration, after the responses are sent.
+        if completed:  # Save in the next loop iteration, after the responses are sent.
             self._loop.call_soon(self._save, ready.save, ready.after_persist)
         else:
             self._save(ready.save, ready.after_persist)
@@ -480,12 +482,12 @@ class Driver:
 
     def _apply(self) -> bool:
         """Apply a batch of committed entries and run the dependent work. Return whether a proposal completed."""
-        answered = self._apply_page()
+        completed = self._apply_page()
         self._reads.serve()
         self._begin_snapshot()
         self._report_role()
         self._arm_timer()
-        return answered
+        return completed
 
     def _send(self, sends: tuple[Send, ...]) -> None:
         message: Message | None = None
@@ -497,10 +499,10 @@ class Driver:
 
     def _apply_page(self) -> bool:
         """Apply committed entries for one time slice. Return whether a proposal completed."""
-        engine, waiting, answered = self._engine, self._proposals.in_log, False
+        engine, waiting, completed = self._engine, self._proposals.in_log, False
         first = engine.applied_index + 1
         if first > engine.commit_index or engine.installing:
-            return answered
+            return completed
         until = self._clock.now() + APPLY_SECONDS_MAX
         for entry in engine.log.slice(first, engine.commit_index, APPLY_BYTES_MAX):
             result: object = None
@@ -511,13 +513,13 @@ class Driver:
             self._applied_entries += 1
             on_result = waiting.pop(entry.index, None)
             if on_result is not None:
-                answered = True
+                completed = True
                 on_result(result)
             if self._clock.now() >= until:
                 break
         if engine.applied_index < engine.commit_index or engine.transferring is not None:
             self._schedule()
-        return answered
+        return completed
 
     # --- snapshots ---
 
@@ -591,7 +593,7 @@ class Driver:
         elapsed_ms = int((self._clock.now() - self._counted_until) * 1000)
         if elapsed_ms > self._settings.heartbeat_ms + self._settings.election_ms // 2:
             self._counted_until = self._clock.now()
-            logger.warning("did not listen for %d ms", elapsed_ms)
+            logger.warning("the process was paused or blocked for %d ms", elapsed_ms)
             self._engine.skip_gap(elapsed_ms)
         elif elapsed_ms > 0:
             self._counted_until += elapsed_ms / 1000

@@ -179,11 +179,11 @@ class Channel:
         full.
         """
         if len(self._calls.by_id) >= self.calls_max:
-            raise Unavailable(f"{self.calls_max} calls are unanswered on this connection (limits.calls_max)")
+            raise Unavailable(f"{self.calls_max} calls are outstanding on this connection (limits.calls_max)")
         call = self._last_id + 1
         deadline_ms = min(max(round(timeout_s * 1000), 0), DEADLINE_MS_MAX)
         if not self._enqueue(self._encoder.encode(Request(call, deadline_ms, self._body(message))), call=call):
-            raise Unavailable(f"{self.queue_bytes} bytes are unsent on this connection (raft.queue_bytes_max)")
+            raise Unavailable(f"{self.queue_bytes} bytes are queued on this connection (raft.queue_bytes_max)")
         self._last_id = call
         self._unsent.add(call)
         self._set_deadline(self._calls, call, now + deadline_ms / 1000)
@@ -200,7 +200,7 @@ class Channel:
         """Queue a one-way message. Return False if the queue is full. Raises SpecError if it is too large."""
         return self._enqueue(self._encoder.encode(Push(self._body(message))))
 
-    def answer(self, request: int, message: msgspec.Struct | bytes) -> bool:
+    def reply_to(self, request: int, message: msgspec.Struct | bytes) -> bool:
         """Queue the reply to a request. Return False if the queue is full. Raises SpecError if it is too large."""
         data = self._encoder.encode(Reply(request, self._body(message)))
         return not self._requests.remove(request) or self._enqueue(data)
@@ -211,21 +211,21 @@ class Channel:
 
     def next_frame(self) -> bytes | None:
         """Return the next frame to write, or None. Its calls now count as sent."""
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         size = 0
-        while self._queue and len(pieces) < _COALESCE_COUNT:
+        while self._queue and len(chunks) < _COALESCE_COUNT:
             call, data = self._queue[0]
             abandoned = call and call not in self._unsent
-            if pieces and not abandoned and size + len(data) > _COALESCE_BYTES:
+            if chunks and not abandoned and size + len(data) > _COALESCE_BYTES:
                 break
             self._queue.popleft()
             self.queue_bytes -= len(data)
             if abandoned:
                 continue
             self._unsent.discard(call)
-            pieces.append(data)
+            chunks.append(data)
             size += len(data)
-        return _array_header(len(pieces)) + b"".join(pieces) if pieces else None
+        return _array_header(len(chunks)) + b"".join(chunks) if chunks else None
 
     # --- receiving ---
 
@@ -248,9 +248,9 @@ class Channel:
         if not isinstance(envelope, Request):
             return envelope.id not in self._unsent and self._calls.remove(envelope.id)
         if envelope.id in self._requests.by_id:
-            raise BadFrame(f"request {envelope.id} is open already")
+            raise BadFrame(f"request {envelope.id} is already in progress")
         if len(self._requests.by_id) >= self.calls_max:
-            refusal = Unavailable(f"{self.calls_max} of your calls are unanswered (limits.calls_max)")
+            refusal = Unavailable(f"{self.calls_max} calls from this peer are outstanding (limits.calls_max)")
             if not self._fail(envelope.id, refusal):
                 raise BadFrame("sends requests without reading replies")
             return False

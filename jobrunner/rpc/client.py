@@ -43,20 +43,20 @@ from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 
 _BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
-_LAST_TRY_S = 0.25
-_QUICK_TRIES = 3  # Attempts without backoff: one hint, a newer hint, and a wrong one.
+_LAST_ATTEMPT_S = 0.25
+_QUICK_ATTEMPTS = 3  # Attempts without backoff: one hint, a newer hint, and a wrong one.
 _PAUSE_START_S = 0.005
 _PAUSE_MAX_S = 0.2
 _REDIAL_START_S = 0.02
 _REDIAL_MAX_S = 1.0
-_NAMED_MAX = 16  # Limit on addresses learned only from leader hints.
+_HINTED_MAX = 16  # Limit on addresses learned only from leader hints.
 
 
-class _TryAbandoned(Exception):
+class _AttemptAbandoned(Exception):
     """The client abandoned an attempt in order to retry."""
 
 
-class _Try(NamedTuple):
+class _Attempt(NamedTuple):
     connection: Connection
     tick: int
 
@@ -68,7 +68,7 @@ class _LeaderSearch:
         self.deadline = deadline
         self.hint = ""  # The leader's address according to the last response.
         self.last = ""  # Address of the master that was called last.
-        self.tries = 0
+        self.attempts = 0
         self.sent = False  # An attempt was sent and not rejected, so it may have been executed.
         self.failure: Exception | None = None
         self.backoff = Backoff(_PAUSE_START_S, _PAUSE_MAX_S, rng)
@@ -119,7 +119,7 @@ class MasterClient:
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._changed: asyncio.Future[None] = self._loop.create_future()
-        self._tries: dict[asyncio.Future[msgspec.Struct], _Try] = {}
+        self._attempts: dict[asyncio.Future[msgspec.Struct], _Attempt] = {}
         self._tick = 0
         self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
@@ -154,10 +154,10 @@ class MasterClient:
         search = _LeaderSearch(self._clock.now() + deadline_s, self._rng)
         while (left_s := search.deadline - self._clock.now()) > 0:
             if self._closed:
-                search.failure = Unavailable("closed here")
+                search.failure = Unavailable("the client was closed")
                 break
             # A retry too close to the deadline would turn a definite failure into an unknown outcome.
-            is_too_late = search.tries > 0 and left_s < min(_LAST_TRY_S, deadline_s / 4)
+            is_too_late = search.attempts > 0 and left_s < min(_LAST_ATTEMPT_S, deadline_s / 4)
             connection = None if is_too_late else self._choose_master(search)
             if connection is None:
                 self._raise_if_denied()
@@ -165,29 +165,29 @@ class MasterClient:
                 continue
             epoch = self.leader_epoch
             try:
-                return await self._try(connection, message, min(timeout_s, left_s), search)
+                return await self._attempt(connection, message, min(timeout_s, left_s), search)
             except NotLeader as error:
                 search.failure = error
-                search.hint = self._take_hint(connection, str(getattr(error, "leader", "")), epoch)
-            except (Unavailable, _TryAbandoned) as error:
+                search.hint = self._process_hint(connection, str(getattr(error, "leader", "")), epoch)
+            except (Unavailable, _AttemptAbandoned) as error:
                 search.failure = error
                 if search.sent and not idempotent:
-                    raise Unknown(f"{error}; the request may or may not have been carried out") from None
+                    raise Unknown(f"{error}; the request may or may not have been executed") from None
             await self._pause(search, connection)
         raise self._make_failure(search, deadline_s)
 
-    async def _try(
+    async def _attempt(
         self, connection: Connection, message: msgspec.Struct, timeout_s: float, search: _LeaderSearch
     ) -> msgspec.Struct:
         call, future = connection.ask(message, timeout_s=timeout_s)
-        self._tries[future] = _Try(connection, self._tick)
+        self._attempts[future] = _Attempt(connection, self._tick)
         try:
             return await future
         except Unknown:
             search.sent = True
             raise
         finally:
-            del self._tries[future]
+            del self._attempts[future]
             search.sent |= connection.forget(call)  # True if an attempt was abandoned after it was sent.
 
     def _choose_master(self, search: _LeaderSearch) -> Connection | None:
@@ -205,11 +205,11 @@ class MasterClient:
         after = others.index(search.last) + 1 if search.last in others else 0
         return open_[others[after % len(others)]]
 
-    async def _pause(self, search: _LeaderSearch, asked: Connection) -> None:
+    async def _pause(self, search: _LeaderSearch, tried: Connection) -> None:
         """Back off before the next attempt. The first few retries are immediate if they go to another master."""
-        search.last = asked.address
-        search.tries += 1
-        if search.tries <= _QUICK_TRIES and (search.hint or self.leader_address != asked.address):
+        search.last = tried.address
+        search.attempts += 1
+        if search.attempts <= _QUICK_ATTEMPTS and (search.hint or self.leader_address != tried.address):
             return
         left_s = search.deadline - self._clock.now()
         await self._wait_for_change(min(search.backoff.pause_s(), max(left_s, 0)))
@@ -218,12 +218,12 @@ class MasterClient:
         failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
         reached = bool(search.last)
         reason = failures[-1] if failures and not reached else search.failure
-        what = "answered as leader" if reached else "could be reached"
+        what = "responded as leader" if reached else "could be reached"
         text = f"no master of {', '.join(self._dialers)} {what} for {deadline_s:g} s" + (
             f" ({reason})" if reason else ""
         )
         if search.sent:
-            return Unknown(f"{text}; the request may or may not have been carried out")
+            return Unknown(f"{text}; the request may or may not have been executed")
         return Unavailable(text)
 
     def _raise_if_denied(self) -> None:
@@ -247,9 +247,9 @@ class MasterClient:
         if address == self.leader_address:
             return
         self.leader_address = address
-        self._dial_named(address)
+        self._dial_hinted(address)
         if self.connection(address) is not None:
-            self._abandon_tries(lambda each: each.connection.address != address)
+            self._abandon_attempts(lambda each: each.connection.address != address)
         self._notify()
 
     def set_masters(self, index: int, addresses: Sequence[str]) -> None:
@@ -276,7 +276,7 @@ class MasterClient:
         await self._dialers.pop(address).stop()
         self._notify()
 
-    def _take_hint(self, refused_by: Connection, hint: str, epoch: int) -> str:
+    def _process_hint(self, refused_by: Connection, hint: str, epoch: int) -> str:
         """Process the leader hint of a NotLeader error. Return the address to try next, or "".
 
         A hint carries no epoch, so it replaces the known leader only if there is none or if that leader rejected the
@@ -288,7 +288,7 @@ class MasterClient:
             self.leader_address = ""
         if hint in ("", refused_by.address):
             return ""
-        self._dial_named(hint)
+        self._dial_hinted(hint)
         if not self.leader_address:
             self.leader_address = hint
         return hint
@@ -306,14 +306,16 @@ class MasterClient:
                 self._silent_ticks[address] = 0 if heard else self._silent_ticks.get(address, 0) + 1
                 self._frames[address] = frames
             if len(self.connected) > 1:
-                self._abandon_tries(
+                self._abandon_attempts(
                     lambda each: self._is_silent(each.connection) and self._tick - each.tick >= _BEACONS_MISSED
                 )
 
-    def _abandon_tries(self, condition: "Callable[[_Try], bool]") -> None:
-        for future, each in list(self._tries.items()):
+    def _abandon_attempts(self, condition: "Callable[[_Attempt], bool]") -> None:
+        for future, each in list(self._attempts.items()):
             if condition(each) and not future.done():
-                future.set_exception(_TryAbandoned(f"{each.connection.peer} leads no more, or is silent"))
+                future.set_exception(
+                    _AttemptAbandoned(f"{each.connection.peer} is no longer the leader or is unresponsive")
+                )
 
     # --- connections ---
 
@@ -360,8 +362,8 @@ class MasterClient:
         self._notify()
         await self.session.close()
 
-    def _dial_named(self, address: str) -> None:
-        if address and address not in self._dialers and len(self._dialers) < len(self.addresses) + _NAMED_MAX:
+    def _dial_hinted(self, address: str) -> None:
+        if address and address not in self._dialers and len(self._dialers) < len(self.addresses) + _HINTED_MAX:
             self._keep_connected(address)
 
     def _keep_connected(self, address: str) -> None:

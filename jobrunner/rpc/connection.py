@@ -209,7 +209,7 @@ class Connection:
             if not self._channel.queue_bytes and self._writing_since is None:
                 return self._end("closed", linger=True)
             await asyncio.sleep(0.002)
-        return self._end("closed, not all was sent")
+        return self._end("closed with unsent messages")
 
     def start(self, at_end: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run the connection in a task, then call `at_end`. Nothing is received before the caller's next await."""
@@ -266,10 +266,10 @@ class Connection:
             except BadFrame as error:
                 if self.role != "client":
                     raise
-                self._answer(envelope.id, envelope, Refused(f"{error}: is the client of another version?"))
+                self._respond(envelope.id, envelope, Refused(f"{error}: is the client running another version?"))
                 return
             if self._fast_path is not None and self._fast_path(
-                self, message, partial(self._answer, envelope.id, message)
+                self, message, partial(self._respond, envelope.id, message)
             ):
                 return
             self._tasks[envelope.id] = self._loop.create_task(self._serve(envelope.id, message))
@@ -287,7 +287,7 @@ class Connection:
         try:
             return self._handler.decode(self.role, bytes(body))
         except Exception as error:  # Any decoding failure is attributed to the peer.
-            raise BadFrame(f"a message that cannot be read: {type(error).__name__}: {error}") from None
+            raise BadFrame(f"cannot decode message: {type(error).__name__}: {error}") from None
 
     async def _write(self) -> None:
         try:
@@ -331,12 +331,12 @@ class Connection:
             outcome = error
         except Exception:
             logger.exception("%s from %s failed", type(message).__name__, self.peer)
-            outcome = Unavailable(f"{type(message).__name__} failed there; see its log")
+            outcome = Unavailable(f"{type(message).__name__} failed on the server; see its log")
         finally:
             self._tasks.pop(request, None)
-        self._answer(request, message, outcome)
+        self._respond(request, message, outcome)
 
-    def _answer(self, request: int, message: msgspec.Struct, outcome: msgspec.Struct | JobrunnerError) -> None:
+    def _respond(self, request: int, message: msgspec.Struct, outcome: msgspec.Struct | JobrunnerError) -> None:
         """Queue a response. The outbox coalesces the responses of one loop iteration into one frame."""
         if not self._open:
             return
@@ -344,12 +344,12 @@ class Connection:
             if isinstance(outcome, JobrunnerError):
                 queued = self._channel.fail(request, outcome)
             else:
-                queued = self._channel.answer(request, outcome)
+                queued = self._channel.reply_to(request, outcome)
         except SpecError as error:
             logger.warning("%s from %s: %s", type(message).__name__, self.peer, error)
             queued = self._channel.fail(request, error)
         if not queued:
-            self._end("leaves its replies unread")
+            self._end("the peer does not read its replies")
         else:
             self._outbox.add(self)
 
@@ -378,7 +378,9 @@ class Connection:
         self._timer, self._timer_at = None, inf
         expired = self._channel.expire(self._clock.now())
         for call, sent in expired.calls.items():
-            self._resolve(call, self._lost(sent, "did not answer in time" if sent else "did not take the call in time"))
+            self._resolve(
+                call, self._lost(sent, "did not respond in time" if sent else "did not accept the call in time")
+            )
         for request in expired.requests:
             if task := self._tasks.pop(request, None):
                 task.cancel()
@@ -386,7 +388,7 @@ class Connection:
 
     def _lost(self, sent: bool, what: str) -> Unavailable:
         text = f"{self.peer} {what}"
-        return Unknown(f"{text}; it may or may not have been done") if sent else Unavailable(text)
+        return Unknown(f"{text}; the request may or may not have been executed") if sent else Unavailable(text)
 
     # --- shutdown ---
 

@@ -27,7 +27,7 @@ OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
 OnConnection = Callable[[Connection], None]
 
 _CLOSE_S = 0.1  # Timeout for the closing handshake after a rejected frame.
-_PIECE_BYTES = 65_536
+_CHUNK_BYTES = 65_536
 
 
 class HttpSession(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ class _Callbacks:
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if self._on_request is None:
-            raise Refused(f"{type(message).__name__}: callers take no requests")
+            raise Refused(f"{type(message).__name__}: this peer does not accept requests")
         return await self._on_request(message)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
@@ -119,7 +119,7 @@ async def connect(
         async with asyncio.timeout(timeout_s):
             wire = await _upgrade(session or own_session, address, settings)
             frames = WebSocketStream(wire, dials=True, frame_bytes_max=settings.limits.frame_bytes_max)
-            welcome = await _shake_hands(frames, hello, address)
+            welcome = await _handshake(frames, hello, address)
     except BaseException as error:
         if wire is not None:
             close_wire(wire)
@@ -151,31 +151,33 @@ async def _upgrade(session: HttpSession | None, address: str, settings: Settings
         )
     except aiohttp.WSServerHandshakeError as error:
         if error.status in (401, 403):
-            what = "wrong token" if error.status == 401 else "refuses this address as its own"
+            what = "wrong token" if error.status == 401 else "the server rejects this host name"
             raise Denied(f"{address}: {what}", address=address) from None
-        raise Unavailable(f"{address} answers with HTTP status {error.status}", address=address) from None
+        raise Unavailable(f"{address} responded with HTTP status {error.status}", address=address) from None
 
 
-async def _shake_hands(frames: WebSocketStream, hello: Hello, address: str) -> Welcome:
+async def _handshake(frames: WebSocketStream, hello: Hello, address: str) -> Welcome:
     frames.write(msgspec.msgpack.encode(hello))
     try:
         data = await frames.first()
     except Unavailable:
         raise Unavailable(f"{address} closed the connection", address=address) from None
     try:
-        answer: Welcome | Rejection = msgspec.msgpack.decode(data, type=Welcome | Rejection)
+        response: Welcome | Rejection = msgspec.msgpack.decode(data, type=Welcome | Rejection)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Denied(f"{address} does not speak protocol {PROTOCOL}: {error}", address=address) from None
-    if isinstance(answer, Rejection):
-        if answer.for_now:
-            raise Unavailable(f"{address}: {answer.reason}", address=address)
-        raise Denied(f"{address}: {answer.reason}", address=address)
+    if isinstance(response, Rejection):
+        if response.for_now:
+            raise Unavailable(f"{address}: {response.reason}", address=address)
+        raise Denied(f"{address}: {response.reason}", address=address)
     # A client configured with only addresses and a token has no cluster id. The accepted token is proof enough.
-    if answer.protocol != hello.protocol or hello.cluster_id not in ("", answer.cluster_id):
-        raise Denied(f"{address} is of cluster {answer.cluster_id}, protocol {answer.protocol}", address=address)
-    if hello.expects and answer.identity != hello.expects:
-        raise Denied(f"{address} is {answer.identity}, not {hello.expects}", address=address)
-    return answer
+    if response.protocol != hello.protocol or hello.cluster_id not in ("", response.cluster_id):
+        raise Denied(
+            f"{address} belongs to cluster {response.cluster_id}, protocol {response.protocol}", address=address
+        )
+    if hello.expects and response.identity != hello.expects:
+        raise Denied(f"{address} is {response.identity}, not {hello.expects}", address=address)
+    return response
 
 
 async def fetch(session: HttpSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
@@ -184,26 +186,26 @@ async def fetch(session: HttpSession, address: str, path: str, *, bytes_max: int
     Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,
     or larger than `bytes_max`).
     """
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
     try:
         async with asyncio.timeout(timeout_s), session.client.get(session.url("http", address, path)) as response:
             if response.status in (401, 403):
                 raise Denied(f"{address}: GET {path} is refused", address=address)
             if response.status >= 500:
-                raise Unavailable(f"{address}: GET {path} gave status {response.status}", address=address)
+                raise Unavailable(f"{address}: GET {path} returned status {response.status}", address=address)
             if response.status != 200:
                 raise Refused(f"{address} has no {path}", address=address, status=response.status)
-            async for piece in response.content.iter_chunked(_PIECE_BYTES):
-                size += len(piece)
+            async for chunk in response.content.iter_chunked(_CHUNK_BYTES):
+                size += len(chunk)
                 if size > bytes_max:
                     raise Refused(f"{address}: {path} is larger than {bytes_max} bytes", address=address)
-                pieces.append(piece)
+                chunks.append(chunk)
     except TimeoutError:
         raise Unavailable(f"{address}: GET {path} took longer than {timeout_s:g} s", address=address) from None
     except (aiohttp.ClientError, OSError) as error:
         raise Unavailable(f"{address}: GET {path}: {_reason(error)}", address=address) from None
-    return b"".join(pieces)
+    return b"".join(chunks)
 
 
 def _is_unresolved(error: Exception) -> bool:

@@ -118,7 +118,7 @@ class Listener:
                     raise
                 self._wait_for_descriptor(error)
                 return
-            self._let_in(sock, address[0])
+            self._add_pending(sock, address[0])
 
     def _wait_for_descriptor(self, error: OSError) -> None:
         self.warn(f"no new connection can be accepted: {error.strerror}")
@@ -127,8 +127,8 @@ class Listener:
         self._loop.remove_reader(self._socket)  # Otherwise the unaccepted connection would cause a busy loop.
         self._resume = self._loop.call_later(_PAUSE_S, self._loop.add_reader, self._socket, self._accept)
 
-    def _let_in(self, sock: sockets.socket, host: str) -> None:
-        self._make_space(host)
+    def _add_pending(self, sock: sockets.socket, host: str) -> None:
+        self._evict_pending(host)
         sock.setblocking(False)
         with contextlib.suppress(OSError):  # Already closed.
             sock.setsockopt(sockets.IPPROTO_TCP, sockets.TCP_NODELAY, 1)
@@ -148,7 +148,7 @@ class Listener:
             self._drop(protocol)
             sock.close()
 
-    def _make_space(self, host: str) -> None:
+    def _evict_pending(self, host: str) -> None:
         """Evict pending connections until one more from `host` fits within the limits."""
         limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_SHARE))
         if len(self._pending) < limit // 2:

@@ -30,7 +30,7 @@ OnMember = Callable[[MemberId], None]
 
 
 def _refuse(body: bytes) -> msgspec.Struct:
-    raise msgspec.ValidationError("nothing is said on a link but by the master that dialled it")
+    raise msgspec.ValidationError("unexpected message on an outgoing peer link")
 
 
 class _Link:

@@ -141,9 +141,9 @@ class RpcServer:
             return refusal
         self.let_in(request)
         if "Origin" in request.headers:
-            return web.Response(status=403, text="requests of web pages are refused (Origin)\n")
+            return web.Response(status=403, text="browser requests are not allowed (Origin header)\n")
         if split_address(request.headers.get("Host", ""))[0] not in self._host_names:
-            return web.Response(status=403, text="that is not my name (Host)\n")
+            return web.Response(status=403, text="unknown host name (Host header)\n")
         return await handler(request)
 
     # --- /rpc ---
@@ -192,7 +192,7 @@ class RpcServer:
         if reason := self._refusal_reason(hello):
             if (hello.identity, reason) not in self._refused:  # The caller retries several times per second.
                 self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
-                text = "%s (%s) at %s turned away: %s"
+                text = "%s (%s) at %s was rejected: %s"
                 logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
             frames.write(msgspec.msgpack.encode(Rejection(reason)))
             return None
@@ -211,23 +211,23 @@ class RpcServer:
         if len(self.connections) < limit or sum(each.role == "client" for each in self.connections) < limit:
             return False
         if self._listener is not None:
-            self._listener.warn(f"{limit} clients are connected, half of the file descriptors: no more are let in")
+            self._listener.warn(f"{limit} clients are connected, half of the file descriptors: rejecting new clients")
         return True
 
     def _refusal_reason(self, hello: Hello) -> str:
         """Return the reason for rejecting this caller, or ""."""
         own = self._welcome
         if hello.protocol != own.protocol:
-            return f"protocol {own.protocol} is spoken here, you speak {hello.protocol}"
+            return f"the server uses protocol {own.protocol}, the caller uses {hello.protocol}"
         # A client configured with only addresses and the token has no cluster id. The token is proof enough.
         if hello.cluster_id != own.cluster_id and (hello.cluster_id or hello.role != "client"):
-            return f"this is cluster {own.cluster_id}, you belong to {hello.cluster_id or 'none'}"
+            return f"this is cluster {own.cluster_id}, but the caller belongs to {hello.cluster_id or 'none'}"
         if hello.role not in ROLES:
             return f"no role {hello.role!r} (one of {', '.join(sorted(ROLES))})"
         if hello.role != "client" and not (len(hello.identity) == 32 and _HEX.issuperset(hello.identity)):
             return f"a {hello.role} needs its directory's uuid (32 hex digits), not {hello.identity!r}"
         if hello.expects and hello.expects != own.identity:
-            return f"this is {own.identity or 'nobody'}, you expect {hello.expects}"
+            return f"this is {own.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
         return ""
 
 

@@ -60,12 +60,14 @@ def _load(context: "ssl.SSLContext", certificates: Certificates) -> "ssl.SSLCont
     try:
         context.load_verify_locations(_check_readable(certificates.ca))
     except ssl.SSLError as error:
-        raise SpecError(f"cluster.tls_ca: {certificates.ca} holds no certificates: {error.reason}") from None
+        raise SpecError(f"cluster.tls_ca: {certificates.ca} contains no certificates: {error.reason}") from None
     try:
         context.load_cert_chain(_check_readable(certificates.cert), _check_readable(certificates.key))
     except ssl.SSLError as error:
         both = f"{certificates.cert} and {certificates.key}"
-        raise SpecError(f"cluster.tls_cert, tls_key: {both} are no certificate and its key: {error.reason}") from None
+        raise SpecError(
+            f"cluster.tls_cert, tls_key: {both} are not a certificate and its key: {error.reason}"
+        ) from None
     return context
 
 

@@ -61,7 +61,7 @@ def check_not_outdated(
     for one in peer_statuses:
         if (one.term, one.index) > (term, last_index):
             raise CorruptData(
-                f"{directory} is an older copy of itself: it ends at entry {last_index} of term {term}, and master "
-                f"{slot} had acknowledged entry {one.index} in term {one.term}. It may not vote again; to put a new "
-                f"one in its place: jobrunner masters add --replace {slot}"
+                f"{directory} is an older copy: its log ends at entry {last_index} of term {term}, and master "
+                f"{slot} had acknowledged entry {one.index} in term {one.term}. It must not vote again; to "
+                f"replace it: jobrunner masters add --replace {slot}"
             )

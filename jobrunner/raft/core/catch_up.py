@@ -57,10 +57,10 @@ def _request_after(me: MemberState, index: int, term: int) -> PreVoteRequest:
 # --- donor ---
 
 
-def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
+def reject_with_missing_data(me: MemberState, request: PreVoteRequest) -> PreVoteReply:
     """Reject the pre-vote of a lagging member, attaching the data after the last entry that both logs may share."""
     log = me.log
-    index, _ = log.conflict_hint(asked.last_index, asked.last_term)
+    index, _ = log.conflict_hint(request.last_index, request.last_term)
     term = log.term_at(index)
     missing: Append | SnapshotChunk
     if term is not None:
@@ -68,15 +68,15 @@ def refuse_and_help(me: MemberState, asked: PreVoteRequest) -> PreVoteReply:
         missing = Append(me.term, index, term, min(me.commit_index, entries[-1].index), entries)
     else:
         assert me.snapshot is not None, log.first_index
-        offset = asked.offset if asked.snapshot_index == me.snapshot.index else 0
+        offset = request.offset if request.snapshot_index == me.snapshot.index else 0
         missing = read_chunk(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_piece_bytes)
-    return PreVoteReply(asked.term, False, missing, log.last_index, log.last_term)
+    return PreVoteReply(request.term, False, missing, log.last_index, log.last_term)
 
 
 # --- requester ---
 
 
-def note_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> None:
+def record_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> None:
     """Record the sender as a donor if its log is more up to date than the local log."""
     if me.log.is_behind(request.last_index, request.last_term):
         me.donors.pop(sender, None)
@@ -90,17 +90,17 @@ def donors(me: MemberState) -> list[MemberId]:
     return [member for member, end in me.donors.items() if me.log.is_behind(*end)]
 
 
-def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
+def copy_from_donor(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
     """Copy the data in `reply`. Return the next request for the same donor, or None."""
     if me.installing or not me.log.is_behind(reply.last_index, reply.last_term):
         return None
     if isinstance(reply.missing, SnapshotChunk):
         return _receive_chunk(me, reply.missing)
     assert reply.missing is not None
-    return _take_entries(me, reply.missing)
+    return _copy_entries(me, reply.missing)
 
 
-def _take_entries(me: MemberState, missing: Append) -> PreVoteRequest | None:
+def _copy_entries(me: MemberState, missing: Append) -> PreVoteRequest | None:
     log, entries = me.log, missing.entries
     if not entries or missing.prev_index < me.commit_index or log.matches(entries[-1].index, entries[-1].term):
         return None
@@ -112,8 +112,8 @@ def _take_entries(me: MemberState, missing: Append) -> PreVoteRequest | None:
     return next_request(me)
 
 
-def _receive_chunk(me: MemberState, piece: SnapshotChunk) -> PreVoteRequest | None:
-    before = len(me.incoming.data) if me.incoming is not None and me.incoming.matches(piece) else -1
-    if follower.add_chunk(me, piece) or me.incoming is None or len(me.incoming.data) == before:
+def _receive_chunk(me: MemberState, chunk: SnapshotChunk) -> PreVoteRequest | None:
+    before = len(me.incoming.data) if me.incoming is not None and me.incoming.matches(chunk) else -1
+    if follower.add_chunk(me, chunk) or me.incoming is None or len(me.incoming.data) == before:
         return None
     return next_request(me)

@@ -45,7 +45,7 @@ def may_campaign(me: MemberState) -> bool:
     return membership.index > me.commit_index and me.member in me.log.memberships.at(membership.index - 1).voters
 
 
-def members_to_ask(me: MemberState) -> list[MemberId]:
+def pre_vote_recipients(me: MemberState) -> list[MemberId]:
     """Return the recipients of a pre-vote request: voters for their votes, and donors for their entries."""
     voters = [voter for voter in me.voters if voter != me.member] if may_campaign(me) else []
     return voters + [donor for donor in catch_up.donors(me) if donor not in voters]
@@ -59,11 +59,11 @@ def start_pre_vote(me: MemberState) -> None:
     if tally(me.role.votes, me.voters) is VoteResult.WON:  # The only voter.
         start_election(me)
         return
-    for member in members_to_ask(me):
-        ask_pre_vote(me, member)
+    for member in pre_vote_recipients(me):
+        request_pre_vote(me, member)
 
 
-def ask_pre_vote(me: MemberState, member: MemberId) -> None:
+def request_pre_vote(me: MemberState, member: MemberId) -> None:
     me.send(member, catch_up.next_request(me))
 
 
@@ -83,10 +83,10 @@ def start_election(me: MemberState, *, transfer: bool = False) -> None:
     role = me.role = Candidate(me.election_deadline(), transfer=transfer)
     for member in me.voters:
         if member != me.member:
-            ask_vote(me, role, member)
+            request_vote(me, role, member)
 
 
-def ask_vote(me: MemberState, role: Candidate, member: MemberId) -> None:
+def request_vote(me: MemberState, role: Candidate, member: MemberId) -> None:
     me.send_after_save(member, VoteRequest(me.term, me.log.last_index, me.log.last_term, role.transfer))
 
 
@@ -103,10 +103,10 @@ def enter_higher_term(me: MemberState, sender: MemberId, message: Message) -> bo
             new_leader: MemberId | None = sender
         case _:
             new_leader = None
-    asked = isinstance(me.role, PreCandidate)
+    was_pre_candidate = isinstance(me.role, PreCandidate)
     me.become_follower(new_leader)  # A leader first records the acknowledgements of the old term.
     me.enter_term(message.term)
-    if asked and isinstance(message, PreVoteReply):
+    if was_pre_candidate and isinstance(message, PreVoteReply):
         me.role = Follower(me.soon_ms())  # Rejected only for a stale term, so retry soon.
     return True
 
@@ -147,19 +147,19 @@ def on_pre_vote_request(me: MemberState, sender: MemberId, message: PreVoteReque
     if message.term <= me.term or me.installing:
         me.send(sender, PreVoteReply(me.term, False))
         return
-    assert not isinstance(role, Leader), "a leader is loyal to itself"
+    assert not isinstance(role, Leader), "a leader rejects pre-votes for later terms"
     granted = me.log.is_up_to_date(message.last_index, message.last_term)
     if granted:
         me.send(sender, PreVoteReply(message.term, True))
     else:
-        me.send_now.append(Send(sender, catch_up.refuse_and_help(me, message), bulk=True))
+        me.send_now.append(Send(sender, catch_up.reject_with_missing_data(me, message), bulk=True))
     if me.now_ms < me.quick_election_until_ms:
         if granted:  # Two simultaneous candidates would split the vote.
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())
     elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
         # This member may reach a majority that the sender cannot. Give the sender a head start.
-        beat = me.settings.heartbeat_ms
-        role.deadline_ms = min(role.deadline_ms, me.now_ms + me.rng.randint(beat, 3 * beat))
+        heartbeat_ms = me.settings.heartbeat_ms
+        role.deadline_ms = min(role.deadline_ms, me.now_ms + me.rng.randint(heartbeat_ms, 3 * heartbeat_ms))
 
 
 def on_pre_vote_reply(me: MemberState, sender: MemberId, message: PreVoteReply) -> None:
@@ -167,7 +167,7 @@ def on_pre_vote_reply(me: MemberState, sender: MemberId, message: PreVoteReply) 
     if not isinstance(role, PreCandidate):
         return
     if message.missing is not None:
-        _take_over(me, role, sender, message)
+        _copy_from_donor(me, role, sender, message)
         return
     if message.granted != (message.term == me.term + 1):
         return
@@ -185,15 +185,15 @@ def count_pre_votes(me: MemberState, role: PreCandidate) -> None:
         case VoteResult.PENDING if role.donor is not None:  # Others saw an older log, or no request yet.
             for member in me.voters:
                 if member not in role.votes:
-                    ask_pre_vote(me, member)
+                    request_pre_vote(me, member)
 
 
-def _take_over(me: MemberState, role: PreCandidate, sender: MemberId, reply: PreVoteReply) -> None:
+def _copy_from_donor(me: MemberState, role: PreCandidate, sender: MemberId, reply: PreVoteReply) -> None:
     """Copy from one donor at a time, because snapshots differ between donors. Switch only to a more up-to-date log."""
     end = (reply.last_term, reply.last_index)
     if reply.term != me.term + 1 or (sender != role.donor and end <= role.donor_end):
         return
-    request = catch_up.take_over(me, reply)
+    request = catch_up.copy_from_donor(me, reply)
     if request is not None:
         me.send(sender, request)
     if request is not None or me.installing:

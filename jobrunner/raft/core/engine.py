@@ -123,10 +123,10 @@ class Engine(MemberState):
             case Leader(progress=progress) as role if member in progress:
                 progress[member].paused = False
                 leader.send_heartbeat(self, role, member, progress[member])
-            case PreCandidate() if member in elections.members_to_ask(self):
-                elections.ask_pre_vote(self, member)
+            case PreCandidate() if member in elections.pre_vote_recipients(self):
+                elections.request_pre_vote(self, member)
             case Candidate() as role if member in self.voters:
-                elections.ask_vote(self, role, member)
+                elections.request_vote(self, role, member)
 
     def report_unreachable(self, member: MemberId) -> None:
         """Handle a dropped message to `member`: send it only heartbeats until it responds."""
@@ -148,12 +148,12 @@ class Engine(MemberState):
         """
         role = self.leader_role()
         if role.transfer is not None:
-            raise Unavailable("leadership is being handed over")
+            raise Unavailable("a leadership transfer is in progress")
         entry = Entry(self.log.last_index + 1, self.term, EntryKind.DATA, data)
         if entry.size > self.settings.bulk_bytes_max:
             raise Refused(f"a proposal of {len(data)} bytes is over the limit of {self.settings.bulk_bytes_max}")
         if role.uncommitted and role.uncommitted_bytes + entry.size > self.settings.proposals_bytes_max:
-            raise Unavailable("too much waits for the masters' disks (raft.proposals_bytes_max)")
+            raise Unavailable("too much uncommitted data is waiting for the masters' disks (raft.proposals_bytes_max)")
         role.uncommitted.append((entry.index, entry.size))
         role.uncommitted_bytes += entry.size
         self.log.append(entry)
@@ -165,9 +165,9 @@ class Engine(MemberState):
         The read is never reported if leadership is lost first. Raises NotLeader.
         """
         role = self.leader_role()
-        self.reads_asked += 1
-        role.reads.add(self.reads_asked)
-        return self.reads_asked
+        self.reads_requested += 1
+        role.reads.add(self.reads_requested)
+        return self.reads_requested
 
     def transfer(self, target: MemberId | None = None) -> MemberId:
         """Transfer leadership to `target`, by default the voter with the most complete log. Return the target.
@@ -205,12 +205,12 @@ class Engine(MemberState):
         if sender == self.member or elections.is_outsider(self, sender, message):
             return
         if isinstance(message, PreVoteRequest):  # Even if it is rejected: the leader may fail a moment later.
-            catch_up.note_donor(self, sender, message)
+            catch_up.record_donor(self, sender, message)
         if message.term > self.term:
             if not elections.enter_higher_term(self, sender, message):
                 return
         elif message.term < self.term:
-            self._answer_older(sender, message)
+            self._reply_to_stale(sender, message)
             return
         match message:
             case PreVoteRequest():
@@ -248,7 +248,7 @@ class Engine(MemberState):
             case SnapshotReply():
                 leader.on_snapshot_reply(self, role, sender, message)
 
-    def _answer_older(self, sender: MemberId, message: Message) -> None:
+    def _reply_to_stale(self, sender: MemberId, message: Message) -> None:
         """Reply to a message from an older term, so that a stale leader or candidate learns of the current term."""
         match message:
             case PreVoteRequest():

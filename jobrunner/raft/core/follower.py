@@ -15,7 +15,9 @@ def accept_leader(me: MemberState, sender: MemberId) -> None:
     """Accept `sender` as the leader of this term. Raises CorruptData if this member is the leader itself."""
     role = me.role
     if isinstance(role, Leader):
-        raise CorruptData(f"two leaders in term {me.term}: {me.member} and {sender}; some log is not what it was")
+        raise CorruptData(
+            f"two leaders in term {me.term}: {me.member} and {sender}; a log has been corrupted or rolled back"
+        )
     me.quick_election_until_ms = 0
     if isinstance(role, Follower) and role.leader == sender:
         role.heard_ms, role.disconnected = me.now_ms, False
@@ -58,16 +60,16 @@ def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk)
         me.send(sender, SnapshotReply(me.term, message.index, len(me.incoming.data)))
 
 
-def add_chunk(me: MemberState, piece: SnapshotChunk) -> bool:
+def add_chunk(me: MemberState, chunk: SnapshotChunk) -> bool:
     """Add a snapshot chunk. Return whether this member now has everything that the snapshot covers."""
-    if piece.index > me.commit_index and me.log.matches(piece.index, piece.snapshot_term):
-        me.commit_index = piece.index  # Keep the log: it may hold the only copy of later entries.
-    if piece.index <= me.commit_index:
+    if chunk.index > me.commit_index and me.log.matches(chunk.index, chunk.snapshot_term):
+        me.commit_index = chunk.index  # Keep the log: it may hold the only copy of later entries.
+    if chunk.index <= me.commit_index:
         me.incoming = None
         return True
-    if me.incoming is None or not me.incoming.matches(piece):
-        me.incoming = IncomingSnapshot(piece.index, piece.snapshot_term, piece.size)
-    me.received_snapshot = me.incoming.add(piece)
+    if me.incoming is None or not me.incoming.matches(chunk):
+        me.incoming = IncomingSnapshot(chunk.index, chunk.snapshot_term, chunk.size)
+    me.received_snapshot = me.incoming.add(chunk)
     return me.received_snapshot is not None
 
 
@@ -76,7 +78,7 @@ def on_heartbeat(me: MemberState, sender: MemberId, message: Heartbeat) -> None:
     if message.commit > me.log.last_index:
         raise CorruptData(
             f"the log ends at {me.log.last_index}, but this member had acknowledged {message.commit}: "
-            "its directory is not what it was"
+            "its directory has been corrupted or rolled back"
         )
     me.commit_index = max(me.commit_index, message.commit)
     me.send(sender, HeartbeatReply(me.term, message.round))

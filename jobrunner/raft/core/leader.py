@@ -120,24 +120,24 @@ def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> Me
         others = [voter for voter in me.voters if voter != me.member]
         target = max(others, key=lambda one: (*_readiness(me, role.progress[one]), one), default=None)
     if target is None or target not in me.voters:
-        raise Refused("there is no other voting master to hand leadership to")
+        raise Refused("there is no other voting master to transfer leadership to")
     if target == me.member:
         role.transfer = None
     elif role.transfer is None or role.transfer.target != target:
         known = role.progress[target]
-        if me.now_ms >= role.quorum_due_ms and not _answers(me, known):
-            raise refusal(f"master {me.voters[target].slot} does not answer: it cannot lead")
+        if me.now_ms >= role.quorum_due_ms and not _is_responsive(me, known):
+            raise refusal(f"master {me.voters[target].slot} does not respond, so it cannot become the leader")
         role.transfer = Transfer(target, me.now_ms + me.settings.election_ms)
     return target
 
 
-def _answers(me: MemberState, progress: Progress) -> bool:
+def _is_responsive(me: MemberState, progress: Progress) -> bool:
     return me.now_ms - progress.heard_ms < me.settings.election_ms
 
 
 def _readiness(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
     """Rank a voter as successor: responded recently, is replicating, has the most complete log."""
-    return _answers(me, progress), progress.state is ProgressState.REPLICATE, progress.match
+    return _is_responsive(me, progress), progress.state is ProgressState.REPLICATE, progress.match
 
 
 def finish_transfer(me: MemberState, role: Leader) -> None:
@@ -157,13 +157,13 @@ def change_members(me: MemberState, role: Leader, change: Change, expected: int 
     """Append the configuration that results from `change`. See `Engine.change_members`."""
     before = me.membership
     if expected is not None and before.index != expected:
-        raise ChangePending(f"the members were changed meanwhile, by entry {before.index}")
+        raise ChangePending(f"the membership was changed concurrently by entry {before.index}")
     if role.transfer is not None:
-        raise Unavailable("leadership is being handed over")
+        raise Unavailable("a leadership transfer is in progress")
     if me.commit_index < role.noop_index:
-        raise ChangePending("this master has begun to lead, and its first entry is not yet committed")
+        raise ChangePending("the new leader's first entry is not yet committed")
     if before.index > me.commit_index:
-        raise ChangePending("the last change of the members is not yet committed")
+        raise ChangePending("the previous membership change is not yet committed")
     after = apply_change(before, change)
     if isinstance(change, Promote):
         _check_caught_up(me, role, change.member)
@@ -300,7 +300,7 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
     a busy group would send it snapshots forever. Entries before `first` are dropped regardless.
     """
     for progress in role.progress.values():
-        if _answers(me, progress):
+        if _is_responsive(me, progress):
             has = progress.match if progress.snapshot is None else progress.snapshot.index
             if first <= has < index:
                 index = has
@@ -310,10 +310,10 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
 def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
     """Send one snapshot chunk and pause until it is acknowledged, so that a slow follower delays no other."""
     assert progress.snapshot is not None
-    piece = read_chunk(
+    chunk = read_chunk(
         progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_piece_bytes
     )
-    me.send_now.append(Send(member, piece, bulk=True))
+    me.send_now.append(Send(member, chunk, bulk=True))
     progress.paused = True
 
 

@@ -111,20 +111,20 @@ def apply_change(membership: Membership, change: Change) -> Configuration:
     match change:
         case AddLearner(member):
             if member.id in membership.members:
-                raise MemberRefused(f"{member.id} is a member already", member=member.id)
+                raise MemberRefused(f"{member.id} is already a member", member=member.id)
             if len(membership.members) >= MEMBERS_MAX:
                 raise MemberRefused(f"the group has {MEMBERS_MAX} members, which is the limit", member=member.id)
             learners[member.id] = member
         case Promote(id):
             if id not in learners:
-                reason = "votes already" if id in voters else "is not a member"
+                reason = "is already a voter" if id in voters else "is not a member"
                 raise MemberRefused(f"{id} {reason}: only a learner can be promoted", member=id)
             voters[id] = learners.pop(id)
         case Remove(id):
             if id not in membership.members:
                 raise MemberRefused(f"{id} is not a member", member=id)
             if id in voters and len(voters) == 1:
-                raise MemberRefused(f"{id} is the last that votes: without it there is no group", member=id)
+                raise MemberRefused(f"cannot remove {id}: it is the last voter", member=id)
             voters.pop(id, None)
             learners.pop(id, None)
     return Configuration(tuple(voters.values()), tuple(learners.values()))

@@ -37,25 +37,25 @@ class ReadIndexQueue(msgspec.Struct):
     round: int = 0  # The latest round. Every heartbeat carries it.
     _waiting: list[int] = msgspec.field(default_factory=list)  # For the next round.
     # (round, commit index, reads).
-    _under_way: deque[tuple[int, int, list[int]]] = msgspec.field(default_factory=deque)
+    _in_flight: deque[tuple[int, int, list[int]]] = msgspec.field(default_factory=deque)
 
     def add(self, number: int) -> None:
         self._waiting.append(number)
 
     def begin_round(self, commit_index: int, *, at_heartbeat: bool = False) -> bool:
         """Start a round if reads are waiting. If this returns True, the caller must send heartbeats."""
-        if not self._waiting or (self._under_way and not at_heartbeat):
+        if not self._waiting or (self._in_flight and not at_heartbeat):
             return False
         self.round += 1
-        self._under_way.append((self.round, commit_index, self._waiting))
+        self._in_flight.append((self.round, commit_index, self._waiting))
         self._waiting = []
         return True
 
     def confirmed(self, round: int) -> list[ReadReady]:
         """Return the reads confirmed now that a quorum has acknowledged heartbeat `round` or later."""
         done: list[ReadReady] = []
-        while self._under_way and self._under_way[0][0] <= round:
-            _, index, numbers = self._under_way.popleft()
+        while self._in_flight and self._in_flight[0][0] <= round:
+            _, index, numbers = self._in_flight.popleft()
             done += [ReadReady(number, index) for number in numbers]
         return done
 

@@ -73,10 +73,12 @@ def decode_snapshot(data: bytes, path: str) -> Snapshot:
     """Decode a snapshot file. Raises CorruptData or LogTooNew."""
     start = _HEAD.size + _CRC.size
     if len(data) < start or not data.startswith(_MAGIC):
-        raise CorruptData(f"{path} is no snapshot", path=path, offset=0)
+        raise CorruptData(f"{path} is not a snapshot", path=path, offset=0)
     _, version, meta_length, length = _HEAD.unpack_from(data)
     if version > VERSION:
-        raise LogTooNew(f"{path}: snapshot version {version}; this program knows {VERSION}", path=path, version=version)
+        raise LogTooNew(
+            f"{path}: snapshot version {version}; this release supports {VERSION}", path=path, version=version
+        )
     (crc,) = _CRC.unpack_from(data, _HEAD.size)
     body = memoryview(data)[start:]
     if len(body) != meta_length + length or zlib.crc32(body, zlib.crc32(data[: _HEAD.size])) != crc:
@@ -84,7 +86,7 @@ def decode_snapshot(data: bytes, path: str) -> Snapshot:
     try:
         meta = _decoder.decode(body[:meta_length])
     except msgspec.MsgspecError as error:
-        raise LogTooNew(f"{path}: the snapshot is of a newer form ({error})", path=path) from None
+        raise LogTooNew(f"{path}: the snapshot has a newer format ({error})", path=path) from None
     membership = Membership.of(meta.config_index, Configuration(meta.voters, meta.learners))
     return Snapshot(meta.index, meta.term, membership, bytes(body[meta_length:]))
 
@@ -103,20 +105,20 @@ class IncomingSnapshot:
     size: int
     data: bytearray = field(default_factory=bytearray, repr=False)
 
-    def matches(self, piece: SnapshotChunk) -> bool:
-        return (self.index, self.term, self.size) == (piece.index, piece.snapshot_term, piece.size)
+    def matches(self, chunk: SnapshotChunk) -> bool:
+        return (self.index, self.term, self.size) == (chunk.index, chunk.snapshot_term, chunk.size)
 
-    def add(self, piece: SnapshotChunk) -> Snapshot | None:
+    def add(self, chunk: SnapshotChunk) -> Snapshot | None:
         """Add a chunk. Return the snapshot once it is complete.
 
         Corrupt and out-of-order chunks are ignored. If the complete snapshot is corrupt, the transfer restarts.
         """
-        if piece.offset != len(self.data) or zlib.crc32(piece.data) != piece.crc or not piece.data:
+        if chunk.offset != len(self.data) or zlib.crc32(chunk.data) != chunk.crc or not chunk.data:
             return None
-        if len(self.data) + len(piece.data) > self.size:
+        if len(self.data) + len(chunk.data) > self.size:
             self.data.clear()
             return None
-        self.data += piece.data
+        self.data += chunk.data
         if len(self.data) < self.size:
             return None
         try:

@@ -58,7 +58,7 @@ class MemberState:
         # (last index, last term) of members whose pre-vote requests showed a more up-to-date log. See `catch_up.py`.
         self.donors: dict[MemberId, tuple[int, int]] = {}
         self.reads_ready: list[ReadReady] = []
-        self.reads_asked = 0
+        self.reads_requested = 0
         self.elections = 0  # Elections started by this process.
         self.quick_election_until_ms = 0
         self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
@@ -99,7 +99,7 @@ class MemberState:
     def leader_role(self) -> Leader:
         """Return the Leader role. Raises NotLeader if this member is not the leader."""
         if not isinstance(self.role, Leader):
-            raise NotLeader("this master does not lead", leader=self.leader_address())
+            raise NotLeader("this master is not the leader", leader=self.leader_address())
         return self.role
 
     def enter_term(self, term: int) -> None:
@@ -148,6 +148,6 @@ class MemberState:
 
     def election_deadline(self) -> int:
         if self.now_ms < self.quick_election_until_ms:
-            beat = self.settings.heartbeat_ms
-            return self.now_ms + self.rng.randint(beat // 2, beat * 3 // 2)
+            heartbeat_ms = self.settings.heartbeat_ms
+            return self.now_ms + self.rng.randint(heartbeat_ms // 2, heartbeat_ms * 3 // 2)
         return self.now_ms + self.rng.randint(self.settings.election_ms, 2 * self.settings.election_ms - 1)

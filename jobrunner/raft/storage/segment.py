@@ -85,13 +85,13 @@ def decode_header(data: bytes, path: str) -> SegmentHeader:
     The header is never torn, because a segment is renamed into place only once its header is durable.
     """
     if len(data) < HEADER_BYTES:
-        raise CorruptData(f"{path}: {len(data)} bytes are no log segment", path=path, offset=0)
+        raise CorruptData(f"{path}: {len(data)} bytes are too short for a log segment", path=path, offset=0)
     magic, version, name, first_index, seed = _HEADER.unpack_from(data)
     (crc,) = _CRC.unpack_from(data, _HEADER.size)
     if magic != b"JRRAFT" or crc != zlib.crc32(data[: _HEADER.size]):
         raise CorruptData(f"{path}: the header of the log segment is damaged (offset 0)", path=path, offset=0)
     if version > VERSION:
-        raise LogTooNew(f"{path}: log version {version}; this program knows {VERSION}", path=path, version=version)
+        raise LogTooNew(f"{path}: log version {version}; this release supports {VERSION}", path=path, version=version)
     return SegmentHeader(MemberId(name.rstrip(b"\0").decode("ascii")), first_index, seed, crc)
 
 
@@ -111,7 +111,7 @@ def decode_payload(payload: bytes, path: str, offset: int) -> Save:
     try:
         record = _decoder.decode(payload[1:])
     except msgspec.MsgspecError as error:
-        raise LogTooNew(f"{path}: record at offset {offset} is of a newer form ({error})", path=path) from None
+        raise LogTooNew(f"{path}: record at offset {offset} has a newer format ({error})", path=path) from None
     return Save(HardState(record.term, record.vote, record.commit), record.entries)
 
 
@@ -205,31 +205,31 @@ class OpenSegment(msgspec.Struct):
     size: int
     last_index: int = 0  # The highest entry in this segment that no later frame has replaced.
     last_frame: int = HEADER_BYTES  # Offset of the last frame.
-    room: int = 0  # Zero bytes after `size`.
+    preallocated: int = 0  # Zero bytes after `size`.
 
     def write(self, frame: bytes, *, bytes_max: int) -> None:
         """Append a frame. Preallocation does not grow the file beyond `bytes_max`.
 
         Raises OSError, after which the segment must not be written again.
         """
-        room = self.room - len(frame)
-        if room < 0:
-            room = max(min(PREALLOCATED_BYTES, bytes_max - self.size - len(frame)), 0)
-            frame += bytes(room)
+        preallocated = self.preallocated - len(frame)
+        if preallocated < 0:
+            preallocated = max(min(PREALLOCATED_BYTES, bytes_max - self.size - len(frame)), 0)
+            frame += bytes(preallocated)
         try:
             self.file.write(self.size, frame)
         except OSError:
             with suppress(OSError):  # A partial frame, or zeros within a sector, would look like corruption.
                 self.file.truncate(self.size)
             raise
-        self.room = room
+        self.preallocated = preallocated
 
     def drop_preallocated(self) -> None:
         """Truncate the preallocated space. This is best effort: the next `Store.open` does it too."""
-        if self.room:
+        if self.preallocated:
             with suppress(OSError):
                 self.file.truncate(self.size)
-                self.room = 0
+                self.preallocated = 0
 
 
 class FrameIndex:

@@ -134,7 +134,7 @@ def read_identity(directory: str, files: Files | None = None) -> Identity:
             return msgspec.json.decode(file.read(0, file.size()), type=Identity)
     except FileNotFoundError:
         raise CorruptData(
-            f"{directory} has no {MEMBER_FILE}: a master without its memory would vote again with an empty one",
+            f"{directory} has no {MEMBER_FILE}: a master that has lost its state must not vote again",
             path=path,
         ) from None
     except msgspec.MsgspecError as error:
@@ -280,7 +280,7 @@ class Store:
         numbers = self._list_segments()
         if not numbers:
             raise CorruptData(
-                f"{self.directory} has no log: a master without its memory would vote again with an empty one",
+                f"{self.directory} has no log: a master that has lost its state must not vote again",
                 path=self.directory,
             )
         self._load_snapshot()
@@ -367,7 +367,7 @@ class Store:
             raise CorruptData(f"{path}: the log segment holds no record", path=path, offset=HEADER_BYTES)
         if is_last and segment.size < len(data):
             if end_of(data, segment.size) > segment.size:
-                logger.warning("%s: cut a torn record at its end, at offset %d", path, segment.size)
+                logger.warning("%s: truncated a torn record at offset %d", path, segment.size)
             file.truncate(segment.size)
 
     def _truncate_before(self, first: int) -> None:
@@ -501,7 +501,7 @@ def storage_errors(path: str) -> Iterator[None]:
 # different ones. `replay` applies all of them, so that no acknowledged write is lost.
 
 _PAGE_BYTES = 1_048_576
-_MADE_BYTES_MAX = 65_536  # A new log has only one record.
+_NEW_LOG_BYTES_MAX = 65_536  # A new log has only one record.
 
 
 class LogSummary(msgspec.Struct, frozen=True):
@@ -531,7 +531,7 @@ def inspect_log(directory: str, settings: RaftSettings, on_proposal: Callable[[b
 def is_unused(directory: str, settings: RaftSettings) -> bool:
     """Return whether a founding member's directory has never voted or accepted an entry. Raises like `Store.open`."""
     logs = list(Path(directory).glob("*.log"))
-    if len(logs) != 1 or logs[0].stat().st_size > _MADE_BYTES_MAX:
+    if len(logs) != 1 or logs[0].stat().st_size > _NEW_LOG_BYTES_MAX:
         return False  # No need to read a large log.
     with closing(Store.open(directory, settings)) as store:
         summary = _summarize(store)

@@ -1,4 +1,4 @@
-"""What goes on beside the faults: jobs whose outputs are verified, and a watch that misses nothing."""
+"""Background workloads for the chaos test: jobs with verified outputs, and a watch that must miss no change."""
 
 import threading
 import time
@@ -22,7 +22,7 @@ _LAST_KEY = "the last key"
 
 
 class _Background(threading.Thread):
-    """Ends when asked to; what it raised is raised again there."""
+    """A stoppable thread whose exception is re-raised by `finish`."""
 
     def __init__(self, name: str, work: Callable[[], None]) -> None:
         super().__init__(name=name, daemon=True)
@@ -45,7 +45,7 @@ class _Background(threading.Thread):
 
 
 class Jobs:
-    """Word counts, one after another, each submitted again under its id until it is known to be accepted."""
+    """Sequential word count jobs, each resubmitted under the same id until it is accepted."""
 
     def __init__(self, cluster: Path, text: Text, root: Path) -> None:
         self._cluster = cluster
@@ -56,7 +56,7 @@ class Jobs:
         self.start = self._thread.start
 
     def end(self) -> int:
-        """After the job that runs has ended; how many were right."""
+        """Wait for the running job to finish, and return the number of verified jobs."""
         self._thread.finish(_JOB_S)
         return self._done
 
@@ -67,13 +67,13 @@ class Jobs:
                 output.parent.mkdir()
                 params = {"map_s": 0.2, "reduce_s": 0.2}
                 job_id = str(uuid.uuid4())
-                handle = _patiently(
+                handle = _with_retries(
                     lambda output=output, job_id=job_id, params=params: client.submit(  # type: ignore[misc]
                         slow_reduce, input=[self._text.directory], output=output, reducers=3, params=params,
                         job_id=job_id,
                     )
                 )  # fmt: skip
-                status = _patiently(lambda handle=handle: handle.ended(_JOB_S, tidy=True))  # type: ignore[misc]
+                status = _with_retries(lambda handle=handle: handle.ended(_JOB_S, tidy=True))  # type: ignore[misc]
                 assert status.state == JobState.COMMITTED, status
                 assert read_counts(output) == self._text.counts
                 report = verify_output(str(output))
@@ -82,7 +82,7 @@ class Jobs:
                 self._done += 1
 
 
-def _patiently(work: Callable[[], T]) -> T:
+def _with_retries(work: Callable[[], T]) -> T:
     deadline = time.monotonic() + _JOB_S
     while True:
         try:
@@ -93,7 +93,7 @@ def _patiently(work: Callable[[], T]) -> T:
 
 
 class Watch:
-    """Reads every change from the first on, over all changes of leader."""
+    """A watch that reads every change from the first revision on, across leader changes."""
 
     def __init__(self, cluster: Path) -> None:
         self._cluster = cluster
@@ -111,12 +111,12 @@ class Watch:
                         if change.key == _LAST_KEY:
                             return
                 except Unavailable:
-                    continue  # A revision is one change here: none is cut in two.
+                    continue  # Each revision is a single change here, so none is split.
 
     def end(self, history: Path) -> None:
-        """Once nobody writes any more: what it was told is what was written, each once, in order."""
+        """Check that the watch saw every write exactly once and in order. Call this after all writers have stopped."""
         with Client.from_dir(self._cluster) as client:
-            _patiently(lambda: client.kv.put(_LAST_KEY, b""))
+            _with_retries(lambda: client.kv.put(_LAST_KEY, b""))
         self._thread.finish(60)
         revisions = [change.revision for change in self._changes]
         assert revisions == list(range(1, len(revisions) + 1)), "revisions have gaps, or come twice"
@@ -133,7 +133,7 @@ class Watch:
 
 
 def _written(kind: str, given: Any, output: Any) -> tuple[bytes | None, int | None]:
-    """The value that a request was to write, and the revision if it did."""
+    """Return the value that a request tried to write, and its revision if it succeeded."""
     if kind == "cas":
         return given[1].encode(), output
     if kind in ("put", "swap"):

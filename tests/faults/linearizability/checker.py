@@ -1,11 +1,12 @@
-"""A linearizability checker: is there an order of the operations, true to real time, that the model allows?
+"""A linearizability checker: searches for an order of operations that respects real time and satisfies the model.
 
-    operations ──split by key──► one search each: linearize a call that began before the first return, else go back
-                                                   └─ fails ─► the smallest part of the history that still fails
+    operations ──split by key──► one search each: linearize a call that began before the first return, else backtrack
+                                                   └─ fails ─► shrink the history to a minimal counterexample
 
-An operation whose outcome is unknown never returns: it may take effect at any time after its call, or never.
-Sources: Wing and Gong, Testing and verifying concurrent objects, 1993; Lowe, Testing for linearizability, 2017 (the
-memory of visited states); Horn and Kroening, Faster linearizability checking via P-compositionality, 2015.
+An operation with an unknown outcome never returns: it may take effect at any time after its call, or never.
+
+Sources: Wing and Gong, Testing and verifying concurrent objects, 1993; Lowe, Testing for linearizability, 2017
+(memoization of visited states); Horn and Kroening, Faster linearizability checking via P-compositionality, 2015.
 """
 
 from collections import defaultdict
@@ -20,7 +21,7 @@ STEPS_MAX = 2_000_000
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call; `returned` is OPEN, and `output` None, if its outcome is unknown. Times are of one clock."""
+    """One call. If its outcome is unknown, `returned` is OPEN and `output` is None. All times use the same clock."""
 
     process: str
     key: str
@@ -43,9 +44,9 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Touch:
-    """What an operation wrote, and whose writes its output tells of; `any_absence`: also of writes that are not there.
+    """The values that an operation wrote and observed. With `any_absence`, it also depends on absent writes.
 
-    Says which operations of a failing history may be left out without making it fail for another reason.
+    Shrinking uses this to drop operations without making the history fail for a different reason.
     """
 
     writes: frozenset[Hashable] = frozenset()
@@ -54,18 +55,18 @@ class Touch:
 
 
 class Model(Protocol):
-    """A sequential object. States are hashable values."""
+    """A sequential specification. States are hashable values."""
 
     initial: Hashable
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """Every state that may follow if `operation` takes effect in `state`; none: it cannot."""
+        """Return the possible states after applying `operation` to `state`, or none if it is not allowed."""
 
     def touch(self, operation: Operation) -> Touch: ...
 
 
 class NotLinearizable(AssertionError):
-    """Field `operations`: the smallest offending part found."""
+    """A linearizability violation. `operations` is the smallest counterexample found."""
 
     def __init__(self, key: str, operations: Sequence[Operation], of: int) -> None:
         self.operations = list(operations)
@@ -74,11 +75,11 @@ class NotLinearizable(AssertionError):
 
 
 class Undecided(AssertionError):
-    """The search was given up: the history has too many operations at once."""
+    """The search hit its step limit because the history has too many concurrent operations."""
 
 
 def check(model: Model, history: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> int:
-    """Check the history of each key by itself; the number of keys. Raises NotLinearizable, Undecided."""
+    """Check each key's history separately and return the number of keys. Raises NotLinearizable or Undecided."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         by_key[operation.key].append(operation)
@@ -88,14 +89,14 @@ def check(model: Model, history: Iterable[Operation], *, steps_max: int = STEPS_
     return len(by_key)
 
 
-# --- the search ------------------------------------------------------------------------------------------------------
+# --- search ----------------------------------------------------------------------------------------------------------
 
 
 class _Events:
-    """Calls and returns in order of time, as a doubly linked list out of which operations are lifted.
+    """Calls and returns in time order, as a doubly linked list that supports removing and restoring operations.
 
-    Event 2 * n is the call of operation n, 2 * n + 1 its return; `head` is before the first, `end` after the last.
-    At equal times calls come first: such operations count as concurrent.
+    Event 2 * n is the call of operation n, and 2 * n + 1 its return. `head` and `end` are sentinels. At equal times
+    calls come first, so such operations count as concurrent.
     """
 
     def __init__(self, operations: Sequence[Operation]) -> None:
@@ -131,13 +132,13 @@ class _Events:
 
 
 def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> bool:
-    """Of one object. Raises Undecided after `steps_max` steps."""
+    """Return whether one object's history is linearizable. Raises Undecided after `steps_max` steps."""
     events = _Events(operations)
-    missing = sum(events.has_return)  # Operations that returned and are not in the order yet.
-    done = 0  # A bit for each operation in the order.
+    missing = sum(events.has_return)  # Completed operations that are not linearized yet.
+    done = 0  # Bit set of the linearized operations.
     states = frozenset([model.initial])
     visited: set[tuple[int, frozenset[Hashable]]] = set()
-    order: list[tuple[int, frozenset[Hashable]]] = []  # With the states before it.
+    order: list[tuple[int, frozenset[Hashable]]] = []  # Each with its preceding states.
     event = events.first
     for _ in range(steps_max):
         if not missing:
@@ -145,7 +146,7 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
         number, is_return = divmod(event, 2)
         if not is_return:
             follow = frozenset(after for state in states for after in model.step(state, operations[number]))
-            idle = follow == states and not events.has_return[number]  # Unknown, and without effect: it may wait.
+            idle = follow == states and not events.has_return[number]  # An open no-op can be deferred.
             if follow and not idle and (done | 1 << number, follow) not in visited:
                 visited.add((done | 1 << number, follow))
                 order.append((number, states))
@@ -156,7 +157,7 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
             else:
                 event = events.after[event]
             continue
-        if not order:  # It returned, and whatever is tried before it, it cannot have taken effect.
+        if not order:  # No order allows this completed operation to take effect.
             return False
         number, states = order.pop()
         done &= ~(1 << number)
@@ -166,14 +167,14 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
     raise Undecided(f"{len(operations)} operations on {operations[0].key}: given up after {steps_max} steps")
 
 
-# --- the smallest part -----------------------------------------------------------------------------------------------
+# --- shrinking -------------------------------------------------------------------------------------------------------
 
 
 def smallest(model: Model, operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> list[Operation]:
-    """A small part of a history that is not linearizable, and for the same reason.
+    """Shrink a non-linearizable history to a small one that fails for the same reason.
 
-    First what came after the failure is cut off; then whatever can be spared is left out, a write only together with
-    all that tell of it.
+    First drop everything after the failure, then every unneeded operation. A write is dropped only together with all
+    operations that observed it.
     """
 
     def fails(part: Sequence[Operation]) -> bool:
@@ -195,7 +196,7 @@ def smallest(model: Model, operations: Sequence[Operation], *, steps_max: int = 
 
 
 def _shortest_prefix(operations: Sequence[Operation], fails: Any) -> list[Operation]:
-    """Linearizability is closed under prefixes: search by halves for the return that breaks it."""
+    """Bisect for the first return that breaks linearizability, which is prefix-closed."""
     times = sorted(each.returned for each in operations if not each.is_open)
     low, high = 0, len(times) - 1
     while low < high:
@@ -208,7 +209,7 @@ def _shortest_prefix(operations: Sequence[Operation], fails: Any) -> list[Operat
 
 
 def _until(operations: Sequence[Operation], time: float) -> list[Operation]:
-    """The history as it was known at `time`."""
+    """Return the history as it was known at `time`."""
     return [
         each
         if each.returned <= time
@@ -219,7 +220,7 @@ def _until(operations: Sequence[Operation], time: float) -> list[Operation]:
 
 
 def _without(model: Model, operations: Sequence[Operation], dropped: Operation) -> list[Operation]:
-    """All but `dropped`, and but those that tell of what it wrote, and so on."""
+    """Remove `dropped` and, transitively, the operations that observed its write."""
     gone = {dropped}
     while True:
         writes = frozenset().union(*(model.touch(each).writes for each in gone))

@@ -1,9 +1,9 @@
-"""A client process: random calls of the public API until it is told to stop, all of them recorded.
+"""A client process that makes and records random calls to the public API until it is stopped.
 
     python -m tests.faults.linearizability.client CLUSTER_DIR HISTORY_DIR NAME SEED
 
-Names of keys and locks change with the time, alike in all processes: many short histories are checked sooner than a
-long one, and an unknown outcome burdens only its own.
+All processes rotate key and lock names on the same schedule. Many short histories are faster to check than one long
+one, and an unknown outcome affects only its own history.
 """
 
 import random
@@ -22,8 +22,8 @@ SETTINGS = {"limits.reach_timeout_ms": 1500, "limits.call_timeout_ms": 500}
 EPOCH_S = 4.0
 KEYS_AT_ONCE, LOCKS_AT_ONCE = 3, 2
 LOCK_TTL_S = 2.0
-SHARED = 0.4  # Of the grants that are asked for.
-STOP = "stop"  # This file in the history's directory ends all clients.
+SHARED = 0.4  # Fraction of lock requests that are shared.
+STOP = "stop"  # Creating this file in the history directory stops all clients.
 
 
 def _epoch() -> int:
@@ -31,14 +31,14 @@ def _epoch() -> int:
 
 
 class Worker:
-    """One thread of calls."""
+    """One client thread."""
 
     def __init__(self, client: Client, token: str, recorder: Recorder, name: str, seed: str) -> None:
         self.client = client
         self.token = token
         self.recorder = recorder
         self.name = name
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.count = 0
 
     def new_value(self) -> str:
@@ -46,21 +46,21 @@ class Worker:
         return f"{self.name}.{self.count}"
 
     def touch_key(self) -> None:
-        """One random request on one of the keys of this moment."""
+        """Run a random operation on one of the current keys."""
         key = f"{_epoch()}/k{self.chance.randrange(KEYS_AT_ONCE)}"
-        kind = self.chance.choices(["get", "put", "cas", "swap", "delete"], [5, 2, 3, 2, 1])[0]
+        kind = self.rng.choices(["get", "put", "cas", "swap", "delete"], [5, 2, 3, 2, 1])[0]
         getattr(self, f"_{kind}")(key)
-        time.sleep(self.chance.uniform(0, 0.03))
+        time.sleep(self.rng.uniform(0, 0.03))
 
     def read_from_one_master(self) -> None:
-        """For a while, as a client that was told of one master only: a deposed leader is believed by nobody else."""
-        client, until = self.client, time.monotonic() + self.chance.uniform(0.5, 2)
-        address = self.chance.choice(client.addresses)
+        """Read from a single master for a while. Only such a client would keep trusting a deposed leader."""
+        client, until = self.client, time.monotonic() + self.rng.uniform(0.5, 2)
+        address = self.rng.choice(client.addresses)
         with Client(address, token=self.token, settings=SETTINGS) as self.client:
             try:
                 while time.monotonic() < until:
                     self._get(f"{_epoch()}/k{self.chance.randrange(KEYS_AT_ONCE)}")
-                    time.sleep(self.chance.uniform(0, 0.02))
+                    time.sleep(self.rng.uniform(0, 0.02))
             finally:
                 self.client = client
 
@@ -107,17 +107,17 @@ class Worker:
         self.recorder.call(KEYS, key, "delete", None, lambda: self.client.kv.delete(key))
 
     def hold_lock(self) -> None:
-        """Stand in line, hold for a while as long as it is known to be held, give back."""
+        """Acquire a lock, hold it briefly while it is confirmed, and release it."""
         name = f"{_epoch()}/l{self.chance.randrange(LOCKS_AT_ONCE)}"
-        shared = self.chance.random() < SHARED
-        lock = self.client.lock(name, ttl=LOCK_TTL_S, wait=self.chance.choice([0, 0.5, 3]), delay=0.1, shared=shared)
+        shared = self.rng.random() < SHARED
+        lock = self.client.lock(name, ttl=LOCK_TTL_S, wait=self.rng.choice([0, 0.5, 3]), delay=0.1, shared=shared)
 
         def acquire() -> int:
             lock.acquire()
             return int(lock.token)
 
         token = self.recorder.call(LOCKS, name, "acquire", "shared" if shared else None, acquire, no_effect=(LockBusy,))
-        until = time.monotonic() + self.chance.uniform(0, 0.2)
+        until = time.monotonic() + self.rng.uniform(0, 0.2)
         try:
             while (now := time.monotonic()) < until:
                 lock.check()
@@ -129,16 +129,16 @@ class Worker:
             self.recorder.call(LOCKS, name, "release", token, lock.release)
 
     def look_at_lines(self) -> None:
-        """Who holds the locks of this moment, and who waits for them, in order."""
+        """Record the holders and the ordered waiters of the current locks."""
         started = time.monotonic()
         for info in self.client.locks(f"{_epoch()}/").locks:
             waiters = [[one.client, one.since_ms] for one in info.waiters]
             holders = [[one.client, one.token] for one in info.holders]
             self.recorder.seen(LINES, info.name, "line", [waiters, holders], started)
-        time.sleep(self.chance.uniform(0.02, 0.08))
+        time.sleep(self.rng.uniform(0.02, 0.08))
 
     def watch_jobs(self) -> None:
-        """What every job is said to be doing, and which attempts have won."""
+        """Record the state of every job and its winning attempts."""
         for status in self.client.jobs()[:2]:
             handle = self.client.job(status.id)
             self.recorder.call(JOBS, status.id, "status", None, lambda handle=handle: str(handle.status().state))  # type: ignore[misc]

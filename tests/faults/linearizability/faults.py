@@ -1,6 +1,6 @@
-"""What may befall a cluster: each fault strikes, lasts, and is over. Drawn from a seed, every kind in turn.
+"""Faults for a real cluster, injected in a seeded random order.
 
-A fault is a generator: up to its `yield` it strikes, after it the damage is made good.
+Each fault is a generator: the code before its `yield` injects the fault, and the code after it recovers.
 """
 
 import random
@@ -23,8 +23,8 @@ from tests.faults.linearizability.world import World, end_of
 Fault = Callable[[World, random.Random], Iterator[None]]
 
 
-def _follower(world: World, chance: random.Random) -> int:
-    return chance.choice([daemon.id for daemon in world.cluster.masters if daemon.id != world.leader()])
+def _follower(world: World, rng: random.Random) -> int:
+    return rng.choice([daemon.id for daemon in world.cluster.masters if daemon.id != world.leader()])
 
 
 def everybody_but(slot: int) -> list[int]:
@@ -40,12 +40,12 @@ def _killed(world: World, slot: int) -> Iterator[None]:
     world.cluster.start_missing(wait=False)
 
 
-def leader_killed(world: World, chance: random.Random) -> Iterator[None]:
+def leader_killed(world: World, rng: random.Random) -> Iterator[None]:
     return _killed(world, world.leader())
 
 
-def follower_killed(world: World, chance: random.Random) -> Iterator[None]:
-    return _killed(world, _follower(world, chance))
+def follower_killed(world: World, rng: random.Random) -> Iterator[None]:
+    return _killed(world, _follower(world, rng))
 
 
 def _stopped(world: World, slot: int) -> Iterator[None]:
@@ -54,17 +54,17 @@ def _stopped(world: World, slot: int) -> Iterator[None]:
     world.cluster.resume(pids)
 
 
-def leader_stopped(world: World, chance: random.Random) -> Iterator[None]:
+def leader_stopped(world: World, rng: random.Random) -> Iterator[None]:
     return _stopped(world, world.leader())
 
 
-def follower_stopped(world: World, chance: random.Random) -> Iterator[None]:
-    return _stopped(world, _follower(world, chance))
+def follower_stopped(world: World, rng: random.Random) -> Iterator[None]:
+    return _stopped(world, _follower(world, rng))
 
 
-def leader_killed_while_another_is_stopped(world: World, chance: random.Random) -> Iterator[None]:
-    """No quorum for a while; what the stopped one has is needed."""
-    follower = _follower(world, chance)
+def leader_killed_while_another_is_stopped(world: World, rng: random.Random) -> Iterator[None]:
+    """Lose the quorum temporarily, so that recovery needs the suspended master's log."""
+    follower = _follower(world, rng)
     pids = world.cluster.pause(world.cluster.masters[follower])
     leader = world.leader()
     world.cluster.kill_master(leader)
@@ -73,7 +73,7 @@ def leader_killed_while_another_is_stopped(world: World, chance: random.Random) 
     world.cluster.start_missing(wait=False)
 
 
-def worker_killed(world: World, chance: random.Random) -> Iterator[None]:
+def worker_killed(world: World, rng: random.Random) -> Iterator[None]:
     world.cluster.kill_worker(0)
     yield
     world.cluster.start_missing(wait=False)
@@ -82,49 +82,49 @@ def worker_killed(world: World, chance: random.Random) -> Iterator[None]:
 # --- the network -----------------------------------------------------------------------------------------------------
 
 
-def leader_isolated(world: World, chance: random.Random) -> Iterator[None]:
-    """From everybody, both ways."""
+def leader_isolated(world: World, rng: random.Random) -> Iterator[None]:
+    """Partition the leader from all masters and clients, in both directions."""
     leader = world.leader()
     world.network.cut(*((leader, each) for each in everybody_but(leader)))
     world.network.cut(*((each, leader) for each in everybody_but(leader)))
     yield
-    world.network.mend(drop=chance.random() < 0.5)
+    world.network.mend(drop=rng.random() < 0.5)
 
 
-def leader_cut_from_masters(world: World, chance: random.Random) -> Iterator[None]:
-    """Clients still reach the deposed leader, and may not be told what it remembers."""
+def leader_cut_from_masters(world: World, rng: random.Random) -> Iterator[None]:
+    """Partition the leader from its peers only. Clients still reach it and must not get stale data."""
     leader = world.leader()
     for each in {0, 1, 2} - {leader}:
         world.network.cut((leader, each), (each, leader))
     yield
-    world.network.mend(drop=chance.random() < 0.5)
+    world.network.mend(drop=rng.random() < 0.5)
 
 
-def leader_deaf(world: World, chance: random.Random) -> Iterator[None]:
-    """It is heard, and hears nobody."""
+def leader_deaf(world: World, rng: random.Random) -> Iterator[None]:
+    """Drop all traffic to the leader."""
     leader = world.leader()
     world.network.cut(*((each, leader) for each in everybody_but(leader)))
     yield
-    world.network.mend(drop=chance.random() < 0.5)
+    world.network.mend(drop=rng.random() < 0.5)
 
 
-def leader_mute(world: World, chance: random.Random) -> Iterator[None]:
-    """It hears everybody, and is not heard: what it is asked, it may carry out, and cannot say so."""
+def leader_mute(world: World, rng: random.Random) -> Iterator[None]:
+    """Drop all traffic from the leader. It may execute requests but cannot respond."""
     leader = world.leader()
     world.network.cut(*((leader, each) for each in everybody_but(leader)))
     yield
-    world.network.mend(drop=chance.random() < 0.5)
+    world.network.mend(drop=rng.random() < 0.5)
 
 
-def one_link_cut(world: World, chance: random.Random) -> Iterator[None]:
-    """Two masters reach each other only through the third, which passes nothing on. Sometimes one still hears."""
-    one, other = chance.sample([0, 1, 2], 2)
-    world.network.cut((one, other), *([(other, one)] if chance.random() < 0.7 else []))
+def one_link_cut(world: World, rng: random.Random) -> Iterator[None]:
+    """Cut the link between two masters, sometimes in one direction only."""
+    one, other = rng.sample([0, 1, 2], 2)
+    world.network.cut((one, other), *([(other, one)] if rng.random() < 0.7 else []))
     yield
-    world.network.mend(drop=chance.random() < 0.5)
+    world.network.mend(drop=rng.random() < 0.5)
 
 
-def clients_cut_from_leader(world: World, chance: random.Random) -> Iterator[None]:
+def clients_cut_from_leader(world: World, rng: random.Random) -> Iterator[None]:
     leader = world.leader()
     world.network.cut((OTHERS, leader), (leader, OTHERS))
     yield
@@ -134,8 +134,8 @@ def clients_cut_from_leader(world: World, chance: random.Random) -> Iterator[Non
 # --- disks -----------------------------------------------------------------------------------------------------------
 
 
-def leader_disk_full(world: World, chance: random.Random) -> Iterator[None]:
-    """No file of the leader may grow past what its log is about to reach: it ends, with status 6."""
+def leader_disk_full(world: World, rng: random.Random) -> Iterator[None]:
+    """Limit the leader's file size so that its log hits the limit and it exits with status 6."""
     daemon = world.cluster.masters[world.leader()]
     size = _written(_newest_log(world.cluster.directory / f"master-{daemon.id}").read_bytes())
     fill_disk(daemon, min(size + 4096, 60_000))  # Less than a segment.
@@ -146,13 +146,13 @@ def leader_disk_full(world: World, chance: random.Random) -> Iterator[None]:
 
 
 def fill_disk(daemon: Daemon, limit: int) -> None:
-    """No file of this process may grow past `limit` bytes: what a write then meets is what a full disk answers."""
+    """Simulate a full disk by limiting the process's file size to `limit` bytes."""
     resource.prlimit(daemon.pid, resource.RLIMIT_FSIZE, (limit, limit))
 
 
-def follower_damaged(world: World, chance: random.Random) -> Iterator[None]:
-    """A bit of its log is flipped while it is down: it refuses to start, with status 5, and the others go on."""
-    slot = _follower(world, chance)
+def follower_damaged(world: World, rng: random.Random) -> Iterator[None]:
+    """Flip a bit in a stopped follower's log. It must refuse to start, with status 5, while the others continue."""
+    slot = _follower(world, rng)
     world.cluster.kill_master(slot)
     path = _largest_log(world.cluster.directory / f"master-{slot}")
     good = path.read_bytes()
@@ -167,9 +167,9 @@ def follower_damaged(world: World, chance: random.Random) -> Iterator[None]:
     world.cluster.start_missing(wait=False)
 
 
-def follower_disk_lost(world: World, chance: random.Random) -> Iterator[None]:
-    """It comes back with an empty disk, by the command line that made its directory: as a new member."""
-    slot = _follower(world, chance)
+def follower_disk_lost(world: World, rng: random.Random) -> Iterator[None]:
+    """Restart a follower with an empty disk and its original command line. It must join as a new member."""
+    slot = _follower(world, rng)
     world.cluster.kill_master(slot)
     shutil.rmtree(world.cluster.directory / f"master-{slot}")
     yield
@@ -177,7 +177,7 @@ def follower_disk_lost(world: World, chance: random.Random) -> Iterator[None]:
 
 
 def _written(log: bytes) -> int:
-    """Without the zeros that a running master, or a killed one, has behind its last record."""
+    """Return the length of the log without its preallocated zeros."""
     return len(log.rstrip(b"\0"))
 
 
@@ -192,28 +192,28 @@ def _largest_log(directory: Path) -> Path:
 # --- operators and clients -------------------------------------------------------------------------------------------
 
 
-def leadership_transferred(world: World, chance: random.Random) -> Iterator[None]:
-    """Several times, under load."""
+def leadership_transferred(world: World, rng: random.Random) -> Iterator[None]:
+    """Transfer leadership several times under load."""
     for _ in range(3):
         try:
             world.cluster.client.transfer()
         except JobrunnerError:
-            pass  # Refused while it is under way.
+            pass  # Rejected during a transfer.
         time.sleep(0.1)
     yield
 
 
-def client_stopped(world: World, chance: random.Random) -> Iterator[None]:
-    """For longer than its leases: awake, it must not believe that it holds what it held."""
-    process = world.clients[chance.choice(sorted(world.clients))]
+def client_stopped(world: World, rng: random.Random) -> Iterator[None]:
+    """Suspend a client beyond its lease. On resuming, it must not believe that it still holds its locks."""
+    process = world.clients[rng.choice(sorted(world.clients))]
     process.send_signal(signal.SIGSTOP)
     time.sleep(LOCK_TTL_S + 0.5)
     yield
     process.send_signal(signal.SIGCONT)
 
 
-def client_killed(world: World, chance: random.Random) -> Iterator[None]:
-    world.kill_client(chance.choice(sorted(world.clients)))
+def client_killed(world: World, rng: random.Random) -> Iterator[None]:
+    world.kill_client(rng.choice(sorted(world.clients)))
     yield
     world.start_client()
 
@@ -228,7 +228,7 @@ FAULTS: list[Fault] = [
 
 @contextmanager
 def under(world: World, fault: Fault) -> Iterator[None]:
-    """While one fault lasts; the damage is made good however the body ends."""
+    """Keep a fault active for the duration of the block, recovering even on an exception."""
     course = fault(world, random.Random(1))
     next(course)
     try:
@@ -237,9 +237,9 @@ def under(world: World, fault: Fault) -> Iterator[None]:
         assert not list(course)
 
 
-def strike(world: World, fault: Fault, chance: random.Random, *, hold_s: float) -> None:
-    """One fault from start to end, and until the masters are whole again."""
-    course = fault(world, chance)
+def strike(world: World, fault: Fault, rng: random.Random, *, hold_s: float) -> None:
+    """Inject one fault, recover from it, and wait until the masters are healthy."""
+    course = fault(world, rng)
     next(course)
     time.sleep(hold_s)
     for _ in course:
@@ -247,16 +247,16 @@ def strike(world: World, fault: Fault, chance: random.Random, *, hold_s: float) 
     wait_until(lambda: len(world.infos()) == len(world.cluster.masters), what="all masters")
 
 
-def chaos(world: World, chance: random.Random, *, until: float) -> Counter[str]:
-    """Faults in a random order, each kind once before any comes again, until that time; how often each struck."""
+def chaos(world: World, rng: random.Random, *, until: float) -> Counter[str]:
+    """Inject faults in shuffled rounds until the deadline. Return how often each was injected."""
     struck: Counter[str] = Counter()
     deck: list[Fault] = []
     while time.monotonic() < until or deck:
         if not deck:
-            deck = chance.sample(FAULTS, len(FAULTS))
+            deck = rng.sample(FAULTS, len(FAULTS))
         fault = deck.pop()
         print(f"{time.monotonic():.3f} {fault.__name__}")
-        strike(world, fault, chance, hold_s=chance.uniform(0.3, 2.0))
+        strike(world, fault, rng, hold_s=rng.uniform(0.3, 2.0))
         struck[fault.__name__] += 1
-        time.sleep(chance.uniform(0, 0.7))
+        time.sleep(rng.uniform(0, 0.7))
     return struck

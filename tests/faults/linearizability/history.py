@@ -1,8 +1,8 @@
-"""What client processes did, as they write it down and as the checker reads it.
+"""Recording and loading of client operation histories.
 
-One JSON line when a call begins, one when its answer is here; a call without an answer stays open for ever. Lines are
-appended by single writes, so that a process may be killed at any moment. Times are of CLOCK_MONOTONIC, which is one
-for all processes of a machine.
+Each call writes one JSON line when it starts and one when it returns; a call without a response stays open forever.
+Each line is appended with a single write, so a process can be killed at any time. Timestamps use CLOCK_MONOTONIC, which
+all processes on a machine share.
 """
 
 import itertools
@@ -17,12 +17,12 @@ from tests.faults.linearizability.checker import OPEN, Operation
 
 T = TypeVar("T")
 
-KEYS, LOCKS, WINNERS, JOBS = "key", "lock", "winner", "job"  # Families: each has a model of its own.
-LINES = "line"  # Who stands in line for a lock.
+KEYS, LOCKS, WINNERS, JOBS = "key", "lock", "winner", "job"  # Operation families, one model each.
+LINES = "line"  # Observations of a lock's wait queue.
 
 
 class Recorder:
-    """Of one process; safe to use from several threads."""
+    """A thread-safe history recorder for one process."""
 
     def __init__(self, path: Path, process: str) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -32,7 +32,7 @@ class Recorder:
     def call(
         self, family: str, key: str, kind: str, given: Any, work: Callable[[], T], *, no_effect: tuple[type, ...] = ()
     ) -> T:
-        """Do `work`, recorded. Whatever it raises leaves the outcome open, except for errors that say: no effect."""
+        """Run and record `work`. An exception leaves the outcome unknown, unless it guarantees that nothing changed."""
         number = next(self._numbers)
         self._write(id=number, family=family, key=key, kind=kind, input=given, call=time.monotonic())
         try:
@@ -44,13 +44,13 @@ class Recorder:
         return output
 
     def seen(self, family: str, key: str, kind: str, output: Any, started: float) -> None:
-        """A part of what an earlier call, begun at `started`, has just answered."""
+        """Record an observation from the response to a call that began at `started`."""
         number = next(self._numbers)
         self._write(id=number, family=family, key=key, kind=kind, input=None, call=started)
         self._write(id=number, output=output, returned=time.monotonic())
 
     def holds(self, key: str, token: int, since: float) -> None:
-        """At some moment after `since` this process was told that it holds the lock."""
+        """Record that this process was confirmed as the lock's holder at some time after `since`."""
         self._write(held=token, key=key, since=since)
 
     def _write(self, **fields: Any) -> None:
@@ -58,11 +58,11 @@ class Recorder:
 
 
 class History:
-    """All that was recorded in a directory, by family."""
+    """All operations recorded in a directory, by family."""
 
     def __init__(self, directory: Path) -> None:
         self.operations: dict[str, list[Operation]] = {family: [] for family in (KEYS, LOCKS, WINNERS, JOBS, LINES)}
-        self.held: dict[tuple[str, int], list[float]] = {}  # By lock and token: when its holder knew that it held.
+        self.held: dict[tuple[str, int], list[float]] = {}  # Confirmation times by lock and token.
         for path in sorted(directory.glob("*.jsonl")):
             self._read(path)
         self._end_holds()
@@ -89,11 +89,11 @@ class History:
         )  # fmt: skip
         reads_only = operation.kind in ("get", "seen", "status")
         if operation.is_open and (reads_only or operation.kind == "acquire"):
-            return  # It told nothing and changed nothing; or it got a token that nobody has seen, and lost it again.
+            return  # It had no effect, or acquired a token that was never observed and has expired.
         self.operations[line["family"]].append(operation)
 
     def _end_holds(self) -> None:
-        """A grant that was not given back for certain may end at any time after its holder last knew of it."""
+        """Add an expiry, at any time after the last confirmation, for each grant that was not definitely released."""
         locks = self.operations[LOCKS]
         released = {each.input for each in locks if each.kind == "release" and each.output is True}
         ends = []
@@ -104,7 +104,7 @@ class History:
         self.operations[LOCKS] = [each for each in locks if each.kind == "acquire" or each.output is True] + ends
 
     def beliefs(self) -> dict[str, list[tuple[float, float, int, bool]]]:
-        """By lock: from and to when a holder knew that it held, its token, and whether it shares; by time."""
+        """Return each lock's confirmed holding intervals as (start, end, token, shared), sorted by time."""
         found: dict[str, list[tuple[float, float, int, bool]]] = {}
         for grant in self.operations[LOCKS]:
             if grant.kind == "acquire":

@@ -1,6 +1,6 @@
-"""The sequential objects that recorded histories are held against: a key, a lock, a partition's winner, a job.
+"""Sequential models for checking recorded histories: a key, a lock, a partition's winning attempt, and a job.
 
-Each model is of one object; `checker.check` splits a history by key.
+Each model describes one object; `checker.check` splits a history by key.
 """
 
 from collections.abc import Hashable, Iterable
@@ -10,7 +10,7 @@ from tests.faults.linearizability.checker import Operation, Touch
 
 
 class Key(NamedTuple):
-    """`revision` 0: no such key; None: written by a request whose answer is not known, later than `floor`."""
+    """The state of a key. `revision` is 0 if the key is absent, or None if it is only known to exceed `floor`."""
 
     value: str | None
     revision: int | None
@@ -21,11 +21,11 @@ class Key(NamedTuple):
 
 
 class KeyModel:
-    """A small value with revisions that rise. Every write has a value of its own.
+    """A key-value entry with increasing revisions. Every write uses a unique value.
 
     get() -> (value, revision) or None         put(value) -> revision
-    cas((revision, value)) -> revision or None delete() -> whether there was one
-    swap(value) -> (value before, its revision, revision)
+    cas((revision, value)) -> revision or None delete() -> whether the key existed
+    swap(value) -> (previous value, its revision, new revision)
     """
 
     initial = Key(None, 0, 0)
@@ -68,7 +68,7 @@ class KeyModel:
         return [Key(given, revision, revision)] if fits else []
 
     def touch(self, operation: Operation) -> Touch:
-        """A value names its write; a revision names the value that was seen with it only through the write's answer."""
+        """Return the dependencies. A value identifies its write; a revision does so only via its response."""
         output = operation.output
         if operation.kind == "get":
             seen = frozenset([output[0], output[1]]) if isinstance(output, tuple) else frozenset[Hashable]()
@@ -90,7 +90,7 @@ class KeyModel:
 
 
 class Held(NamedTuple):
-    """Tokens of those who hold it, and the highest that was ever given."""
+    """The tokens of the current holders, and the highest token ever granted."""
 
     tokens: frozenset[int]
     shared: bool
@@ -98,10 +98,10 @@ class Held(NamedTuple):
 
 
 class LockModel:
-    """A lock whose tokens rise, held by one alone or shared by some.
+    """An exclusive or shared lock with increasing fencing tokens.
 
-    acquire("shared" or None) -> token      release(token) -> True: it was held until then
-    expire(token)           always open, called when its holder last knew that it held: the masters may take it back
+    acquire("shared" or None) -> token      release(token) -> True if it was still held
+    expire(token)           always open; called at the holder's last confirmation, after which it may be revoked
     """
 
     initial = Held(frozenset(), False, 0)
@@ -122,7 +122,7 @@ class LockModel:
 
 
 class WinnerModel:
-    """A decision that others take, once: seen() -> the winner, or None while there is none."""
+    """A write-once decision that clients only observe: seen() -> the winner, or None while undecided."""
 
     initial: str | None = None
 
@@ -139,7 +139,7 @@ _RANKS = {"unknown": 0, "queued": 1, "running": 2, "committing": 3, "committed":
 
 
 class JobModel:
-    """A job's state as it is seen: status() -> state. It only moves forward, and an end is an end."""
+    """A job's observed state: status() -> state. It only moves forward, and final states never change."""
 
     initial = "unknown"
 

@@ -1,7 +1,7 @@
-"""The network between masters, and between them and all others: TCP through this process, cut at will.
+"""A TCP proxy in front of every master, for injecting network partitions.
 
-Every master is reached at a port of the proxy. Who dialled is read from the handshake, so that each direction between
-any two can be cut alone: then nothing passes, nobody is told, and what was sent comes later.
+The proxy identifies the caller from the handshake, so each direction of each link can be cut separately. A cut link
+silently holds back its data and delivers it after healing.
 """
 
 import asyncio
@@ -14,40 +14,40 @@ from tests.support.loop_thread import LoopThread
 
 OTHERS = -1  # Clients and workers, as a source.
 
-Flow = tuple[int, int]  # From whom to whom: slots of masters, or OTHERS.
+Flow = tuple[int, int]  # (source, destination), each a master id or OTHERS.
 
 
 class Network:
-    """`members`: the slot of every master, by its uuid."""
+    """The proxied network. `members` maps each master's UUID to its id."""
 
     def __init__(self, members: dict[str, int]) -> None:
         self.cut_flows: set[Flow] = set()
         self._members = members
         self._loop = LoopThread("proxy")
-        self._mended = asyncio.Event()  # Replaced whenever something is mended.
+        self._healed = asyncio.Event()  # Replaced on every heal.
         self._links: set[_Link] = set()
 
     def listen(self, slot: int, target: tuple[str, int]) -> str:
-        """The address at which master `slot`, which binds `target`, is reached from now on."""
+        """Proxy master `slot`, which listens on `target`, and return the proxy address."""
         return self._loop.run(self._listen(slot, target))
 
     def know(self, member: str, slot: int) -> None:
-        """Master `slot` is another member from now on."""
+        """Map a new member UUID to master `slot`."""
         self._members[member] = slot
 
     def cut(self, *flows: Flow) -> None:
         self._loop.call(lambda: self.cut_flows.update(flows))
 
     def mend(self, *, drop: bool = False) -> None:
-        """Everything passes again. `drop`: connections that were cut are lost, as after a long time they would be."""
+        """Heal all links. With `drop`, abort the connections that were cut, as a long partition would."""
 
         def mend() -> None:
             for link in list(self._links):
                 if drop and {link.there, link.back} & self.cut_flows:
                     link.abort()
             self.cut_flows.clear()
-            self._mended.set()
-            self._mended = asyncio.Event()
+            self._healed.set()
+            self._healed = asyncio.Event()
 
         self._loop.call(mend)
 
@@ -86,16 +86,16 @@ class Network:
         except OSError:
             pass
         finally:
-            await self._pass(link, is_back)  # The end of a connection is a message like any other.
+            await self._pass(link, is_back)  # A cut also holds back the EOF.
             writer.close()
 
     async def _pass(self, link: "_Link", is_back: bool) -> None:
         while (link.back if is_back else link.there) in self.cut_flows:
-            await self._mended.wait()
+            await self._healed.wait()
 
 
 class _Link:
-    """One connection to master `slot`. Until it is known who dialled, everything passes."""
+    """One connection to master `slot`. It cannot be cut until the caller is identified."""
 
     def __init__(self, slot: int, *writers: asyncio.StreamWriter) -> None:
         self.source: int | None = None
@@ -116,7 +116,7 @@ class _Link:
             writer.transport.abort()
 
     def learn(self, data: bytes, members: Mapping[str, int]) -> None:
-        """Who dialled, from the request's head and the first WebSocket message, which is masked."""
+        """Identify the caller from the HTTP request head and the first (masked) WebSocket message."""
         if self.source is not None:
             return
         self._start += data

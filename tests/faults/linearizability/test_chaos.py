@@ -1,9 +1,8 @@
-"""One minute of everything at once: real masters, workers and clients under faults that are drawn from a seed.
+"""A one-minute chaos test with real masters, workers and clients under seeded random faults.
 
     JOBRUNNER_SEED=7 JOBRUNNER_CHAOS_SECONDS=3600 pytest tests/faults/linearizability/test_chaos.py -s
 
-What clients were told is held against the models; what a watch was told, against what was written; and jobs that run
-meanwhile end right.
+Client histories are checked against the models, watch events against the writes, and job outputs for correctness.
 """
 
 import os
@@ -23,8 +22,8 @@ SEED = os.environ.get("JOBRUNNER_SEED") or str(random.SystemRandom().randrange(1
 
 
 @pytest.mark.timeout(SECONDS * 2 + 240)
-def test_a_minute_of_chaos_breaks_no_promise(tmp_path: Path) -> None:
-    """All that the faults' own tests prove one by one, together, as in life."""
+def test_guarantees_hold_under_chaos(tmp_path: Path) -> None:
+    """Combines the faults that other tests cover individually."""
     again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest {Path(__file__).name}"
     print(f"to repeat: {again}")
     text = make_text(tmp_path / "in", files=8, lines=60, slow=2)

@@ -1,4 +1,4 @@
-"""The checker itself: known histories, and every small one against a search of all orders."""
+"""Tests for the linearizability checker: known histories, and small random ones compared with brute force."""
 
 import itertools
 import random
@@ -33,40 +33,39 @@ def holds(model: Model, *operations: Operation) -> bool:
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_read_during_a_write_may_see_either() -> None:
-    """They are concurrent: either order is one."""
+def test_read_concurrent_with_write_may_see_either_value() -> None:
     write = op("put", "a", 1, 0, 10)
     assert holds(KeyModel(), write, op("get", None, ("a", 1), 1, 2))
     assert holds(KeyModel(), write, op("get", None, None, 1, 2))
 
 
-def test_a_read_after_a_write_must_see_it() -> None:
-    """The stale read: what a deposed leader answers."""
+def test_read_after_write_must_see_it() -> None:
+    """This is the stale read that a deposed leader would serve."""
     assert not holds(KeyModel(), op("put", "a", 1, 0, 1), op("get", None, None, 2, 3))
 
 
-def test_two_reads_in_a_row_do_not_go_back() -> None:
+def test_sequential_reads_are_monotonic() -> None:
     """Both are concurrent with the write, but not with each other."""
     write = op("put", "a", 1, 0, 10)
     assert not holds(KeyModel(), write, op("get", None, ("a", 1), 1, 2), op("get", None, None, 3, 4))
 
 
-def test_an_unknown_write_may_take_effect_late_or_never() -> None:
-    """It may sit in a queue for as long as it likes, but once seen it has happened."""
+def test_unknown_write_may_take_effect_late_or_never() -> None:
+    """It may be delayed indefinitely, but once observed it has taken effect."""
     unknown = op("put", "a", None, 0)
     assert holds(KeyModel(), unknown, op("get", None, None, 5, 6))
     assert holds(KeyModel(), unknown, op("get", None, None, 5, 6), op("get", None, ("a", 4), 7, 8))
     assert not holds(KeyModel(), unknown, op("get", None, ("a", 4), 5, 6), op("get", None, None, 7, 8))
 
 
-def test_nothing_is_written_twice() -> None:
-    """A request that was sent again and carried out again: b, then a comes back."""
+def test_duplicate_write_is_detected() -> None:
+    """A retried request that executes twice makes the old value reappear."""
     seen = [op("get", None, (v, r), t, t + 0.5) for t, (v, r) in enumerate([("a", 1), ("b", 2), ("a", 3)], start=10)]
     assert not holds(KeyModel(), op("put", "a", None, 0), op("put", "b", 2, 1, 20), *seen)
 
 
-def test_a_compare_and_set_needs_the_revision_it_names() -> None:
-    """Two that name the same one: the loser must know."""
+def test_compare_and_set_requires_matching_revision() -> None:
+    """Of two requests with the same revision, only one may succeed."""
     first = op("put", "a", 1, 0, 1)
     assert holds(KeyModel(), first, op("cas", (1, "b"), 2, 2, 5), op("cas", (1, "c"), None, 3, 6))
     assert not holds(KeyModel(), first, op("cas", (1, "b"), 2, 2, 5), op("cas", (1, "c"), 3, 3, 6))
@@ -75,20 +74,20 @@ def test_a_compare_and_set_needs_the_revision_it_names() -> None:
     assert not holds(KeyModel(), op("cas", (1, "b"), 2, 2, 3))
 
 
-def test_revisions_rise() -> None:
-    """A leader that lost its log would count anew."""
+def test_revisions_increase() -> None:
+    """A leader that lost its log would reuse revisions."""
     assert not holds(KeyModel(), op("put", "a", 5, 0, 1), op("put", "b", 4, 2, 3))
 
 
-def test_a_swap_tells_what_it_replaced() -> None:
-    """The chain of values has no gap and no fork."""
+def test_swap_returns_previous_value() -> None:
+    """The chain of values must have no gaps or forks."""
     swaps = [op("swap", "a", (None, 0, 1), 0, 1), op("swap", "b", ("a", 1, 2), 2, 3)]
     assert holds(KeyModel(), *swaps)
     assert not holds(KeyModel(), *swaps, op("swap", "c", ("a", 1, 3), 4, 5))
 
 
-def test_a_deleted_key_is_gone_until_it_is_written() -> None:
-    """And only one of two deletes found it."""
+def test_deleted_key_stays_absent_until_written() -> None:
+    """Only one of two deletes may find the key."""
     write, first = op("put", "a", 1, 0, 1), op("delete", None, True, 2, 6)
     assert holds(KeyModel(), write, first, op("delete", None, False, 3, 7), op("get", None, None, 8, 9))
     assert not holds(KeyModel(), write, first, op("delete", None, True, 3, 7))
@@ -98,8 +97,8 @@ def test_a_deleted_key_is_gone_until_it_is_written() -> None:
 # --- locks, winners, jobs --------------------------------------------------------------------------------------------
 
 
-def test_a_lock_has_one_holder() -> None:
-    """The double grant, and the one legal way to it: the first holder has lost it."""
+def test_exclusive_lock_has_one_holder() -> None:
+    """A second grant is legal only if the first holder has lost the lock."""
     first, second = op("acquire", None, 3, 0, 1), op("acquire", None, 4, 2, 3)
     assert not holds(LockModel(), first, second)
     assert not holds(LockModel(), first, second, op("release", 3, True, 4, 5))
@@ -107,8 +106,7 @@ def test_a_lock_has_one_holder() -> None:
     assert holds(LockModel(), first, op("expire", 3, None, 1.5), second)
 
 
-def test_a_lock_is_shared_by_those_who_ask_for_that_and_by_nobody_else() -> None:
-    """A writer beside readers; readers beside a writer."""
+def test_only_shared_holders_may_overlap() -> None:
     reader, second = op("acquire", "shared", 3, 0, 1), op("acquire", "shared", 4, 2, 3)
     writer = op("acquire", None, 5, 4, 5)
     assert holds(LockModel(), reader, second)
@@ -122,8 +120,8 @@ def look(call: float, waiters: list[tuple[int, int]], holders: list[tuple[int, i
     return op("line", None, (waiters, holders), call, call + 0.5)
 
 
-def test_nobody_overtakes_in_a_line() -> None:
-    """First come, first served: whoever waits is served before all who came later, readers too."""
+def test_lock_queue_is_fifo() -> None:
+    """A waiter is served before all later arrivals, including readers."""
     first = look(0, [(1, 10), (2, 11)], [(9, 3)])
     assert check_lines([first, look(1, [(2, 11)], [(1, 4)])]) == 1
     assert check_lines([first, look(1, [(2, 12), (1, 14)], [(3, 4)])]) == 0, "they left, and came again"
@@ -133,19 +131,19 @@ def test_nobody_overtakes_in_a_line() -> None:
             check_lines([first, wrong])
 
 
-def test_a_lock_expires_after_its_holder_last_knew_that_it_held() -> None:
-    """Both believed: the paused holder that is not told."""
+def test_lock_cannot_expire_before_holder_last_confirmed_it() -> None:
+    """Otherwise a paused holder and its successor would both believe that they hold the lock."""
     assert not holds(LockModel(), op("acquire", None, 3, 0, 1), op("expire", 3, None, 5), op("acquire", None, 4, 2, 3))
 
 
-def test_tokens_rise() -> None:
-    """A store that compares tokens would refuse the rightful holder."""
+def test_fencing_tokens_increase() -> None:
+    """Otherwise a store that compares tokens would reject the rightful holder."""
     release = op("release", 4, True, 2, 3)
     assert not holds(LockModel(), op("acquire", None, 4, 0, 1), release, op("acquire", None, 3, 4, 5))
 
 
-def test_a_winner_and_a_job_do_not_change_their_minds() -> None:
-    """What a reader has seen of an output must stay."""
+def test_winner_and_final_job_state_never_change() -> None:
+    """Output that a reader has seen must stay."""
     seen = [op("seen", None, winner, t, t + 1) for t, winner in [(0, None), (2, "1"), (4, "1")]]
     assert holds(WinnerModel(), *seen)
     assert not holds(WinnerModel(), *seen, op("seen", None, "2", 6, 7))
@@ -159,14 +157,13 @@ def test_a_winner_and_a_job_do_not_change_their_minds() -> None:
 # --- the checker -----------------------------------------------------------------------------------------------------
 
 
-def test_keys_are_checked_apart() -> None:
-    """Together the search would grow with the product of their histories."""
+def test_keys_are_checked_independently() -> None:
+    """Otherwise the search space would be the product of their histories."""
     history = [op("put", f"v{n}", n + 1, n, n + 20, key=f"k{n % 7}") for n in range(200)]
     assert check(KeyModel(), history) == 7
 
 
-def test_the_smallest_part_of_a_failing_history_is_shown() -> None:
-    """Two hundred operations say nothing to a reader; the two that contradict each other do."""
+def test_failure_reports_minimal_counterexample() -> None:
     fine = [op("put", f"v{n}", 2 * n + 1, n, n + 0.5) for n in range(100)]
     fine += [op("get", None, (f"v{n}", 2 * n + 1), n + 0.6, n + 0.7) for n in range(100)]
     stale = op("get", None, ("v40", 81), 70.65, 70.69)
@@ -178,15 +175,14 @@ def test_the_smallest_part_of_a_failing_history_is_shown() -> None:
     assert "of 201 operations" in str(caught.value)
 
 
-def test_a_search_that_explodes_is_given_up() -> None:
-    """A test that never ends tells nothing."""
+def test_search_aborts_at_step_limit() -> None:
     history = [op("put", f"v{n}", None, 0) for n in range(30)] + [op("get", None, ("none", 1), 1, 2)]
     with pytest.raises(Undecided, match="given up"):
         is_linearizable(KeyModel(), history, steps_max=5_000)
 
 
 def every_order(model: Model, operations: Sequence[Operation]) -> bool:
-    """By trying all orders of all that returned and any of the open ones."""
+    """Decide linearizability by brute force, over all completed operations and any subset of the open ones."""
     opened = [each for each in operations if each.is_open]
     closed = [each for each in operations if not each.is_open]
     for count in range(len(opened) + 1):
@@ -210,7 +206,7 @@ def _is_allowed(model: Model, order: Sequence[Operation]) -> bool:
 
 @st.composite
 def key_histories(draw: st.DrawFn) -> list[Operation]:
-    """Up to five operations with plausible answers: from values and revisions that occur."""
+    """Generate up to five operations whose outputs are drawn from values and revisions that occur."""
     history = []
     for n in range(draw(st.integers(1, 5))):
         call = draw(st.integers(0, 8))
@@ -245,21 +241,19 @@ def lock_histories(draw: st.DrawFn) -> list[Operation]:
 
 @settings(max_examples=150, deadline=None)
 @given(key_histories())
-def test_keys_are_judged_as_by_trying_every_order(history: list[Operation]) -> None:
-    """A clever search that is wrong proves nothing."""
+def test_key_verdict_matches_brute_force(history: list[Operation]) -> None:
     assert is_linearizable(KeyModel(), history) == every_order(KeyModel(), history)
 
 
 @settings(max_examples=150, deadline=None)
 @given(lock_histories())
-def test_locks_are_judged_as_by_trying_every_order(history: list[Operation]) -> None:
+def test_lock_verdict_matches_brute_force(history: list[Operation]) -> None:
     assert is_linearizable(LockModel(), history) == every_order(LockModel(), history)
 
 
 @settings(max_examples=100, deadline=None)
 @given(key_histories())
-def test_the_smallest_part_still_fails_and_is_a_part(history: list[Operation]) -> None:
-    """What is printed must be true of the history it was taken from."""
+def test_counterexample_is_failing_subset_of_history(history: list[Operation]) -> None:
     if is_linearizable(KeyModel(), history):
         return
     part = smallest(KeyModel(), history)
@@ -269,19 +263,19 @@ def test_the_smallest_part_still_fails_and_is_a_part(history: list[Operation]) -
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_a_correct_object_did_passes_and_what_a_wrong_one_did_does_not(seed: int) -> None:
-    """Long histories of eight clients, with answers lost: fast enough for what real processes record."""
-    chance = random.Random(seed)
+def test_long_history_passes_only_for_correct_object(seed: int) -> None:
+    """With eight clients and lost responses, this also shows that the checker scales to real histories."""
+    rng = random.Random(seed)
     history, value, revision = [], None, 0
     for n in range(400):
-        at = n + chance.random()
-        call, returned = at - 4 * chance.random(), at + 4 * chance.random()
-        if chance.random() < 0.5:
+        at = n + rng.random()
+        call, returned = at - 4 * rng.random(), at + 4 * rng.random()
+        if rng.random() < 0.5:
             output = (value, revision) if value is not None else None
             history.append(op("get", None, output, call, returned))
             continue
         value, revision = f"v{n}", revision + 1
-        lost = chance.random() < 0.03
+        lost = rng.random() < 0.03
         history.append(op("put", value, None if lost else revision, call, OPEN if lost else returned))
     assert is_linearizable(KeyModel(), history)
     last = max(each.returned for each in history if not each.is_open)

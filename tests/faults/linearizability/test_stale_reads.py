@@ -1,7 +1,7 @@
-"""A leader that was replaced, and cannot know it, is asked by a client that knows nobody else.
+"""Stale reads from a deposed leader by a client that is connected only to that master.
 
-It was cut off from its peers and stopped meanwhile, so nothing tells it of its successor when it wakes. For the few
-beats in which it still takes itself for the leader only the read barrier keeps it from answering with what was.
+The leader is partitioned and suspended while it is replaced, so it resumes unaware of its successor. For the next few
+heartbeat intervals, only the read barrier prevents it from serving stale data.
 """
 
 import time
@@ -23,7 +23,7 @@ from tests.faults.linearizability.models import KeyModel
 from tests.faults.linearizability.world import World, world
 from tests.support.loop_thread import LoopThread
 
-# With this file there is no barrier: the bug that is planted into the masters.
+# A mutant for the masters: the read barrier is disabled while this file exists.
 WITHOUT_BARRIER = """
 import os
 from jobrunner.master.service.server import MasterServer
@@ -41,7 +41,7 @@ CALL_S = 60.0
 
 
 class Near:
-    """A caller with one connection, to one master: it is told of others, and does not go there."""
+    """A client that is pinned to one master and ignores leader hints."""
 
     def __init__(self, running: World, slot: int) -> None:
         self._loop = LoopThread("near")
@@ -54,7 +54,7 @@ class Near:
         )  # fmt: skip
 
     def ask(self, times: int) -> "list[Any]":
-        """So many reads at once; each a future of an Operation, or of None if it was refused."""
+        """Start `times` concurrent reads. Each future yields an Operation, or None if the read was rejected."""
         return [self._loop.spawn(self._read(f"near {number}")) for number in range(times)]
 
     async def _read(self, process: str) -> Operation | None:
@@ -89,7 +89,7 @@ def put(client: Client, value: str) -> Operation:
 
 
 def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Operation]:
-    """The leader is replaced unheard, wakes, and finds questions in its socket. What it and others answered."""
+    """Replace a suspended leader, then resume it with reads queued in its socket. Return all operations."""
     leader = running.leader()
     others = [slot for slot in range(3) if slot != leader]
     addresses = [daemon.address for daemon in running.cluster.masters]
@@ -100,7 +100,7 @@ def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Opera
         try:
             operations.append(put(far, values[1]))
             asked = caller.ask(20)
-            time.sleep(0.1)  # They are on their way, and stay in its socket.
+            time.sleep(0.1)  # Let the requests reach its socket buffer.
         finally:
             running.cluster.resume(pids)
         operations += [future.result(CALL_S) for future in asked]
@@ -109,8 +109,8 @@ def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Opera
     return [each for each in operations if each is not None]
 
 
-def test_a_leader_that_was_replaced_unheard_answers_no_read_with_what_was(tmp_path: Path) -> None:
-    """And without the barrier it does, and the checker says so: else this test could not fail."""
+def test_deposed_leader_serves_no_stale_reads(tmp_path: Path) -> None:
+    """Also verifies that the checker reports a stale read when the barrier is disabled."""
     planted = tmp_path / "no-barrier"
     program = WITHOUT_BARRIER.format(path=str(planted))
     with world(tmp_path, seed="stale", workers=0, settings=SETTINGS, program=program) as running:

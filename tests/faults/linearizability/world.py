@@ -1,4 +1,4 @@
-"""A cluster of real processes whose network can be cut, and clients that record what they do to it."""
+"""A cluster of real processes behind a partitioning proxy, with clients that record their operations."""
 
 import itertools
 import os
@@ -27,7 +27,8 @@ from tests.faults.linearizability.models import JobModel, KeyModel, LockModel, W
 from tests.faults.linearizability.proxy import Network
 
 ROOT = Path(__file__).parents[3]
-# Short leases; snapshots and new segments all the time, and a follower that was away for a moment needs a snapshot.
+# Short leases, frequent snapshots and segment rotation, and so little log retention that a brief outage needs a
+# snapshot.
 SETTINGS: dict[str, object] = {
     "session.ttl_ms": 2000, "session.beat_ms": 200, "input.split_files_max": 1,
     "cluster.start_timeout_ms": 120_000,
@@ -44,12 +45,12 @@ class World:
     seed: str
     clients: dict[str, "subprocess.Popen[bytes]"] = field(default_factory=dict)
     started: int = 0
-    waited: int = 0  # Waiters that were seen to wait, and to keep their place.
+    waited: int = 0  # Lock waiters observed to keep their queue position.
 
     # --- masters -----------------------------------------------------------------------------------------------------
 
     def infos(self) -> list[MasterInfo]:
-        """What each master that answers says of itself, past the proxy."""
+        """Return the status of each responding master, bypassing the proxy."""
         found = []
         for daemon in self.cluster.masters:
             url = f"http://{daemon.listen}/member"
@@ -62,7 +63,7 @@ class World:
         return found
 
     def leader(self) -> int:
-        """Slot of who leads in the highest epoch. Waits for one."""
+        """Wait for a leader, and return the id of the one with the highest epoch."""
         found: list[MasterInfo] = []
 
         def leads() -> bool:
@@ -73,14 +74,13 @@ class World:
         return found[-1].id
 
     def wait_whole(self) -> None:
-        """All masters run, one of them leads, and all have applied what it had."""
+        """Wait until all masters are running and have caught up with a leader."""
         wait_until(lambda: len(self.infos()) == len(self.cluster.masters), what="all masters")
         index = next(info.commit_index for info in self.infos() if info.id == self.leader())
         wait_until(lambda: all(info.applied_index >= index for info in self.infos()), what="catching up")
 
     def replace_disk(self, slot: int) -> None:
-        """Start a master whose directory is gone as a supervisor does that knows nothing of it; return when the new
-        member has the place of the lost one."""
+        """Restart a master whose directory is gone, and wait until it replaces the lost member."""
         directory = self.cluster.directory
         lost = self.cluster.cluster.master(slot)
         with (directory / f"new-{slot}.log").open("ab") as log:
@@ -129,10 +129,11 @@ class World:
             assert process.returncode == 0, (self.history / f"{name}.log").read_text()
         self.clients.clear()
 
-    # --- the proof ---------------------------------------------------------------------------------------------------
+    # --- verification
+    # ----------------------------------------------------------------------------------------------------
 
     def check(self) -> Counter[str]:
-        """Hold all that was recorded against the models; how many operations of each kind there were."""
+        """Check the recorded history against the models. Return the number of operations by kind."""
         history = History(self.history)
         for family, model in ((KEYS, KeyModel()), (LOCKS, LockModel()), (WINNERS, WinnerModel()), (JOBS, JobModel())):
             check(model, history.operations[family])
@@ -146,7 +147,7 @@ class World:
 
 
 def check_exclusion(history: History) -> None:
-    """Never did two believe at once that they hold one lock, unless both shared it; the later has the higher token."""
+    """Check that only shared holders ever believed they held a lock concurrently, and that fencing tokens increase."""
     for name, intervals in history.beliefs().items():
         for one, other in itertools.combinations(intervals, 2):
             (_, until, token, shared), (since, _, later, also) = one, other
@@ -156,8 +157,9 @@ def check_exclusion(history: History) -> None:
 
 
 def check_lines(looks: Iterable[Operation]) -> int:
-    """First come, first served, of one lock: of two looks at its line, who is in both has kept the order, and nobody
-    new holds the lock but who stood before them. How many waiters were seen twice.
+    """Check FIFO order between observations of one lock's queue. Return the number of waiters seen twice.
+
+    Waiters present in both must keep their order, and any new holder must have been ahead of them.
     """
     seen, ordered = 0, sorted(looks, key=lambda each: each.call)
     for number, later in enumerate(ordered):
@@ -176,7 +178,7 @@ def check_lines(looks: Iterable[Operation]) -> int:
 
 
 def _line(look: Operation) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
-    """Waiters as (client, since), holders as (client, token)."""
+    """Return the waiters as (client, since) and the holders as (client, token)."""
     assert isinstance(look.output, tuple)
     waiters, holders = look.output
     return [tuple(each) for each in waiters], [tuple(each) for each in holders]
@@ -187,9 +189,9 @@ def world(
     path: Path, *, seed: str, masters: int = 3, workers: int = 1, settings: Mapping[str, object] | None = None,
     program: str = "",
 ) -> Iterator[World]:  # fmt: skip
-    """A cluster behind a network of its own. The logs are printed when the test fails.
+    """Run a cluster behind its own proxy, printing the logs if the test fails.
 
-    `program`: Python source that every daemon runs before the program, and changes it.
+    `program` is Python source that every daemon runs at startup to patch itself.
     """
     directory, history = path / "cluster", path / "history"
     history.mkdir(parents=True)
@@ -222,7 +224,7 @@ def world(
 
 
 def run_program(made: ClusterDir, program: str) -> None:
-    """Have every daemon of a cluster that is not yet started run this source first."""
+    """Make every daemon run this source at startup. The cluster must not be running yet."""
     for daemon in (*made.file.masters, *made.file.workers):
         python, module = daemon.argv[0], daemon.argv[1:3]
         assert module == ["-m", "jobrunner"], daemon.argv
@@ -230,7 +232,7 @@ def run_program(made: ClusterDir, program: str) -> None:
 
 
 def end_of(pid: int, *, timeout_s: float) -> int | None:
-    """Exit status of a daemon that this process started (negative: the signal); None if it still runs."""
+    """Wait for a child daemon and return its exit status (negative for a signal), or None on timeout."""
 
     def status() -> "os.waitid_result | None":
         return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)

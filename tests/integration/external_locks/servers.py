@@ -1,4 +1,4 @@
-"""Guards as organisations have them, and the tools that take locks there."""
+"""Real lock services, and their native clients for taking competing locks."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def accepts(port: int) -> bool:
 
 
 class ForeignLock(Protocol):
-    """A lock that some tool wants since this object was made."""
+    """A lock that another tool requests when this object is created."""
 
     @property
     def has_asked(self) -> bool: ...
@@ -44,8 +44,8 @@ class ForeignLock(Protocol):
     def release(self) -> None: ...
 
 
-class Authorizer:
-    """A server whose data survive its death. `holder` is who has a foreign lock, as `status` says it."""
+class LockServer:
+    """A lock server with persistent data. `holder` is how `status` describes the holder of a foreign lock."""
 
     kind = ""
     holder = ""
@@ -76,20 +76,20 @@ class Authorizer:
         raise NotImplementedError
 
     def names(self, lock: str) -> list[str]:
-        """Return what stands in line for a lock."""
+        """Return the entries in a lock's queue."""
         raise NotImplementedError
 
     def take_away(self, lock: str) -> None:
-        """Take the lock from its holder, or end its session."""
+        """Revoke the lock from its holder, or end the holder's session."""
         raise NotImplementedError
 
 
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
-class Etcd(Authorizer):
+class Etcd(LockServer):
     kind = "etcd"
-    holder = "lease "  # etcdctl says no more.
+    holder = "lease "  # etcdctl stores no description.
 
     def command(self) -> list[str]:
         self.peer = getattr(self, "peer", None) or free_port()
@@ -119,7 +119,7 @@ ETCD_ENV = {**os.environ, "ETCDCTL_API": "3"}
 
 
 class EtcdctlLock:
-    """`etcdctl lock` prints its key when it has the lock."""
+    """A lock taken with `etcdctl lock`, which prints its key once it holds the lock."""
 
     def __init__(self, etcd: Etcd, lock: str) -> None:
         self._etcd, self._lock, self._before = etcd, lock, len(etcd.names(lock))
@@ -143,7 +143,7 @@ class EtcdctlLock:
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------
 
 
-class ZooKeeper(Authorizer):
+class ZooKeeper(LockServer):
     kind = "zookeeper"
     holder = "host-7"
 
@@ -201,7 +201,7 @@ class KazooLock:
 # --- Consul -----------------------------------------------------------------------------------------------------------
 
 
-class Consul(Authorizer):
+class Consul(LockServer):
     kind = "consul"
     holder = "Consul lock for 'echo held; exec cat'"
 
@@ -239,7 +239,7 @@ class Consul(Authorizer):
         return [key["Session"] for key in self.ask(f"kv/{lock}/.lock") if key.get("Session")]
 
     def take_away(self, lock: str) -> None:
-        """Hand the lock over in one transaction: Consul has no wait queue, so the job might get it again."""
+        """Transfer the lock in one transaction. Consul has no wait queue, so the job could otherwise reacquire it."""
         (key,), (waiting,) = self.ask(f"kv/{lock}/.lock"), self.foreign_sessions(lock)
         steps = [{"Verb": "delete"}, {"Verb": "lock", "Session": waiting, "Flags": key["Flags"]}]
         self.ask("txn", [{"KV": {"Key": key["Key"], **step}} for step in steps])
@@ -247,7 +247,7 @@ class Consul(Authorizer):
 
 
 class ConsulLock:
-    """`consul lock` runs a command that prints a word, and ends with its input."""
+    """A lock taken with `consul lock`, running a command that prints a marker and exits at EOF."""
 
     def __init__(self, consul: Consul, lock: str) -> None:
         self._consul, self._lock, self._before = consul, lock, set(consul.foreign_sessions(lock))
@@ -268,8 +268,8 @@ class ConsulLock:
         self._process.communicate()
 
 
-def missing(kind: type[Authorizer]) -> str:
-    """Return what must be installed before a guard of this kind can be tested, or ""."""
+def missing(kind: type[LockServer]) -> str:
+    """Return the missing dependency for testing this kind of lock service, or ""."""
     if kind is Etcd and not (shutil.which("etcd") and shutil.which("etcdctl")):
         return "needs etcd and etcdctl: apt-get install etcd-server etcd-client"
     if kind is ZooKeeper and not os.path.exists(ZOOKEEPER):

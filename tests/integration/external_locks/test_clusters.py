@@ -1,4 +1,4 @@
-"""Jobs on a real cluster beside other tools that take the same locks."""
+"""Tests for jobs on a real cluster that compete with other tools for external locks."""
 
 import subprocess
 import sys
@@ -11,7 +11,7 @@ import pytest
 from jobrunner import Client, Job, JobHandle, Sum
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from tests.integration.external_locks.servers import KINDS, Authorizer, Etcd, missing
+from tests.integration.external_locks.servers import KINDS, Etcd, LockServer, missing
 
 
 @pytest.fixture(scope="module")
@@ -21,23 +21,23 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module", params=KINDS)
-def guard(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:
+def guard(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LockServer]:
     guard = request.param(tmp_path_factory.mktemp("guard"))
     yield guard
     guard.kill()
 
 
 def count(line: str) -> Iterator[tuple[str, int]]:
-    """Wait until the file that the line names is there."""
+    """Block until the file named by `line` exists."""
     while not Path(line).exists():
         time.sleep(0.02)
     yield "lines", 1
 
 
 class Life:
-    """A job that ends its map when `go` is called. `lock` is the name that a person would write."""
+    """A job whose map task finishes when `go` is called. `lock` is its lock name as other tools spell it."""
 
-    def __init__(self, cluster: LocalCluster, guard: Authorizer, tmp_path: Path) -> None:
+    def __init__(self, cluster: LocalCluster, guard: LockServer, tmp_path: Path) -> None:
         self._gate = tmp_path / "gate"
         (tmp_path / "input").write_text(f"{self._gate}\n")
         self.output = tmp_path / "out"
@@ -59,12 +59,12 @@ def runs(handle: JobHandle) -> bool:
 
 
 def waits(handle: JobHandle) -> str:
-    """Return why the job waits, if it waits for its lock."""
+    """Return the job's wait reason if it is waiting for its lock."""
     waiting = handle.status().waiting_for or ""
     return waiting.partition(", ")[2] if waiting.startswith("the lock") else ""
 
 
-def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guard: Authorizer, tmp_path: Path) -> None:
+def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, guard: LockServer, tmp_path: Path) -> None:
     life = Life(cluster, guard, tmp_path)
     first = guard.want(life.lock)
     wait_until(lambda: first.is_held, what="the other tool's lock")
@@ -85,10 +85,10 @@ def test_a_job_and_another_tool_keep_each_other_away(cluster: LocalCluster, guar
     assert not guard.names(life.lock)
 
 
-def test_a_job_keeps_its_lock_when_its_leader_and_then_the_guard_is_killed(
-    cluster: LocalCluster, guard: Authorizer, tmp_path: Path
+def test_job_keeps_lock_across_leader_and_lock_service_crashes(
+    cluster: LocalCluster, guard: LockServer, tmp_path: Path
 ) -> None:
-    """A new leader would wait for the session of the old one."""
+    """The new leader must resume the old leader's session instead of waiting for it to expire."""
     life = Life(cluster, guard, tmp_path)
     handle = life.submit()
     wait_until(lambda: runs(handle), what="the map")
@@ -109,8 +109,8 @@ def test_a_job_keeps_its_lock_when_its_leader_and_then_the_guard_is_killed(
     assert not guard.names(life.lock)
 
 
-def test_who_has_the_lock_meanwhile_and_writes_the_output_is_not_overwritten(
-    cluster: LocalCluster, guard: Authorizer, tmp_path: Path
+def test_output_written_by_interim_lock_holder_is_not_overwritten(
+    cluster: LocalCluster, guard: LockServer, tmp_path: Path
 ) -> None:
     life = Life(cluster, guard, tmp_path)
     handle = life.submit()
@@ -131,8 +131,8 @@ def test_who_has_the_lock_meanwhile_and_writes_the_output_is_not_overwritten(
 
 
 @pytest.mark.skipif(bool(missing(Etcd)), reason=missing(Etcd))
-def test_a_run_on_this_machine_releases_its_lock_and_says_what_is_wrong_with_a_guard(tmp_path: Path) -> None:
-    """Without a release, the next cron job waits for half a minute."""
+def test_local_run_releases_lock_and_reports_lock_service_errors(tmp_path: Path) -> None:
+    """Without the release, the next cron job would wait for 30 seconds."""
     etcd = Etcd(tmp_path)
     (tmp_path / "job.py").write_text("from jobrunner import Job\njob = Job(map=lambda line: [(line, 1)])\n")
 

@@ -1,4 +1,4 @@
-"""docs/external-locks.md beside real servers."""
+"""Runs the examples in docs/external-locks.md against real servers."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ MISSING = missing(Etcd) or missing(ZooKeeper)
 
 
 @pytest.mark.skipif(bool(MISSING), reason=MISSING)
-def test_the_page_does_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     guards = []
     for kind in (Etcd, ZooKeeper):
         directory = tmp_path / kind.kind

@@ -1,7 +1,7 @@
-"""A member that comes back with an empty disk, by the command line that always starts it.
+"""Simulated admission of a member that restarts with an empty disk and its usual command line.
 
-What `wait_admission` is to a real one: it asks the masters of its copy of cluster.json until `raft/core/admission.py`
-says what it may do. Its old uuid is lost (`wiped`) unless that is to begin the group.
+Like `wait_admission`, it polls the masters in its copy of cluster.json until `raft/core/admission.py` reaches a
+decision. Its old UUID is retired (`wiped`) unless the decision is to bootstrap.
 """
 
 from typing import TYPE_CHECKING
@@ -18,7 +18,7 @@ PATIENCE_US = 300 * MS
 
 
 class BlankStart:
-    """One new directory. `heard` is written before the group begins here, and kept."""
+    """The admission of one new directory. `heard` is persisted before it bootstraps."""
 
     def __init__(self, world: "RaftWorld", node: "Node") -> None:
         assert node.wiped and not node.running, node.member
@@ -32,16 +32,16 @@ class BlankStart:
         self._poll()
 
     def _poll(self) -> None:
-        """Ask each other that can be reached now, then decide."""
+        """Query every reachable peer, then decide."""
         world, node = self._world, self._node
         if node.blank is not self:  # The disk was lost again.
             return
-        if world.history.is_removed(node.member):  # Its operator has replaced it, and ends this one.
+        if world.history.is_removed(node.member):  # The operator has replaced it and stops this process.
             node.blank = None
             return
         for other in self._others:
             if world.is_heard(other, node.member):
-                said = testimony(world.nodes[other], node.member)
+                said = peer_status(world.nodes[other], node.member)
                 if said is not None:
                     self._said[other] = said
         patient = world.now_us - self._began_us < PATIENCE_US
@@ -60,14 +60,14 @@ class BlankStart:
             node.successor = world.join()
 
 
-def testimony(node: "Node", asker: MemberId) -> PeerStatus | None:
-    """What whoever listens at the address of `node` says to `asker`."""
+def peer_status(node: "Node", requester: MemberId) -> PeerStatus | None:
+    """Return the peer status that the process at the address of `node` reports to `requester`."""
     while node.successor is not None:
         node = node.successor
     if node.blank is not None:
         return PeerStatus(new=node.blank.directory)
     if not node.running or node.paused_since is not None:
         return None
-    term, index = node.engine.acknowledged_by(asker)
+    term, index = node.engine.acknowledged_by(requester)
     new = node.member if node.engine.log.last_index == 0 else ""
-    return PeerStatus(new=new, heard=node.heard.get(asker, ""), term=term, index=index)
+    return PeerStatus(new=new, heard=node.heard.get(requester, ""), term=term, index=index)

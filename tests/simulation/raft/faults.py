@@ -1,4 +1,4 @@
-"""What may go wrong in a simulated Raft group, and how its limits are drawn."""
+"""Randomized fault rates and settings for a simulated Raft group."""
 
 from dataclasses import dataclass
 from random import Random
@@ -10,30 +10,30 @@ MS = 1_000
 
 @dataclass(frozen=True)
 class Faults:
-    """How much goes wrong. Rates are per second of simulated time for the whole group, shares are of messages."""
+    """Fault intensities: rates per simulated second for the whole group, or fractions of messages."""
 
     loss: float = 0.0
     duplicates: float = 0.0
     delay_us: tuple[int, int] = (50, 500)
-    late: float = 0.0  # Share of messages that take up to `late_us` instead.
+    late: float = 0.0  # Fraction of messages delayed by up to `late_us`.
     late_us: int = 300 * MS
     sync_us: tuple[int, int] = (100, 2 * MS)
-    stalls: float = 0.0  # Share of syncs that take up to 200 ms.
+    stalls: float = 0.0  # Fraction of syncs that take up to 200 ms.
     crashes: float = 0.0
     pauses: float = 0.0
     cuts: float = 0.0
-    breaks: float = 0.0  # Connections that close and open again.
-    transfers: float = 0.0  # A leader is asked to hand over.
+    breaks: float = 0.0  # Connections that drop and reconnect.
+    transfers: float = 0.0  # Leadership transfers.
     failed_syncs: float = 0.0
-    jumps: float = 0.0  # A member's clock goes ahead by up to some seconds: its machine was suspended.
-    drift: float = 0.0  # Clocks run faster or slower by up to this share.
-    changes: float = 0.0  # An operator changes the members.
-    wipes: float = 0.0  # A member loses its disk for ever, and is to be replaced by a fresh one.
+    jumps: float = 0.0  # Forward clock jumps of a few seconds, as after a suspend.
+    drift: float = 0.0  # Maximum relative clock drift.
+    changes: float = 0.0  # Membership changes.
+    wipes: float = 0.0  # Permanent disk losses, after which the member must be replaced.
     lose_all: bool = False
 
     @classmethod
     def draw(cls, rng: Random) -> "Faults":
-        """Each kind is off in some runs: what always happens together hides what happens alone."""
+        """Draw random rates. Each fault is disabled in some runs, because faults can mask each other."""
 
         def some(most: float) -> float:
             return rng.choice((0.0, most / 4, most))
@@ -46,7 +46,7 @@ class Faults:
 
 
 def draw_settings(rng: Random) -> RaftSettings:
-    """Small limits, so that every limit is met in a short run."""
+    """Draw small limits, so that a short run reaches all of them."""
     return RaftSettings(
         heartbeat_ms=rng.choice((10, 20, 50)),
         election_ms=rng.choice((100, 150, 250)),

@@ -1,7 +1,8 @@
-"""What must hold of a group, by observation only: terms, votes, logs and what was durable where.
+"""Safety invariants of a Raft group, checked by observing terms, votes, logs and durable state.
 
-The checker remembers across time, so that it sees what a look at one moment cannot: two leaders of one term who never
-met, a vote given twice with a restart between, a committed entry that is replaced later.
+The checker keeps history, so it finds violations that no single instant shows: two leaders in one term that never
+overlapped, a double vote across a restart, or a committed entry that is later replaced.
+
 Source: Ongaro's thesis, figure 3.2; openraft, tests-turmoil (12 invariants).
 """
 
@@ -19,28 +20,28 @@ from tests.simulation.raft.order import Broken, Order
 
 @dataclass
 class Observed:
-    """One member, as seen so far. `synced` is what its disk must still hold after any crash."""
+    """The observed state of one member. `synced` must survive any crash."""
 
-    synced: list[Entry] = field(default_factory=list)  # Entry i at place i - 1.
+    synced: list[Entry] = field(default_factory=list)  # Entry i is at position i - 1.
     synced_term: int = 1
     synced_vote: MemberId | None = None
     saving: Save | None = None
     installing: Save | None = None
-    votes: dict[int, MemberId] = field(default_factory=dict)  # Votes that left the process, by term.
+    votes: dict[int, MemberId] = field(default_factory=dict)  # Votes sent, by term.
 
 
 @dataclass
 class History:
     members: list[MemberId]
-    first: Entry  # Every member begins with it, committed.
+    first: Entry  # The committed initial entry of every member.
     observed: dict[MemberId, Observed] = field(default_factory=dict)
     orders: dict[MemberId, Order] = field(default_factory=dict)
-    written: dict[tuple[int, int], tuple[Entry, int]] = field(default_factory=dict)  # With the term of the one before.
+    written: dict[tuple[int, int], tuple[Entry, int]] = field(default_factory=dict)  # With the previous entry's term.
     leaders: dict[int, MemberId] = field(default_factory=dict)
     committed: list[Entry] = field(default_factory=list)
     chains: dict[int, int] = field(default_factory=dict)
-    committed_in: list[int] = field(default_factory=list)  # For each, the term in which it was seen to be committed.
-    configurations: list[tuple[int, Configuration]] = field(default_factory=list)  # Committed ones.
+    committed_in: list[int] = field(default_factory=list)  # The term in which each entry was seen committed.
+    configurations: list[tuple[int, Configuration]] = field(default_factory=list)  # Committed only.
 
     def __post_init__(self) -> None:
         self.observed = {member: Observed([self.first]) for member in self.members}
@@ -49,21 +50,21 @@ class History:
         self.configurations = [(1, decode_configuration(self.first))]
 
     def joined(self, member: MemberId) -> None:
-        """A directory was made that is to join: it has synced nothing, and voted for nobody."""
+        """Record a joining member, which has no synced entries or votes."""
         self.observed[member] = Observed([], synced_term=0)
         self.orders[member] = Order(member)
 
     def made_anew(self, member: MemberId) -> None:
-        """A first member's directory was made, for the first time or because its disk was lost."""
+        """Record the creation of a founding member's directory, initially or after a disk loss."""
         self.observed[member] = Observed([self.first])
         self.orders[member] = Order(member)
 
     def voters(self) -> set[MemberId]:
-        """Of the newest committed configuration."""
+        """Return the voters of the latest committed configuration."""
         return {one.id for one in self.configurations[-1][1].voters}
 
     def was_member(self, member: MemberId) -> bool:
-        """Whether it ever was, as far as is committed."""
+        """Return whether any committed configuration includes `member`."""
         return any(member in {one.id for one in (*group.voters, *group.learners)} for _, group in self.configurations)
 
     def is_removed(self, member: MemberId) -> bool:
@@ -71,7 +72,7 @@ class History:
         return self.was_member(member) and member not in {one.id for one in (*newest.voters, *newest.learners)}
 
     def started(self, engine: Engine) -> None:
-        """A process began on its disk: it finds what was synced, or that and the whole save that was under way."""
+        """Check that a restarted process finds its synced state, optionally plus the entire in-flight save."""
         seen = self.observed[engine.member]
         found = (entries_of(engine, engine.log.first_index), engine.term, engine.vote)
         seen_term = seen.synced_term
@@ -85,7 +86,7 @@ class History:
             self.installed(engine.member, install)
             possible.append((seen.synced, seen.synced_term, seen.synced_vote))
             assert install.snapshot is not None
-            # The snapshot was durable, the new segment not. A vote of the snapshot's term then never left the process.
+            # The snapshot was durable but the new segment was not, so no vote of the snapshot's term was sent.
             state = synced[1:] if seen_term >= install.snapshot.term else (install.snapshot.term, None)
             possible.append((seen.synced, *state))
         first = engine.log.first_index
@@ -99,9 +100,9 @@ class History:
         self.check(engine)
 
     def saving(self, member: MemberId, save: Save) -> None:
-        """A save was written, and is not yet synced.
+        """Record a save that is written but not yet synced.
 
-        Log matching: an index and a term name one entry, with the same one before it in every log.
+        Checks log matching: an index and a term identify one entry, with the same predecessor in every log.
         """
         seen = self.observed[member]
         seen.saving = save
@@ -114,7 +115,7 @@ class History:
             term_before = entry.term
 
     def saved(self, member: MemberId, save: Save) -> None:
-        """A sync completed."""
+        """Record a completed sync."""
         seen = self.observed[member]
         seen.saving = None
         if save.entries:
@@ -123,11 +124,11 @@ class History:
         seen.synced_term, seen.synced_vote = save.state.term, save.state.vote
 
     def installing(self, member: MemberId, save: Save) -> None:
-        """The log is about to be replaced by a snapshot."""
+        """Record that a snapshot is about to replace the log."""
         self.observed[member].installing = save
 
     def installed(self, member: MemberId, save: Save) -> None:
-        """It was; what the snapshot covers is known to be committed."""
+        """Record a completed installation. The entries that the snapshot covers must be committed."""
         seen = self.observed[member]
         assert save.snapshot is not None
         if save.snapshot.index > len(self.committed):
@@ -139,32 +140,32 @@ class History:
         seen.synced_term, seen.synced_vote = save.state.term, save.state.vote
 
     def applied(self, member: MemberId, index: int, chain: int, keys: Mapping[bytes, int]) -> None:
-        """A machine has applied, or was restored to, `index`: all agree in what it then holds."""
+        """Check that all state machines agree at `index`, whether they applied it or restored it."""
         self.orders[member].check_keys(index, keys)
         if self.chains.setdefault(index, chain) != chain:
             raise Broken(f"two machines differ after entry {index}")
 
     def voted(self, member: MemberId, candidate: MemberId, term: int) -> None:
-        """A granted vote left the process."""
+        """Record that a granted vote was sent."""
         given = self.observed[member].votes.setdefault(term, candidate)
         if given != candidate:
             raise Broken(f"{member} voted in term {term} for {given} and for {candidate}")
 
     def check(self, engine: Engine) -> None:
-        """After every event, for the member that it changed."""
+        """Check the invariants for the member that an event has changed."""
         order = self.orders[engine.member]
         if isinstance(engine.role, Candidate):
             self._check_candidate(engine)
         order.check(engine)
         if isinstance(engine.role, Leader):
             self._check_leader(engine)
-        if engine.commit_index > order.commit and not engine.installing:  # Then the log is not there to be read.
+        if engine.commit_index > order.commit and not engine.installing:  # The log is unreadable during an install.
             self._check_committed(engine, order.commit + 1)
             order.commit = engine.commit_index
             self._check_membership(engine)
 
     def _check_membership(self, engine: Engine) -> None:
-        """What counts at a member is the newest configuration in its log."""
+        """Check that a member uses the latest configuration in its log."""
         tail = entries_of(engine, max(engine.commit_index + 1, engine.log.first_index))
         found = [decode_configuration(entry) for entry in tail if entry.kind == EntryKind.CONFIG]
         newest = found[-1] if found else self._configuration_at(engine.commit_index)
@@ -175,13 +176,13 @@ class History:
         return next(group for first, group in reversed(self.configurations) if first <= index)
 
     def snapshot_made(self, member: MemberId, snapshot: Snapshot) -> None:
-        """A state says who the group was then, not who it is to be."""
+        """Check that a snapshot holds the configuration as of its index, not a later one."""
         said, was = snapshot.membership.configuration, self._configuration_at(snapshot.index)
         if said != was:
             raise Broken(f"{member} writes a snapshot of {snapshot.index} with members {said}: they were {was}")
 
     def _check_candidate(self, engine: Engine) -> None:
-        """A candidate keeps its log during the election, and is a voter in it, or was one before the last change."""
+        """Check that a candidate's log is unchanged during the election, and that it is or has just been a voter."""
         if engine.installing:
             raise Broken(f"{engine.member} campaigns while it installs a snapshot")
         newest = engine.membership
@@ -189,10 +190,10 @@ class History:
             raise Broken(f"{engine.member} campaigns, but is no voter of {newest}")
 
     def _check_leader(self, engine: Engine) -> None:
-        """Election safety; leader completeness, when it is first seen.
+        """Check election safety, and leader completeness when a leader is first seen.
 
-        A member that was stopped may wake and find that it won a term which is over: what was committed since is not
-        its to know.
+        A paused member may resume and find that it won a term that is already over. It need not have the entries
+        committed since.
         """
         if engine.term in self.leaders:
             if self.leaders[engine.term] != engine.member:
@@ -205,7 +206,7 @@ class History:
                 raise Broken(f"{engine.member} leads term {engine.term} without the committed entry {entry}")
 
     def _check_committed(self, engine: Engine, first: int) -> None:
-        """State machine safety; what is committed is durable on a majority from that moment on."""
+        """Check state machine safety, and that committed entries are durable on a majority."""
         if engine.log.first_index - 1 > len(self.committed):
             raise Broken(f"{engine.member} holds a snapshot of {engine.log.first_index - 1}, which nobody committed")
         for entry in entries_of(engine, max(first, engine.log.first_index), engine.commit_index):
@@ -223,7 +224,7 @@ class History:
                 self._check_configuration(entry)
 
     def _voters_at(self, engine: Engine) -> list[MemberId]:
-        """By the newest configuration in its log: read from the entries, not from what the engine makes of them."""
+        """Return the voters of the latest configuration, read from the log entries independently of the engine."""
         tail = entries_of(engine, max(len(self.committed) + 1, engine.log.first_index))
         found = [decode_configuration(entry) for entry in tail if entry.kind == EntryKind.CONFIG]
         return [one.id for one in (found[-1] if found else self.configurations[-1][1]).voters]
@@ -233,19 +234,19 @@ class History:
         return len(synced) >= entry.index and synced[entry.index - 1].term == entry.term
 
     def _check_configuration(self, entry: Entry) -> None:
-        """One member at a time: any majority of the one meets any majority of the next."""
+        """Check that configurations change by one member at a time, so that their majorities intersect."""
         (_, before), after = self.configurations[-1], decode_configuration(entry)
         if len({one.id for one in before.voters} ^ {one.id for one in after.voters}) > 1:
             raise Broken(f"entry {entry.index} changes more than one voter: {before} to {after}")
         self.configurations.append((entry.index, after))
 
     def read(self, engine: Engine, committed: int) -> None:
-        """A read is served that was asked for when `committed` entries were seen to be committed, anywhere."""
+        """Check a served read, which was requested when `committed` entries were known to be committed."""
         if engine.applied_index < committed:
             raise Broken(f"{engine.member} serves a read at {engine.applied_index} that began after {committed}")
 
     def check_logs(self, engines: list[Engine]) -> None:
-        """Log matching: where two logs agree in a term, they agree in everything before."""
+        """Check log matching: logs with the same term at an index are identical up to that index."""
         whole = [engine for engine in engines if not engine.installing]
         logs = [(engine.member, entries_of(engine, engine.log.first_index)) for engine in whole]
         for place, (one, mine_all) in enumerate(logs):
@@ -260,7 +261,7 @@ class History:
 
 
 def entries_of(engine: Engine, first: int, last: int | None = None) -> list[Entry]:
-    """The entries of a log, also those that are no longer in memory."""
+    """Return a range of log entries, including those evicted from the cache."""
     last = engine.log.last_index if last is None else last
     entries: list[Entry] = []
     while first <= last:

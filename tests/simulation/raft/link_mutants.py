@@ -1,4 +1,4 @@
-"""Rules for a half-broken network left out, one at a time, planted into the engine by a monkeypatch."""
+"""Mutants that each omit one rule for partial partitions, applied by monkeypatching the engine."""
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from jobrunner.raft.core.state import MemberState
 
 
 def copy_of_a_log_that_is_behind(patch: pytest.MonkeyPatch) -> None:
-    """Every voter takes its own log for the better one."""
+    """Make every voter treat its own log as the more up-to-date one."""
     real = elections.on_pre_vote_request
 
     def on_pre_vote_request(me: MemberState, sender: MemberId, message: PreVoteRequest) -> None:
@@ -19,51 +19,51 @@ def copy_of_a_log_that_is_behind(patch: pytest.MonkeyPatch) -> None:
         if message.term <= me.term or me.installing or shared >= me.log.last_index:
             real(me, sender, message)
             return
-        reply = catch_up.refuse_and_help(me, message)
+        reply = catch_up.reject_with_missing_data(me, message)
         me.send(sender, replace(reply, last_index=1 << 40, last_term=1 << 40))
 
     patch.setattr(elections, "on_pre_vote_request", on_pre_vote_request)
 
 
 def copy_counts_as_committed(patch: pytest.MonkeyPatch) -> None:
-    """The voter's whole log is taken for what a majority has."""
-    real = catch_up.take_over
+    """Treat the donor's whole log as committed."""
+    real = catch_up.copy_from_donor
 
-    def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
+    def copy_from_donor(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
         last_index = me.log.last_index
         request = real(me, reply)
         if me.log.last_index > last_index:
             me.commit_index = me.log.last_index
         return request
 
-    patch.setattr(catch_up, "take_over", take_over)
+    patch.setattr(catch_up, "copy_from_donor", copy_from_donor)
 
 
 def term_kept_when_a_copy_replaces(patch: pytest.MonkeyPatch) -> None:
-    """A leader of this term tells the member to commit what it has acknowledged, and it has something else there."""
-    real = catch_up.take_over
+    """Keep the term when a copy replaces entries, so the current leader can commit an index that now differs."""
+    real = catch_up.copy_from_donor
 
-    def take_over(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
+    def copy_from_donor(me: MemberState, reply: PreVoteReply) -> PreVoteRequest | None:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(MemberState, "enter_term", lambda self, term: None)
             return real(me, reply)
 
-    patch.setattr(catch_up, "take_over", take_over)
+    patch.setattr(catch_up, "copy_from_donor", copy_from_donor)
 
 
 def nothing_is_copied(patch: pytest.MonkeyPatch) -> None:
-    """Raft as it is in the paper: whoever reaches a majority may lack an entry, and nobody else can win."""
-    patch.setattr(catch_up, "take_over", lambda me, reply: None)
+    """Disable catch-up, as in the Raft paper. A hub that lacks an entry then blocks all elections."""
+    patch.setattr(catch_up, "copy_from_donor", lambda me, reply: None)
 
 
 def learner_never_copies(patch: pytest.MonkeyPatch) -> None:
-    """A member that missed its promotion waits for a leader, which only it could be."""
+    """Disable catch-up for learners. A hub that missed its promotion then waits for a leader forever."""
     real = catch_up.donors
     patch.setattr(catch_up, "donors", lambda me: real(me) if me.member in me.voters else [])
 
 
 def only_known_members_are_donors(patch: pytest.MonkeyPatch) -> None:
-    """A member that missed the addition of all members that it reaches never learns of them."""
+    """Copy only from known members. A hub that missed the addition of all its peers then never learns of them."""
     real = elections.is_outsider
 
     def is_outsider(me: MemberState, sender: MemberId, message: Message) -> bool:
@@ -73,7 +73,7 @@ def only_known_members_are_donors(patch: pytest.MonkeyPatch) -> None:
 
 
 def campaign_after_promotion_is_undone(patch: pytest.MonkeyPatch) -> None:
-    """A member that was a voter when its pre-vote began starts the election, although the copy made it a learner."""
+    """Start the election even though the copy turned the pre-candidate back into a learner."""
     real = elections.on_pre_vote_reply
 
     def on_pre_vote_reply(me: MemberState, sender: MemberId, message: PreVoteReply) -> None:
@@ -85,5 +85,5 @@ def campaign_after_promotion_is_undone(patch: pytest.MonkeyPatch) -> None:
 
 
 def quorum_not_checked(patch: pytest.MonkeyPatch) -> None:
-    """A leader that reaches one follower keeps that follower for ever."""
+    """Disable the quorum check. A leader that reaches only one follower then holds on to it forever."""
     patch.setattr(leader, "hears_quorum", lambda me, role: True)

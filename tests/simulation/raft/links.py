@@ -1,16 +1,15 @@
-"""Networks of which only some links are cut, and how long no write succeeds in them.
+"""Partial partition scenarios, and measurement of the write outages that they cause.
 
-A *hub* is a voter that reaches a majority of the voters in both directions, itself included. With one, writes must go
-on. During a membership change, it must be a hub both before and after the change. Its own log need not say so.
+A *hub* is a voter with two-way links to a majority of the voters, including itself. If a hub exists, writes must
+continue. During a membership change, it must be a hub in both the old and the new configuration, even if its own log
+has neither.
 
     quorum loss                     constrained election               chained links
-
     leader ── hub ── b              leader     hub ── b                leader ── hub ── c
               / \\                              / \\
              d   e                            d   e
-
-    The leader keeps one link.      The hub lacks what the others      The two ends do not
-                                    have of the dead leader.           reach each other.
+    The leader keeps one link.      The hub lacks the dead leader's    The two ends cannot
+                                    last entries.                      reach each other.
 
 Source: Ng, Haridi, Carbone: Omni-Paxos, EuroSys 2023, section 2.
 """
@@ -30,16 +29,16 @@ from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)
 COMPACTING = replace(QUICK, snapshot_bytes=1_000, trailing_entries=10, snapshot_piece_bytes=60)
-GAP_MAX = 4  # Election timeouts until a write succeeds, in any network with a hub.
+GAP_MAX = 4  # Maximum write outage in any network with a hub, in election timeouts.
 
 
 class Writer:
-    """A client that writes all the time, to whoever takes itself for the leader."""
+    """A client that continuously writes to any member that believes it is the leader."""
 
     def __init__(self, world: RaftWorld) -> None:
         self._world = world
         self._serial = 0
-        self._seen = 0  # Committed entries that were looked at.
+        self._seen = 0  # Committed entries inspected so far.
         self._write()
 
     def _write(self) -> None:
@@ -50,7 +49,7 @@ class Writer:
         self._world.at(self._world.settings.heartbeat_ms * MS // 4, self._write)
 
     def gap_ms(self, bound_ms: int) -> int:
-        """Return the time until a write that begins now succeeds. Fails after `bound_ms`."""
+        """Return the time until a write that starts now succeeds. Fails after `bound_ms`."""
         begun_us, first = self._world.now_us, self._serial + 1
         self._seen = len(self._world.history.committed)
 
@@ -65,14 +64,14 @@ class Writer:
 
 
 def star(world: RaftWorld, hub: Node) -> None:
-    """Leave only the links of `hub`."""
+    """Cut all links except those of `hub`."""
     leaves = set(world.nodes) - {hub.member}
     for leaf in leaves:
         world.cut_between({leaf}, leaves - {leaf})
 
 
 def begin(seed: int, members: int, settings: RaftSettings) -> tuple[RaftWorld, Writer, Node, list[Node]]:
-    """A healthy group under load. Returns its leader, and the others in an order of chance."""
+    """Start a healthy group under load. Return the world, the writer, the leader, and the shuffled followers."""
     world = RaftWorld(seed, members=members, faults=Faults(), settings=settings)
     writer = Writer(world)
     leader = leader_of(world)
@@ -107,7 +106,7 @@ CASES = {"quorum loss": quorum_loss, "constrained election": constrained_electio
 
 
 def hubs(world: RaftWorld) -> list[MemberId]:
-    """The members that are hubs of the newest committed configuration, and of each that may yet be committed."""
+    """Return the members that are hubs in the latest committed configuration and in all that may still commit."""
     committed_index, _ = world.history.configurations[-1]
     memberships = [node.engine.membership for node in world.nodes.values()]
     groups = [world.history.voters(), *(set(one.voters) for one in memberships if one.index > committed_index)]
@@ -120,7 +119,7 @@ def hubs(world: RaftWorld) -> list[MemberId]:
 
 
 def cut_at_random(world: RaftWorld, rng: Random) -> None:
-    """Cut links, some of them one way, until only one hub is left, or none."""
+    """Cut random links, some in one direction only, until at most one hub remains."""
     names = sorted(world.nodes)
     links = [(a, b) for a in names for b in names if a < b]
     rng.shuffle(links)
@@ -129,9 +128,9 @@ def cut_at_random(world: RaftWorld, rng: Random) -> None:
 
 
 def random_links(seed: int) -> list[int]:
-    """Cut links at random, again and again. Return how long no write succeeded after each cut that left a hub.
+    """Repeatedly cut random links. Return the write outage after each cut that left a hub.
 
-    In units of a hundredth of the shortest election timeout.
+    Outages are in percent of the minimum election timeout.
     """
     rng = Random(seed)
     world = RaftWorld(seed, members=rng.choice((3, 5, 5, 7)), faults=Faults(), settings=QUICK)
@@ -144,7 +143,7 @@ def random_links(seed: int) -> list[int]:
         cut_at_random(world, rng)
         if hubs(world):
             gaps.append(100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms)
-            for _ in range(20):  # And it stays so.
+            for _ in range(20):  # Writes must keep succeeding.
                 gaps.append(100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms)
                 world.run(rng.randint(0, election_ms // 2) * MS)
         else:
@@ -154,7 +153,7 @@ def random_links(seed: int) -> list[int]:
 
 
 def change_members(world: RaftWorld, *, growth: float) -> None:
-    """Begin one membership change. With the probability `growth`, it is the next step of adding a voter."""
+    """Start one membership change. With probability `growth`, it is the next step in adding a voter."""
     leader = leader_of(world)
     group = leader.engine.membership
     change: Change
@@ -170,18 +169,18 @@ def change_members(world: RaftWorld, *, growth: float) -> None:
 
 
 def miss_changes(world: RaftWorld, absent: Node, *, growth: float) -> None:
-    """Change the group several times while `absent` is cut off."""
+    """Change the membership several times while `absent` is partitioned."""
     for _ in range(world.rng.randint(1, 8)):
         world.cut_between({absent.member}, set(world.nodes) - {absent.member})
         if not hubs(world):
             return
         change_members(world, growth=growth)
-        world.cut_between({absent.member}, set(world.nodes) - {absent.member})  # From a new member too.
+        world.cut_between({absent.member}, set(world.nodes) - {absent.member})  # Including any new member.
         world.run(world.rng.randint(15, 30) * MS)
 
 
 def interrupt_change(world: RaftWorld, witness: Node, *, growth: float) -> None:
-    """Begin a change that only `witness` receives, and give the others time to elect a leader that undoes it."""
+    """Start a change that only `witness` receives, and let the others elect a leader that rolls it back."""
     side = {leader_of(world).member, witness.member}
     world.cut_between(side, set(world.nodes) - side)
     change_members(world, growth=growth)
@@ -194,11 +193,11 @@ def cut_unless_needed(world: RaftWorld, one: MemberId, other: MemberId) -> None:
         had_hub = bool(hubs(world))
         world.cut_between({one}, {other})
         if had_hub and not hubs(world):
-            world.mend_between(one, other)
+            world.heal_between(one, other)
 
 
 def changing_links(seed: int) -> list[int]:
-    """Like `random_links`, but the cuts favor a member whose configuration is stale or will be undone."""
+    """Run like `random_links`, but favor hubs whose configuration is stale or will be rolled back."""
     rng = Random(seed)
     world = RaftWorld(seed, members=rng.choice((3, 3, 4, 5)), faults=Faults(), settings=rng.choice((QUICK, COMPACTING)))
     writer = Writer(world)
@@ -219,7 +218,7 @@ def changing_links(seed: int) -> list[int]:
         known = list(stale.engine.voters) if hubs(world) and rng.random() < 0.7 else []
         for name in (*leaders, *known):
             cut_unless_needed(world, stale.member, name)
-        world.run(5 * MS)  # A change that is in flight arrives, and may leave no hub.
+        world.run(5 * MS)  # An in-flight change may arrive and leave no hub.
         if hubs(world):
             gaps += [100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms for _ in range(3)]
         else:
@@ -228,21 +227,21 @@ def changing_links(seed: int) -> list[int]:
     return gaps
 
 
-# --- lives that bring about what bugs of `catch_up.py` need ---
+# --- scenarios that target bugs in `catch_up.py` ---
 
 
 def play_links(seed: int) -> None:
-    """Whatever is cut, writes go on if there is a hub."""
+    """Check that writes continue under random cuts as long as a hub exists."""
     random_links(seed)
 
 
 def play_changing_links(seed: int) -> None:
-    """Writes go on if there is a hub, whatever membership changes it has missed."""
+    """Check that writes continue even if the hub has missed membership changes."""
     changing_links(seed)
 
 
 def play_copies(seed: int) -> None:
-    """Each master in turn is the only link of the others, and copies what they have. Some messages come late."""
+    """Make each master the hub in turn so that it copies from the others, with some messages delayed."""
     faults = Faults(late=0.1, duplicates=0.1, sync_us=(100, 5 * MS))
     world = RaftWorld(seed, members=5, faults=faults, settings=replace(QUICK, append_bytes_max=40, bulk_bytes_max=150))
     rng = world.rng
@@ -263,9 +262,9 @@ def play_copies(seed: int) -> None:
 
 
 def play_replaced_copies(seed: int) -> None:
-    """A member has acknowledged an old entry to a leader, and copies another one in its place. The leader is back.
+    """Let a copy replace an old entry that the member has acknowledged, then reconnect that leader.
 
-    It begins as figure 8 of the Raft paper.
+    The scenario starts like figure 8 of the Raft paper.
     """
     world = RaftWorld(seed, members=5, faults=Faults(), settings=ONE_BY_ONE)
     names = set(world.nodes)
@@ -279,7 +278,7 @@ def play_replaced_copies(seed: int) -> None:
 
 
 def play_last_holder(seed: int) -> None:
-    """Of the three that have the last entry, one is left, and meets an old leader with more entries of its own."""
+    """Connect the last remaining holder of the latest entry to an old leader with a longer, conflicting log."""
     world = RaftWorld(seed, members=5, faults=Faults(), settings=QUICK)
     names = set(world.nodes)
     for _ in range(3):

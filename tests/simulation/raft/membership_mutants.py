@@ -1,4 +1,4 @@
-"""Rules of membership left out, one at a time, planted into the engine by a monkeypatch."""
+"""Mutants that each omit one membership rule, applied by monkeypatching the engine."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.simulation.raft import blank
 
 
 def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
-    """braft#182, copycat#23: the second change begins before the first is committed."""
+    """Start a second change before the first is committed (braft#182, copycat#23)."""
     real = leader.change_members
 
     def change_members(me: MemberState, role: Leader, wanted: Change, expected: int | None) -> Entry:
@@ -30,9 +30,9 @@ def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def change_before_own_term(patch: pytest.MonkeyPatch) -> None:
-    """The bug of the thesis' single-server algorithm (raft-dev, 2015): a change before an entry of the own term.
+    """Allow a change before an entry of the current term commits, as in the original thesis (raft-dev, 2015).
 
-    The check that a quorum answers would hide it: nobody has yet answered a new leader.
+    The responsive-quorum check would mask this bug, because no member has responded to a new leader yet.
     """
     real = leader.change_members
 
@@ -48,7 +48,7 @@ def change_before_own_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def effective_on_commit(patch: pytest.MonkeyPatch) -> None:
-    """etcd#7625 and its kin: the newest configuration counts only when it is committed."""
+    """Apply a configuration only once it is committed (etcd#7625 and related bugs)."""
 
     def membership(me: MemberState) -> Membership:
         return me.log.memberships.at(me.commit_index)
@@ -66,7 +66,7 @@ def effective_on_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def quorum_of_the_old_configuration(patch: pytest.MonkeyPatch) -> None:
-    """A change is committed by those whom it replaces."""
+    """Commit a change with a quorum of the old configuration."""
     real = leader.advance_commit
 
     def advance_commit(me: MemberState, role: Leader) -> None:
@@ -89,12 +89,12 @@ def _known(me: MemberState, role: Leader, member: MemberId) -> bool:
 
 
 def learner_counted(patch: pytest.MonkeyPatch) -> None:
-    """NuRaft#463: whoever gets the log is taken for one who decides."""
+    """Count learners as voters (NuRaft#463)."""
     patch.setattr(MemberState, "voters", property(lambda me: me.members))
 
 
 def configuration_kept_on_truncation(patch: pytest.MonkeyPatch) -> None:
-    """A change that another leader took back goes on counting here."""
+    """Keep using a configuration after its entry is truncated."""
     real = Memberships.truncate
 
     def truncate(self: Memberships, index: int) -> None:
@@ -111,7 +111,7 @@ def configuration_kept_on_truncation(patch: pytest.MonkeyPatch) -> None:
 
 
 def removed_leader_counts_itself(patch: pytest.MonkeyPatch) -> None:
-    """Thesis, 4.2.2: it manages a group that it is no longer part of."""
+    """Let a leader count itself in a configuration that has removed it (thesis, 4.2.2)."""
 
     def advance_commit(me: MemberState, role: Leader) -> None:
         others = [progress.match for member, progress in role.progress.items() if member in me.voters]
@@ -124,12 +124,12 @@ def removed_leader_counts_itself(patch: pytest.MonkeyPatch) -> None:
 
 
 def snapshot_with_a_later_configuration(patch: pytest.MonkeyPatch) -> None:
-    """The newest configuration, which may yet be taken back, is written into the state."""
+    """Write the latest configuration into a snapshot, although it may still be rolled back."""
     patch.setattr(Memberships, "at", lambda self, index: self.current)
 
 
 def new_directory_takes_the_old_place(patch: pytest.MonkeyPatch) -> None:
-    """What `master --init` did on an empty disk: it began the group again under its old uuid, and voted."""
+    """Let a master with an empty disk bootstrap again under its old UUID and vote."""
     patch.setattr(blank, "admit_new", lambda *_, **__: Admission.BOOTSTRAP)
 
 

@@ -1,4 +1,4 @@
-"""Changes of the members at bad moments."""
+"""Directed scenarios with badly timed membership changes."""
 
 from msgspec.structs import replace
 
@@ -15,7 +15,7 @@ TAKEN_BACK = replace(ONE_BY_ONE, snapshot_bytes=200, trailing_entries=3)
 
 
 def play_changes(seed: int) -> None:
-    """Leaders begin changes and are cut off in the middle of them, at once after they were elected too."""
+    """Partition leaders in the middle of changes, including right after their election."""
     world = RaftWorld(seed, members=4, faults=CHANGING, settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(200):
@@ -28,7 +28,7 @@ def play_changes(seed: int) -> None:
 
 
 def play_overlapping_changes(seed: int) -> None:
-    """Two leaders, each with a change that the other does not know (raft-dev, 2015: the example of four servers)."""
+    """Give two leaders one change each that the other lacks (the four-server example from raft-dev, 2015)."""
     world = RaftWorld(seed, members=4, settings=ONE_BY_ONE, faults=Faults())
 
     def leads(names: set[MemberId]) -> Node | None:
@@ -61,7 +61,7 @@ def play_overlapping_changes(seed: int) -> None:
 
 
 def play_changes_taken_back(seed: int) -> None:
-    """A leader begins a change and is cut off before it is committed; the others go on; it comes back."""
+    """Partition a leader with an uncommitted change, let the others make progress, then heal the partition."""
     world = RaftWorld(seed, members=5, settings=TAKEN_BACK, faults=Faults())
     rng = world.rng
     for _ in range(6):
@@ -82,7 +82,7 @@ def play_changes_taken_back(seed: int) -> None:
 
 
 def play_changes_while_cut_off(seed: int) -> None:
-    """A leader that some of its followers hear no more removes those, one change right after the other."""
+    """Let a leader remove the followers that it cannot reach, in back-to-back changes."""
     world = RaftWorld(seed, members=5, settings=ONE_BY_ONE, faults=Faults())
     rng = world.rng
     for _ in range(4):
@@ -105,7 +105,7 @@ def play_changes_while_cut_off(seed: int) -> None:
 
 
 def play_lost_disks(seed: int) -> None:
-    """One member is behind, one comes back with an empty disk, and who has all of the log sleeps; in any order."""
+    """Combine a lagging member, a wiped member and a paused member with the full log, in random order."""
     world = RaftWorld(seed, members=3, settings=ONE_BY_ONE, faults=Faults())
     rng = world.rng
     world.run(300 * MS)
@@ -131,7 +131,7 @@ def play_lost_disks(seed: int) -> None:
 
 
 def play_first_starts(seed: int) -> None:
-    """A group whose members make their own directories, one of which is lost again on the way."""
+    """Bootstrap a group from empty disks, and lose one disk again in the process."""
     world = RaftWorld(seed, members=3 + 2 * (seed % 2), settings=ONE_BY_ONE, faults=Faults(loss=0.3), blank=True)
     rng = world.rng
     unlucky = rng.choice(list(world.nodes.values()))

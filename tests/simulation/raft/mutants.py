@@ -1,4 +1,4 @@
-"""Rules of Raft left out, one at a time: bugs that real systems had, planted into the engine by a monkeypatch."""
+"""Mutants that each omit one Raft rule, reproducing bugs from real systems by monkeypatching the engine."""
 
 from collections.abc import Callable
 
@@ -20,7 +20,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def vote_not_saved(patch: pytest.MonkeyPatch) -> None:
-    """PySyncObj#84: a member that restarts votes again in the same term."""
+    """Do not persist the vote, so a restarted member votes again in the same term (PySyncObj#84)."""
     real = Engine.ready
 
     def ready(self: Engine) -> Ready:
@@ -33,7 +33,7 @@ def vote_not_saved(patch: pytest.MonkeyPatch) -> None:
 
 
 def ack_before_save(patch: pytest.MonkeyPatch) -> None:
-    """etcd#14370: what a quorum acknowledged is lost when the power goes."""
+    """Acknowledge before saving, so a power loss erases committed entries (etcd#14370)."""
     real = Engine.ready
 
     def ready(self: Engine) -> Ready:
@@ -44,7 +44,7 @@ def ack_before_save(patch: pytest.MonkeyPatch) -> None:
 
 
 def own_ack_before_save(patch: pytest.MonkeyPatch) -> None:
-    """The same at the leader: it counts itself before its own disk has the entry."""
+    """Let the leader count its own entry before it is durable."""
     real = leader.advance_commit
 
     def advance_commit(me: MemberState, role: Leader) -> None:
@@ -55,7 +55,7 @@ def own_ack_before_save(patch: pytest.MonkeyPatch) -> None:
 
 
 def commits_older_terms(patch: pytest.MonkeyPatch) -> None:
-    """Raft, figure 8: an entry of an older term is committed by counting, and replaced later."""
+    """Commit entries from older terms by counting replicas (Raft, figure 8)."""
 
     def advance_commit(me: MemberState, role: Leader) -> None:
         index = quorum_index([me.log.durable_index, *(progress.match for progress in role.progress.values())])
@@ -67,7 +67,7 @@ def commits_older_terms(patch: pytest.MonkeyPatch) -> None:
 
 
 def truncates_always(patch: pytest.MonkeyPatch) -> None:
-    """PySyncObj, akka-raft#66: a late append removes what was acknowledged after it."""
+    """Let a delayed append truncate entries that were acknowledged later (PySyncObj, akka-raft#66)."""
     real = follower.on_append
 
     def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
@@ -80,12 +80,12 @@ def truncates_always(patch: pytest.MonkeyPatch) -> None:
 
 
 def votes_for_any_log(patch: pytest.MonkeyPatch) -> None:
-    """Raft, 5.4.1: a candidate without a committed entry wins."""
+    """Skip the up-to-date check, so a candidate that lacks a committed entry can win (Raft, 5.4.1)."""
     patch.setattr(Log, "is_up_to_date", lambda self, last_index, last_term: True)
 
 
 def any_answer_confirms(patch: pytest.MonkeyPatch) -> None:
-    """etcd#20418: the answer to an older round of heartbeats confirms a younger read."""
+    """Let a reply to an older heartbeat round confirm a newer read (etcd#20418)."""
     real = leader.on_heartbeat_reply
 
     def on_heartbeat_reply(me: MemberState, role: Leader, sender: MemberId, message: HeartbeatReply) -> None:
@@ -95,7 +95,7 @@ def any_answer_confirms(patch: pytest.MonkeyPatch) -> None:
 
 
 def reads_without_own_term(patch: pytest.MonkeyPatch) -> None:
-    """etcd#7331: a new leader serves what it knew to be committed, not what was."""
+    """Serve reads before committing an entry of the current term (etcd#7331)."""
     real = leader.begin_reads
 
     def begin_reads(me: MemberState, role: Leader) -> None:
@@ -107,7 +107,7 @@ def reads_without_own_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def trusts_what_it_reads(patch: pytest.MonkeyPatch) -> None:
-    """Rebello et al. 2020: a store that takes what is in the cache for durable once a later sync succeeds."""
+    """Treat cached data as durable once a later sync succeeds (Rebello et al. 2020)."""
     real = FaultyFile.write
 
     def write(self: FaultyFile, offset: int, data: bytes) -> None:

@@ -1,6 +1,6 @@
-"""Which directed life finds which planted bug of Raft, and by which invariant.
+"""The table of Raft mutants, each with the scenario and the invariant that detect it.
 
-`python -m tests.simulation.raft.mutation_report [SEEDS [NAMES]]` prints in how many seeds each is found.
+`python -m tests.simulation.raft.mutation_report [SEEDS [NAMES]]` prints how many seeds detect each mutant.
 """
 
 import logging
@@ -29,62 +29,60 @@ PLAYS: tuple[Play, ...] = (
 
 
 @dataclass(frozen=True)
-class Planted:
-    """`plant` changes the engine; `says`: what a finding has in it, "" for anything."""
+class Mutant:
+    """A mutant. `install` patches the engine, and `pattern` must match the failure message ("" matches anything)."""
 
-    plant: Callable[[pytest.MonkeyPatch], None]
+    install: Callable[[pytest.MonkeyPatch], None]
     play: Play
-    says: str = ""
-    first: int = 1  # The seed to begin with: one that was seen to find it so, where the first is not.
+    pattern: str = ""
+    first: int = 1  # The first seed to try, if seed 1 does not produce the expected failure.
 
 
-PLANTED = {
-    one.plant.__name__: one
+MUTANTS = {
+    one.install.__name__: one
     for one in (
-        Planted(core.vote_not_saved, plays.play_elections, "voted in term|two leaders"),
-        Planted(core.ack_before_save, plays.play_hard, "have synced"),
-        Planted(core.own_ack_before_save, plays.play_hard, "have synced"),
-        Planted(core.commits_older_terms, plays.play_figure_8, "without the committed entry|another"),
-        Planted(core.truncates_always, plays.play_hard),
-        Planted(core.votes_for_any_log, plays.play_lossy_leaders, "without the committed entry"),
-        Planted(core.any_answer_confirms, plays.play_reads, "serves a read"),
-        Planted(core.reads_without_own_term, plays.play_reads_of_new_leaders, "serves a read"),
-        Planted(core.trusts_what_it_reads, plays.play_failing),
-        Planted(members.two_changes_at_once, changes.play_changes_while_cut_off),
-        Planted(members.change_before_own_term, changes.play_overlapping_changes, "without the committed entry"),
-        Planted(members.effective_on_commit, changes.play_changes),
-        Planted(members.quorum_of_the_old_configuration, changes.play_changes, "have synced"),
-        Planted(members.learner_counted, changes.play_changes, "have synced"),
-        Planted(members.configuration_kept_on_truncation, changes.play_changes_taken_back, "its log says"),
-        Planted(members.removed_leader_counts_itself, changes.play_changes, "have synced", first=4),
-        Planted(members.snapshot_with_a_later_configuration, changes.play_changes_taken_back, "writes a snapshot"),
-        Planted(
-            members.new_directory_takes_the_old_place, changes.play_lost_disks, "without the committed|log ends at"
-        ),
-        Planted(
+        Mutant(core.vote_not_saved, plays.play_elections, "voted in term|two leaders"),
+        Mutant(core.ack_before_save, plays.play_hard, "have synced"),
+        Mutant(core.own_ack_before_save, plays.play_hard, "have synced"),
+        Mutant(core.commits_older_terms, plays.play_figure_8, "without the committed entry|another"),
+        Mutant(core.truncates_always, plays.play_hard),
+        Mutant(core.votes_for_any_log, plays.play_lossy_leaders, "without the committed entry"),
+        Mutant(core.any_answer_confirms, plays.play_reads, "serves a read"),
+        Mutant(core.reads_without_own_term, plays.play_reads_of_new_leaders, "serves a read"),
+        Mutant(core.trusts_what_it_reads, plays.play_failing),
+        Mutant(members.two_changes_at_once, changes.play_changes_while_cut_off),
+        Mutant(members.change_before_own_term, changes.play_overlapping_changes, "without the committed entry"),
+        Mutant(members.effective_on_commit, changes.play_changes),
+        Mutant(members.quorum_of_the_old_configuration, changes.play_changes, "have synced"),
+        Mutant(members.learner_counted, changes.play_changes, "have synced"),
+        Mutant(members.configuration_kept_on_truncation, changes.play_changes_taken_back, "its log says"),
+        Mutant(members.removed_leader_counts_itself, changes.play_changes, "have synced", first=4),
+        Mutant(members.snapshot_with_a_later_configuration, changes.play_changes_taken_back, "writes a snapshot"),
+        Mutant(members.new_directory_takes_the_old_place, changes.play_lost_disks, "without the committed|log ends at"),
+        Mutant(
             copies.copy_of_a_log_that_is_behind, links.play_last_holder, "have synced|without the committed|replace"
         ),
-        Planted(copies.copy_counts_as_committed, links.play_copies, "have synced"),
-        Planted(copies.term_kept_when_a_copy_replaces, links.play_replaced_copies, "commits .*, another"),
-        Planted(copies.nothing_is_copied, links.play_links, "no write succeeds"),
-        Planted(copies.quorum_not_checked, links.play_links, "no write succeeds"),
-        Planted(copies.learner_never_copies, links.play_changing_links, "no write succeeds"),
-        Planted(copies.only_known_members_are_donors, links.play_changing_links, "no write succeeds"),
-        Planted(copies.campaign_after_promotion_is_undone, links.play_changing_links, "is no voter"),
-        Planted(order.half_is_enough, plays.play_elections, "has two leaders"),
-        Planted(order.entry_before_not_compared, plays.play_lossy_leaders, "writes .* after one of term", first=2),
-        Planted(order.commit_not_bounded_by_match, plays.play_lossy_leaders, "commits .*, another", first=2),
-        Planted(order.state_not_installed, plays.play_snapshots, "two machines differ"),
-        Planted(order.state_not_restored, plays.play_hard, "key .* is gone", first=3),
-        Planted(order.log_cut_past_the_snapshot, plays.play_snapshots, "indexes out of order"),
-        Planted(order.older_term_taken, plays.play_hard, "went back from term"),
-        Planted(order.vote_forgotten, plays.play_hard, "had voted in term"),
-        Planted(order.commit_taken_as_told, plays.play_hard, "went back from commit"),
-        Planted(order.older_snapshot_installed, plays.play_snapshots, "went back from applied", first=13),
+        Mutant(copies.copy_counts_as_committed, links.play_copies, "have synced"),
+        Mutant(copies.term_kept_when_a_copy_replaces, links.play_replaced_copies, "commits .*, another"),
+        Mutant(copies.nothing_is_copied, links.play_links, "no write succeeds"),
+        Mutant(copies.quorum_not_checked, links.play_links, "no write succeeds"),
+        Mutant(copies.learner_never_copies, links.play_changing_links, "no write succeeds"),
+        Mutant(copies.only_known_members_are_donors, links.play_changing_links, "no write succeeds"),
+        Mutant(copies.campaign_after_promotion_is_undone, links.play_changing_links, "is no voter"),
+        Mutant(order.half_is_enough, plays.play_elections, "has two leaders"),
+        Mutant(order.entry_before_not_compared, plays.play_lossy_leaders, "writes .* after one of term", first=2),
+        Mutant(order.commit_not_bounded_by_match, plays.play_lossy_leaders, "commits .*, another", first=2),
+        Mutant(order.state_not_installed, plays.play_snapshots, "two machines differ"),
+        Mutant(order.state_not_restored, plays.play_hard, "key .* is gone", first=3),
+        Mutant(order.log_cut_past_the_snapshot, plays.play_snapshots, "indexes out of order"),
+        Mutant(order.older_term_taken, plays.play_hard, "went back from term"),
+        Mutant(order.vote_forgotten, plays.play_hard, "had voted in term"),
+        Mutant(order.commit_taken_as_told, plays.play_hard, "went back from commit"),
+        Mutant(order.older_snapshot_installed, plays.play_snapshots, "went back from applied", first=13),
     )
 }
 
-# openraft's twelve, each with a bug that is found by it before anything else has broken.
+# The twelve invariants of openraft, each with a mutant that violates it before any other.
 INVARIANTS = {
     "election safety": order.half_is_enough,
     "log matching": order.entry_before_not_compared,
@@ -102,7 +100,7 @@ INVARIANTS = {
 
 
 def finding(play: Play, seed: int) -> str | None:
-    """What a life ends with, if not well."""
+    """Run a scenario and return its failure message, or None if it passes."""
     try:
         play(seed)
     except Exception as error:
@@ -110,18 +108,18 @@ def finding(play: Play, seed: int) -> str | None:
     return None
 
 
-def statistics(planted: dict[str, Planted], seeds: int) -> None:
-    """Print in how many seeds each is found, and how many findings say what they should."""
-    for name, one in planted.items():
+def statistics(mutants: dict[str, Mutant], seeds: int) -> None:
+    """Print how many seeds detect each mutant, and the first seeds with the expected failure."""
+    for name, one in mutants.items():
         with pytest.MonkeyPatch.context() as patch:
-            one.plant(patch)
+            one.install(patch)
             found = {seed: text for seed in range(1, seeds + 1) if (text := finding(one.play, seed))}
-        so = [seed for seed, text in found.items() if re.search(one.says, text)]
+        so = [seed for seed, text in found.items() if re.search(one.pattern, text)]
         first = f"first in {min(found, default=0)}, so in {so[:3]}"
         print(f"{name}: found in {len(found)} of {seeds} seeds of {one.play.__name__}, {first}", flush=True)
 
 
 if __name__ == "__main__":
     logging.disable(logging.ERROR)
-    wanted = {name: one for name, one in PLANTED.items() if re.search((sys.argv[2:] or [""])[0], name)}
+    wanted = {name: one for name, one in MUTANTS.items() if re.search((sys.argv[2:] or [""])[0], name)}
     statistics(wanted, int(sys.argv[1]) if len(sys.argv) > 1 else 20)

@@ -1,7 +1,7 @@
-"""One simulated member: what `driver.py` is to a real one, on a disk that tears and a clock that drifts.
+"""A simulated member: the counterpart of `driver.py`, with torn writes and a drifting clock.
 
-Does what the engine asks, with delays between the steps and crashes inside them. Subclass it and override `apply`,
-`leading`, `following` to put a state machine on top.
+It executes the engine's output with delays between steps and crashes within them. To add a state machine, subclass it
+and override `apply`, `leading` and `following`.
 """
 
 import zlib
@@ -39,29 +39,29 @@ T = TypeVar("T")
 
 
 class Node:
-    """One member: its disk, which outlives it, and its process, when it runs."""
+    """One member: a persistent disk and, while it is running, a process."""
 
     def __init__(
         self, world: "RaftWorld", member: MemberId, slot: int, *, joins: bool = False, blank: bool = False
     ) -> None:
-        """`joins`: a directory that is to join the group. `blank`: there is none yet."""
+        """Create a member. With `joins`, it waits to be added to the group. With `blank`, it has no directory yet."""
         self.world = world
         self.takes_snapshots = type(self).apply is Node.apply or type(self).snapshot is not Node.snapshot
         self.member, self.slot = member, slot
         self.disk = FaultyDisk(world.rng, lose_all=world.faults.lose_all)
-        self.life = 0  # Events of an earlier life of the process are void.
+        self.life = 0  # Process incarnation. Events from earlier ones are discarded.
         self.running = False
         self.paused_since: int | None = None
-        self.inbox: list[tuple[MemberId, bytes]] = []  # While paused.
-        self.applied: list[Entry] = []  # Since the start, or the last snapshot that was installed.
+        self.inbox: list[tuple[MemberId, bytes]] = []  # Messages received while paused.
+        self.applied: list[Entry] = []  # Since startup or the last installed snapshot.
         self.leading_epoch = 0
-        self.reads: dict[int, Callable[[bool], None]] = {}  # By the engine's number: what to do when it is served.
+        self.reads: dict[int, Callable[[bool], None]] = {}  # Callbacks by the engine's read number.
         self.reads_due: list[ReadReady] = []
         self.reads_term = 0
         self.wiped = True  # It has no directory.
-        self.blank: BlankStart | None = None  # It has begun to make one.
+        self.blank: BlankStart | None = None  # Admission in progress.
         self.heard: dict[MemberId, str] = {}  # See `PeerStatus.heard`.
-        self.successor: Node | None = None  # Who listens at its address since it lost its disk.
+        self.successor: Node | None = None  # The node that took over its address after a disk loss.
         self.clock_rate = 1.0
         self.clock_ahead_us = 0
         self._config_index = 0
@@ -76,7 +76,7 @@ class Node:
         self.wiped = False
 
     def found(self, members: tuple[Member, ...]) -> None:
-        """Begin as a member of a new group, with a directory that was made just now."""
+        """Create the directory and start as a founding member of a new group."""
         self.world.history.made_anew(self.member)
         self._make_directory(members)
         self.start()
@@ -84,40 +84,40 @@ class Node:
     # --- for subclasses: a state machine ---
 
     def apply(self, entry: Entry) -> None:
-        """A committed DATA entry, in order; from the first again after a restart. Here: it writes one of ten keys."""
+        """Apply a committed DATA entry. Entries are replayed after a restart. The default writes one of ten keys."""
         self.keys[key_of(entry.data)] = entry.index
 
     def snapshot(self) -> bytes:
-        """The machine: a checksum of all that it applied, its keys. Who overrides `apply` overrides this too."""
+        """Serialize the keys and a checksum of all applied entries. Override this together with `apply`."""
         return b"%08x" % self.chain + msgspec.msgpack.encode(self.keys)
 
     def restore(self, data: bytes) -> None:
-        """Become what `snapshot` gave."""
+        """Restore the state from the result of `snapshot`."""
         self.chain = int(data[:8], 16)
         self.keys = msgspec.msgpack.decode(data[8:], type=dict[bytes, int])
 
     def leading(self, epoch: int) -> None:
-        """This member leads and has applied its own first entry."""
+        """Handle becoming the leader, after its first entry is applied."""
 
     def following(self, epoch: int) -> None:
-        """It leads no more."""
+        """Handle the loss of leadership."""
 
     # --- the process ---
 
     @property
     def clock_us(self) -> int:
-        """Its own clock, by which nothing but time-outs may go."""
+        """Return the node's local clock, which may be used only for timeouts."""
         return int(self.world.now_us * self.clock_rate) + self.clock_ahead_us
 
     def dials(self) -> set[MemberId]:
-        """The members that it keeps a connection to; before its log names any, those that it was told to join."""
+        """Return the members that it connects to: those in its log, or else those it was configured to join."""
         role = self.engine.role
         named = {*self.engine.members, *(role.leaving if isinstance(role, Leader) else ())}
         return named or set(self.world.nodes)
 
     def start(self) -> None:
         world = self.world
-        self.disk.fail_syncs = False  # Whoever starts it again has mended that.
+        self.disk.fail_syncs = False  # The disk is repaired before the restart.
         self.life += 1
         self.running, self.paused_since, self.leading_epoch = True, None, 0
         self.inbox.clear()
@@ -144,7 +144,7 @@ class Node:
         self._schedule_tick()
 
     def crash(self, *, power: bool) -> None:
-        """End the process; with `power`, its machine too."""
+        """Kill the process. With `power`, also cut the machine's power."""
         self.running = False
         self._drop_reads()
         self.life += 1
@@ -204,7 +204,7 @@ class Node:
         return True
 
     def read(self, served: Callable[[bool], None]) -> None:
-        """`served(True)` when a linearizable read may be served here, `served(False)` if never. Raises NotLeader."""
+        """Start a linearizable read, then call `served` with whether it may be served. Raises NotLeader."""
         number = self.engine.read()
         self.reads_term = self.engine.term
         self.reads[number] = served
@@ -223,7 +223,7 @@ class Node:
             served(False)
 
     def pump(self) -> None:
-        """Do what the engine asks."""
+        """Execute the engine's pending output."""
         while True:
             if not self.running:
                 return
@@ -273,7 +273,7 @@ class Node:
         self._or_crash(lambda: self.store.drop_prefix(first - 1))
 
     def _or_die(self, step: Callable[[], None]) -> bool:
-        """A failed write or sync ends the process; it is started again when the disk works. Whether it did."""
+        """Run `step`. If a write or sync fails, crash the process, schedule a restart, and return True."""
         try:
             step()
         except StorageFailed:
@@ -284,7 +284,7 @@ class Node:
         return False
 
     def _or_crash(self, step: Callable[[], T]) -> T | None:
-        """Several file operations: sometimes the power goes between two of them."""
+        """Run `step`, sometimes cutting the power between two of its file operations."""
         if self.world.faults.crashes and self.world.rng.random() < 0.1:
             self.disk.operations_left = self.world.rng.randint(0, 6)
         try:
@@ -385,7 +385,7 @@ class Node:
     def _tick(self) -> None:
         elapsed_ms, settings = (self.clock_us - self.ticked_us) // MS, self.world.settings
         self.ticked_us += elapsed_ms * MS
-        if elapsed_ms > 2 * settings.heartbeat_ms + settings.election_ms // 2:  # As the driver: nobody listened.
+        if elapsed_ms > 2 * settings.heartbeat_ms + settings.election_ms // 2:  # Skip pauses, like the driver.
             self.engine.skip_gap(elapsed_ms)
             elapsed_ms = 0
         self.engine.tick(elapsed_ms)
@@ -394,5 +394,5 @@ class Node:
 
 
 def key_of(data: bytes) -> bytes:
-    """Which key of the machine a proposal writes: the last digit of its number."""
+    """Return the key that a proposal writes: the last digit of its number."""
     return data.partition(b":")[0][-1:]

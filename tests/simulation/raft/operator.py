@@ -1,5 +1,7 @@
-"""Who changes a simulated group: adds, promotes, removes, replaces what is dead. He sees what the leader says, and
-knows, as a person would, which disks are lost."""
+"""A simulated operator that adds, promotes, removes and replaces members.
+
+Like a human operator, it sees the leader's status and knows which disks are lost.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -23,7 +25,7 @@ class Operator:
         self._world = world
 
     def change_something(self) -> None:
-        """Ask whoever takes itself for the leader, a deposed one too, for one change."""
+        """Request one change from any member that believes it is the leader, including a deposed one."""
         world = self._world
         leaders = [node for node in world.awake() if isinstance(node.engine.role, Leader)]
         if not leaders:
@@ -34,7 +36,7 @@ class Operator:
             self.ask(leader, wanted)
 
     def ask(self, leader: "Node", wanted: Change) -> bool:
-        """Whether the leader began it."""
+        """Request a change, and return whether the leader accepted it."""
         world = self._world
         try:
             leader.engine.change_members(wanted)
@@ -44,12 +46,12 @@ class Operator:
         world.note(f"{leader.member} begins {wanted}: {leader.engine.membership}")
         world.mark(self._name(leader, wanted))
         leader.pump()
-        if world.faults.cuts and world.rng.random() < 0.3:  # The change, and perhaps its leader, must not get through.
+        if world.faults.cuts and world.rng.random() < 0.3:  # Interrupt the change by partitioning the leader.
             world.cut_off(leader)
         return True
 
     def lose_a_disk(self) -> None:
-        """For ever, with the process; only where those that remain are a majority of whatever may count."""
+        """Kill a member and destroy its disk, provided that every possible configuration keeps a majority."""
         world = self._world
         alive = [node for node in world.nodes.values() if not node.wiped]
         node = world.rng.choice(alive)
@@ -60,7 +62,7 @@ class Operator:
             world.at(world.rng.randint(1, 200 * MS), lambda: world.start_blank(node))
 
     def may_lose(self, node: "Node") -> bool:
-        """Whether those that remain are a majority of whatever may count, for what is committed and for the next."""
+        """Return whether the committed and any pending configurations keep a majority without `node`."""
         world = self._world
         alive = [one for one in world.nodes.values() if not one.wiped]
         lost = {one.member for one in world.nodes.values() if one.wiped} | {node.member}
@@ -70,7 +72,7 @@ class Operator:
         return not any(len(group) - len(lost & set(group)) < majority(len(group)) for group in groups)
 
     def _dead(self, voters: "dict[MemberId, Member] | object", lost: set[MemberId]) -> bool:
-        """Whether more than one of these is lost: an entry may have been on just a majority with both."""
+        """Return whether more than one voter is lost. An entry may have been on a bare majority that included them."""
         return len(lost & set(voters)) > 1  # type: ignore[call-overload]
 
     def _draw(self, leader: "Node") -> Change | None:
@@ -94,7 +96,7 @@ class Operator:
         return wanted if wanted is None or self._is_wise(leader, wanted) else None
 
     def _is_wise(self, leader: "Node", wanted: Change) -> bool:
-        """He does not ask for a group whose majority he knows to be lost."""
+        """Return False for a change that would leave no majority with intact disks."""
         voters = set(leader.engine.voters)
         if isinstance(wanted, Remove):
             voters.discard(wanted.member)

@@ -1,10 +1,11 @@
-"""What must hold of one member by itself: its indexes stand in order, and what it knows only grows.
+"""Per-member invariants: index ordering and monotonicity.
 
     compacted ≤ snapshot ≤ applied ≤ committed ≤ last
 
-Of a process: the term, the vote within a term, what is committed and applied. Over restarts: the newest snapshot, which
-is durable, and each key of the machine, as soon as the member has applied as much as it had (the machine itself is in
-memory, and is made again from snapshot and log). That term and vote survive is checked by `raft_history.History`.
+Within a process, the term, the vote within a term, and the commit and applied indexes never regress. Across restarts,
+neither does the latest snapshot, nor any key of the state machine once the member has reapplied its log.
+`history.History` checks that the term and vote survive restarts.
+
 Source: openraft, tests-turmoil/src/invariants (state_ordering, monotonic, sm_monotonic).
 """
 
@@ -16,29 +17,29 @@ from jobrunner.raft.core.engine import Engine
 
 
 class Broken(AssertionError):
-    """An invariant does not hold."""
+    """An invariant violation."""
 
 
 @dataclass
 class Order:
-    """Of one member, as seen so far."""
+    """The high-water marks observed for one member."""
 
     member: MemberId
     term: int = 0
     vote: MemberId | None = None
-    commit: int = 0  # This and `applied`: of this life of the process.
+    commit: int = 0  # Reset on restart, like `applied`.
     applied: int = 0
     snapshot: int = 0
-    keys: dict[bytes, int] = field(default_factory=dict)  # The entry that wrote each key last,
-    keys_index: int = 0  # when this much was applied.
+    keys: dict[bytes, int] = field(default_factory=dict)  # The entry that last wrote each key.
+    keys_index: int = 0  # The applied index that `keys` corresponds to.
 
     def started(self, engine: Engine) -> None:
-        """A process began; what its disk holds is checked elsewhere, but for the snapshot."""
+        """Record a restart. Only the snapshot is checked here; `History` checks the rest of the disk."""
         self.term, self.vote, self.commit, self.applied = engine.term, engine.vote, 0, 0
         self.check(engine)
 
     def check(self, engine: Engine) -> None:
-        """After every event."""
+        """Check the invariants after an event."""
         if engine.term < self.term:
             raise Broken(f"{self.member} went back from term {self.term} to {engine.term}")
         if engine.term == self.term and self.vote is not None and engine.vote != self.vote:
@@ -65,7 +66,7 @@ class Order:
             raise Broken(f"{self.member}: indexes out of order: {indexes}")
 
     def check_keys(self, index: int, keys: Mapping[bytes, int]) -> None:
-        """The machine after `index`: every key that was there is there, written by the same entry or a later one."""
+        """Check that every known key still exists at `index`, written by the same entry or a later one."""
         if index < self.keys_index:
             return
         for key, written in self.keys.items():

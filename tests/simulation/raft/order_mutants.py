@@ -1,4 +1,4 @@
-"""Rules left out one at a time so that each of the twelve invariants is broken by its own kind of bug."""
+"""Mutants chosen so that each of the twelve invariants is violated by its own kind of bug."""
 
 from collections.abc import Collection, Mapping
 
@@ -18,7 +18,7 @@ from tests.simulation.raft.node import Node
 
 
 def half_is_enough(patch: pytest.MonkeyPatch) -> None:
-    """A majority that is rounded down: of five voters, two."""
+    """Round the majority down, to two of five voters."""
 
     def count(votes: Mapping[MemberId, bool], voters: Collection[MemberId]) -> VoteResult:
         found = tally(votes, voters)
@@ -29,7 +29,7 @@ def half_is_enough(patch: pytest.MonkeyPatch) -> None:
 
 
 def entry_before_not_compared(patch: pytest.MonkeyPatch) -> None:
-    """Raft, 5.3: entries are taken after an entry that is another one here."""
+    """Accept entries without checking that the previous entry matches (Raft, 5.3)."""
     real = follower.on_append
 
     def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
@@ -40,7 +40,7 @@ def entry_before_not_compared(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_not_bounded_by_match(patch: pytest.MonkeyPatch) -> None:
-    """The leader's commit index is taken for a log of which only the beginning was compared (thesis, figure 3.1)."""
+    """Adopt the leader's commit index beyond the verified log prefix (thesis, figure 3.1)."""
     real = follower.on_append
 
     def append_to(me: MemberState, member: MemberId, progress: Progress, *, first: int, last: int) -> bool:
@@ -63,19 +63,19 @@ def commit_not_bounded_by_match(patch: pytest.MonkeyPatch) -> None:
 
 
 def state_not_installed(patch: pytest.MonkeyPatch) -> None:
-    """etcd#13766: the index moves, the state that belongs to it does not."""
+    """Advance the index without installing the corresponding state (etcd#13766)."""
     real = Node.restore
     patch.setattr(Node, "restore", lambda self, data: None if self.chain else real(self, data))
 
 
 def state_not_restored(patch: pytest.MonkeyPatch) -> None:
-    """hashicorp/raft#85: a process starts from less state than its log was shortened for."""
+    """Start from a state older than the compacted log (hashicorp/raft#85)."""
     real = Node.restore
     patch.setattr(Node, "restore", lambda self, data: real(self, data) if self.chain else None)
 
 
 def log_cut_past_the_snapshot(patch: pytest.MonkeyPatch) -> None:
-    """What is applied is taken for what the snapshot holds."""
+    """Compact up to the applied index instead of the snapshot index."""
     real = Engine.compact
 
     def compact(self: Engine, snapshot: SnapshotReader, trailing: int) -> None:
@@ -86,20 +86,20 @@ def log_cut_past_the_snapshot(patch: pytest.MonkeyPatch) -> None:
 
 
 def older_term_taken(patch: pytest.MonkeyPatch) -> None:
-    """nebula#2405: whoever claims to lead is followed, into an older term."""
-    real = Engine._answer_older
+    """Follow any leader, even into an older term (nebula#2405)."""
+    real = Engine._reply_to_stale
 
-    def answer_older(self: Engine, sender: MemberId, message: Message) -> None:
+    def reply_to_stale(self: Engine, sender: MemberId, message: Message) -> None:
         if isinstance(message, Append | Heartbeat):
             self.term = message.term
             self.become_follower(sender)
         real(self, sender, message)
 
-    patch.setattr(Engine, "_answer_older", answer_older)
+    patch.setattr(Engine, "_reply_to_stale", reply_to_stale)
 
 
 def vote_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """microsoft/CCF#8094: who becomes a follower again has not voted, in the same term."""
+    """Clear the vote when becoming a follower in the same term (microsoft/CCF#8094)."""
     real = MemberState.become_follower
 
     def become_follower(self: MemberState, leader: MemberId | None) -> None:
@@ -110,7 +110,7 @@ def vote_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_taken_as_told(patch: pytest.MonkeyPatch) -> None:
-    """A late message knows of less than is known here."""
+    """Let a delayed heartbeat lower the commit index."""
     real = follower.on_heartbeat
 
     def on_heartbeat(me: MemberState, sender: MemberId, message: Heartbeat) -> None:
@@ -121,7 +121,7 @@ def commit_taken_as_told(patch: pytest.MonkeyPatch) -> None:
 
 
 def older_snapshot_installed(patch: pytest.MonkeyPatch) -> None:
-    """A snapshot that was late replaces what is newer (etcd ignores it by its index)."""
+    """Let a delayed snapshot replace newer state. etcd ignores such a snapshot by its index."""
 
     def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk) -> None:
         follower.accept_leader(me, sender)

@@ -1,6 +1,6 @@
-"""Lives of a Raft group that are directed: each brings about, again and again, what one class of bugs needs.
+"""Directed scenarios, each of which repeatedly creates the conditions for one class of bugs.
 
-Every play takes a seed and ends with `settle`, so the unchanged engine must survive it and make progress.
+Every scenario takes a seed and ends with `settle`, so the unmodified engine must stay safe and make progress.
 """
 
 from collections.abc import Callable
@@ -31,21 +31,21 @@ SNAPSHOTS = replace(
 
 
 def play_hard(seed: int) -> None:
-    """Much of everything."""
+    """Inject every kind of fault at a high rate."""
     world = RaftWorld(seed, members=3 + 2 * (seed % 2), faults=HARD)
     world.play(3_000 * MS)
     world.settle()
 
 
 def play_failing(seed: int) -> None:
-    """Syncs fail, processes start again and read what the kernel has, and then the power goes."""
+    """Fail syncs, restart processes so that they read from the page cache, and then cut the power."""
     world = RaftWorld(seed, members=3 + 2 * (seed % 2), faults=FAILING)
     world.play(3_000 * MS)
     world.settle()
 
 
 def play_lossy_leaders(seed: int) -> None:
-    """Leaders append and lose power before or after a little of it is replicated (as in MIT 6.5840, Figure8)."""
+    """Cut the power of leaders whose entries are at most partly replicated (as in MIT 6.5840, Figure8)."""
     world = RaftWorld(seed, members=3, faults=LOSSY, settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(150):
@@ -65,7 +65,7 @@ def play_lossy_leaders(seed: int) -> None:
 
 
 def play_elections(seed: int) -> None:
-    """Several campaign at once, and voters lose power and are back within the same election."""
+    """Run concurrent campaigns while voters lose power and restart within the same election."""
     world = RaftWorld(seed, members=5, faults=SLOW, settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(60):
@@ -83,7 +83,7 @@ def play_elections(seed: int) -> None:
 
 
 def play_snapshots(seed: int) -> None:
-    """A follower is cut off until it needs a snapshot, of which a copy arrives when it is long past it."""
+    """Partition a follower until it needs a snapshot, and deliver a duplicate of that snapshot much later."""
     world = RaftWorld(seed, members=3, faults=Faults(duplicates=0.5, late=0.2), settings=SNAPSHOTS)
     for _ in range(10):
         leader = leader_of(world)
@@ -91,13 +91,13 @@ def play_snapshots(seed: int) -> None:
         for step in range(80):
             world.propose_somewhere()
             world.run(world.rng.randint(1, 10) * MS)
-            if step == 50:  # For less than an election's time the leader keeps the log that it lacks.
+            if step == 50:  # The leader retains the missing entries for up to an election timeout.
                 world.heal()
     world.settle()
 
 
 def play_reads(seed: int) -> None:
-    """A leader is stopped while answers to its heartbeats are on their way; it wakes deposed, and is asked at once."""
+    """Pause a leader with heartbeat replies in flight, depose it, and read from it as soon as it resumes."""
     world = RaftWorld(seed, members=3, faults=Faults(), settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(10):
@@ -121,7 +121,7 @@ def play_reads(seed: int) -> None:
 
 
 def play_reads_of_new_leaders(seed: int) -> None:
-    """A leader dies right after it committed something; whoever follows it is asked in the instant of its election."""
+    """Kill a leader right after a commit, and read from its successor the moment it is elected."""
     world = RaftWorld(seed, members=3, faults=Faults(), settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(20):
@@ -136,7 +136,7 @@ def play_reads_of_new_leaders(seed: int) -> None:
 
 
 def leader_of(world: RaftWorld, among: set[MemberId] | None = None) -> Node:
-    """The newest of those that lead, as soon as there is one."""
+    """Wait for a leader, and return the one with the highest term."""
     found: list[Node] = []
 
     def leads() -> bool:
@@ -150,10 +150,10 @@ def leader_of(world: RaftWorld, among: set[MemberId] | None = None) -> Node:
 
 
 def play_figure_8(seed: int) -> None:
-    """The paper's figure, by cutting links at the right moments: an older entry on a majority, and a leader without it.
+    """Reproduce figure 8 of the Raft paper with timed partitions: an old entry on a majority, and a leader without it.
 
-    (a) S1 has an entry that only S2 gets. (b) S5 is elected by S3 and S4, and nobody gets what it appends. (c) S1 or S2
-    leads again, and S3 gets the older entry, but nothing of the new term. (d) S5 leads again.
+    (a) S1 replicates an entry only to S2. (b) S5 is elected by S3 and S4 but replicates nothing. (c) S1 or S2 leads
+    again, and S3 receives the old entry but nothing from the new term. (d) S5 leads again.
     """
     world = RaftWorld(seed, members=5, faults=Faults(), settings=ONE_BY_ONE)
     near, fifth, _ = begin_figure_8(world)
@@ -169,7 +169,7 @@ def play_figure_8(seed: int) -> None:
 
 
 def begin_figure_8(world: RaftWorld) -> tuple[list[Node], Node, Node]:
-    """Play (a) to (c). Return S1 and S2, one of which leads, then S5, which has crashed, and S3."""
+    """Run steps (a) to (c). Return S1 and S2 (one of them the leader), the crashed S5, and S3."""
     rng, names = world.rng, set(world.nodes)
     world.run(rng.randint(0, 300 * MS))
     first = leader_of(world)
@@ -177,7 +177,7 @@ def begin_figure_8(world: RaftWorld) -> tuple[list[Node], Node, Node]:
     second = world.nodes[rng.choice(sorted(names - {first.member}))]
     far = names - {first.member, second.member}
     world.cut_between({first.member, second.member}, far)
-    assert first.propose(b"8:old")  # Small: not with the next in one message on the bulk connection.
+    assert first.propose(b"8:old")  # Small, so it is not batched with the next entry on the bulk connection.
     last = first.engine.log.last_index
     assert world.run(100 * MS, lambda: min(one.engine.log.durable_index for one in (first, second)) == last)
     first.crash(power=True)
@@ -192,7 +192,7 @@ def begin_figure_8(world: RaftWorld) -> tuple[list[Node], Node, Node]:
 
 
 def _elect_unheard(world: RaftWorld, far: set[MemberId]) -> Node:
-    """One of `far` wins, and is cut off while the votes travel: its first entry is on its own disk alone."""
+    """Elect a member of `far` and isolate it while the votes are in flight, so its first entry is not replicated."""
 
     def elected_by_all() -> Node | None:
         for name in sorted(far):
@@ -213,9 +213,9 @@ def _elect_unheard(world: RaftWorld, far: set[MemberId]) -> Node:
 
 
 def _replicate_old_entry(world: RaftWorld, leader: Node, second: Node, third: Node, fourth: Node, last: int) -> None:
-    """Who has the older entry leads again; `third` gets it, and `fourth` nothing of the new term.
+    """Re-elect a holder of the old entry and replicate it to `third`, while `fourth` gets nothing from the new term.
 
-    Until then only the leader reaches a majority. Others would copy the entry, and lead.
+    Until then only the leader reaches a majority. Otherwise another member would copy the entry and win.
     """
     others = set(world.nodes) - {leader.member}
     world.cut_between({third.member}, {leader.member})

@@ -1,4 +1,4 @@
-"""A member that is new, or was away, catches up while the others go on writing."""
+"""A new or returning member must catch up under a continuous write load."""
 
 import pytest
 from msgspec.structs import replace
@@ -9,17 +9,15 @@ from tests.simulation.raft.node import Node
 from tests.simulation.raft.plays import ONE_BY_ONE, leader_of
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
-# The state takes longer on its way than the next snapshot is away.
+# Transferring a snapshot takes longer than the snapshot interval.
 SETTINGS = replace(ONE_BY_ONE, inflight_max=8, snapshot_bytes=2_000, snapshot_piece_bytes=2, trailing_entries=0)
 
 
 @pytest.mark.parametrize("padding", [0, 5_000], ids=["slow", "large"])
-def test_a_new_member_catches_up_although_snapshots_follow_each_other_quickly(
-    padding: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The log that follows a snapshot was gone before that had arrived, so that the next one was sent, for ever.
+def test_new_member_catches_up_despite_frequent_snapshots(padding: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the entries after a snapshot are compacted before it arrives, the leader sends snapshots forever.
 
-    After an hour of chaos a group's state was so large that more than ten were made while one was on its way.
+    With a large state, more than ten snapshots can be taken during one transfer.
     """
     settings = SETTINGS
     if padding:

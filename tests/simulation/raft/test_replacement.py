@@ -1,4 +1,4 @@
-"""A majority that is alive finds itself, whoever of it knows whom."""
+"""A live majority must elect a leader even if its members do not all know each other."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 
 def play_all_replaced_but_one(world: RaftWorld) -> None:
-    """m3 is down while both others are replaced; one of the new ones dies; m3 is back, and knows neither."""
+    """Replace both peers of m3 while it is down, kill one replacement, and restart m3, which knows neither."""
     asleep, *old = (world.nodes[MemberId(name)] for name in ("m3", "m1", "m2"))
     fresh: list[Node] = []
 
@@ -26,7 +26,7 @@ def play_all_replaced_but_one(world: RaftWorld) -> None:
                 return name not in group.members
 
     def ask(wanted: Change) -> None:
-        """Until it is committed."""
+        """Retry the change until it is committed."""
 
         def done() -> bool:
             leaders = [node for node in world.awake() if node.leading_epoch]
@@ -54,9 +54,8 @@ def play_all_replaced_but_one(world: RaftWorld) -> None:
     world.settle()
 
 
-def test_a_member_answers_one_that_its_log_does_not_name_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a majority that is alive and whole stands still: the one that was down longest holds no link to
-    the others, and only they could tell it who they are."""
+def test_member_replies_to_peer_missing_from_its_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a live, connected majority stalls: the stale member can learn of its peers only from those peers."""
     play_all_replaced_but_one(RaftWorld(1, members=3, faults=Faults(), settings=ONE_BY_ONE))
     monkeypatch.setattr(RaftWorld, "answers_who_dials", False)
     with pytest.raises(AssertionError, match=r"nobody leads|no progress"):

@@ -1,4 +1,4 @@
-"""Random lives of a Raft group: safety after every event under faults, then progress without them."""
+"""Randomized Raft simulations: safety after every event under faults, then liveness once the faults stop."""
 
 import os
 
@@ -19,12 +19,12 @@ EXPECTED = (
     "lost member removed", "came back blank, and joins", "removed member started",
     "refused: ChangePending", "refused: MemberBehind", "refused: QuorumAtRisk",
 )  # fmt: skip
-ONCE = "configuration taken back"  # Rare here. `play_overlapping_changes` brings it about each time.
+ONCE = "configuration taken back"  # Rare here. `play_overlapping_changes` triggers it reliably.
 
 
 @pytest.mark.timeout(300 + 5 * SEEDS)
-def test_random_lives_keep_the_log_safe_and_end_in_progress() -> None:
-    """Without it, a rule of Raft that is kept in every unit test but broken by some order of events would go unseen."""
+def test_random_runs_are_safe_and_make_progress() -> None:
+    """Finds event orderings that the unit tests miss."""
     marks = play_seeds(play_raft, range(FIRST, FIRST + SEEDS))
     if SEEDS >= 100:
         assert not {what: marks[what] for what in EXPECTED if marks[what] < 5}, "what did not happen was not tested"

@@ -1,12 +1,12 @@
-"""A group of Raft members in one thread, from one seed: real engine, real store, faulty disks, faulty network.
+"""Deterministic simulation of a Raft group: the real engine and store, on faulty disks and a faulty network.
 
-`RaftWorld` is a heap of (time, number, event); time is simulated microseconds, and every draw comes from one random
-number generator, so a seed repeats a run exactly. `Node` (raft_node.py) is a member, `Operator` (raft_operator.py) who
-changes the group, `History` (raft_history.py) what must hold. Use `RaftWorld.at` to bring other actors.
+`RaftWorld` is an event heap in simulated microseconds. All randomness comes from one generator, so a seed reproduces a
+run exactly. `Node` (node.py) is a member, `Operator` (operator.py) changes the membership, and `History` (history.py)
+checks the invariants. Use `RaftWorld.at` to add other actors.
 
-Faults: messages lost, doubled, late and out of order; links cut one way or both, singly too; crashes of a process or of
-its machine, inside a write too; processes stopped and woken; clocks that drift and jump; disks that stall, fail, and
-are lost; connections that break for no reason; members that come, go, and come back after they were removed.
+Faults: lost, duplicated, delayed and reordered messages; one-way, two-way and partial partitions; process and machine
+crashes, also during writes; process pauses; clock drift and jumps; stalled, failing and lost disks; dropped
+connections; members that join, leave, and return after removal.
 """
 
 import heapq
@@ -27,10 +27,10 @@ from tests.simulation.raft.operator import Operator
 
 
 class RaftWorld:
-    """The group, its network and its faults. `play` for a while, then `settle` with all faults off."""
+    """A simulated group with its network and faults. Call `play` to inject faults, then `settle` to recover."""
 
     node_class: type[Node] = Node
-    answers_who_dials = True  # False: the bug of members that can only speak to whom their own log names.
+    answers_who_dials = True  # False simulates a bug: members can send only to peers in their own log.
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class RaftWorld:
         settings: RaftSettings | None = None,
         blank: bool = False,
     ) -> None:
-        """`blank`: no member has a directory yet; each is started by the command line that makes one."""
+        """Create the group. With `blank`, members start without a directory and go through admission."""
         self.seed = seed
         self.rng = Random(seed)
         self.faults = faults or Faults.draw(self.rng)
@@ -51,7 +51,7 @@ class RaftWorld:
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._numbers = 0
         self._serial = 0
-        self.marks: Counter[str] = Counter()  # What happened, and how often: what did not happen was not tested.
+        self.marks: Counter[str] = Counter()  # Coverage counters for notable events.
         self._cut: set[tuple[MemberId, MemberId]] = set()  # (from, to)
         count = members or self.rng.choice((1, 3, 3, 3, 5))
         names = [MemberId(f"m{slot}") for slot in range(1, count + 1)]
@@ -68,12 +68,12 @@ class RaftWorld:
     # --- time ---
 
     def at(self, delay_us: int, event: Callable[[], None]) -> None:
-        """Run `event` in `delay_us`; events of one instant run in the order they were made."""
+        """Schedule `event` after `delay_us`. Simultaneous events run in scheduling order."""
         self._numbers += 1
         heapq.heappush(self._events, (self.now_us + delay_us, self._numbers, event))
 
     def later(self, node: Node, delay_us: int, event: Callable[[Node], None]) -> None:
-        """Run `event` on `node` if the same process then still runs; when it is paused, after it wakes."""
+        """Schedule `event` on `node`. It is dropped if the process dies first, and deferred while it is paused."""
         life = node.life
 
         def run() -> None:
@@ -87,7 +87,7 @@ class RaftWorld:
         self.at(delay_us, run)
 
     def run(self, duration_us: int, until: Callable[[], bool] | None = None) -> bool:
-        """Play events for `duration_us`, or until `until`; whether it came true."""
+        """Run events for `duration_us` or until `until` holds. Return whether it holds."""
         end = self.now_us + duration_us
         while self._events and self._events[0][0] <= end:
             self.now_us, _, event = heapq.heappop(self._events)
@@ -107,12 +107,12 @@ class RaftWorld:
         self.at(self.rng.randint(1, 300 * MS), lambda: None if node.running or node.wiped else node.start())
 
     def start_blank(self, node: Node) -> None:
-        """The command line of a member that has lost its disk runs again, as whatever supervises it does."""
+        """Restart a member that has lost its disk with the same command line, as a supervisor would."""
         if node.wiped and node.blank is None and node.successor is None:
             BlankStart(self, node)
 
     def join(self) -> Node:
-        """A fresh member's process begins; nobody knows it yet."""
+        """Start a new member that is not yet in any configuration."""
         slot = len(self.nodes) + 1
         name = MemberId(f"m{slot}")
         self.history.joined(name)
@@ -123,17 +123,17 @@ class RaftWorld:
     # --- the network ---
 
     def _dialled(self, sender: Node, to: Node) -> bool:
-        """A member dials whom its configuration names, and says where it listens: then it can be answered."""
+        """Return whether `sender` can address `to`: either of them has connected to the other."""
         if to.member in sender.dials():
             return True
         return self.answers_who_dials and to.running and sender.member in to.dials()
 
     def is_linked(self, sender: MemberId, to: MemberId) -> bool:
-        """Whether the link from `sender` to `to` is whole."""
+        """Return whether the link from `sender` to `to` is intact."""
         return (sender, to) not in self._cut
 
     def is_heard(self, sender: MemberId, to: MemberId) -> bool:
-        """Whether what `sender` says just now arrives."""
+        """Return whether a message sent now from `sender` would reach `to`."""
         return self.is_linked(sender, to) and self.rng.random() >= self.faults.loss
 
     def send(self, sender: Node, to: MemberId, message: bytes) -> None:
@@ -143,7 +143,7 @@ class RaftWorld:
             return
         if not self.is_heard(sender.member, to):
             self.mark("message lost")
-            if self.rng.random() < 0.2:  # A transport may notice that it drops, or not.
+            if self.rng.random() < 0.2:  # The transport does not always detect a drop.
                 sender.engine.report_unreachable(to)
             return
         copies = 2 if self.rng.random() < self.faults.duplicates else 1
@@ -173,7 +173,7 @@ class RaftWorld:
     # --- faults and load ---
 
     def play(self, duration_us: int, *, proposals: float = 100) -> None:
-        """Run with the faults and with clients that propose `proposals` times a second."""
+        """Run with faults enabled and a client load of `proposals` per second."""
         end = self.now_us + duration_us
         actions: list[tuple[float, Callable[[], None]]] = [
             (proposals, self.propose_somewhere),
@@ -203,7 +203,7 @@ class RaftWorld:
         self.history.check_logs([node.engine for node in self.nodes.values() if node.running])
 
     def settle(self, bound_us: int = 5_000 * MS) -> None:
-        """End all faults; the group must then commit a new entry, on every member, within `bound_us`."""
+        """Stop all faults and require a new entry to commit on every member within `bound_us`."""
         self.faults = Faults()
         self._cut.clear()
         for node in self.nodes.values():
@@ -220,7 +220,7 @@ class RaftWorld:
             return key_of(last) in node.keys
 
         def group() -> list[Node]:
-            """Who is a member, by the newest configuration of whoever leads, and has a disk."""
+            """Return the members of the leader's latest configuration that have a disk."""
             leaders = [node for node in self.nodes.values() if node.leading_epoch]
             if not leaders:
                 return []
@@ -254,14 +254,14 @@ class RaftWorld:
                 node.propose(data)
 
     def _read_somewhere(self) -> None:
-        """Whoever takes itself for the leader is asked, deposed ones too: that is the point."""
+        """Read from any member that believes it is the leader, deliberately including deposed ones."""
         node = self.rng.choice(list(self.nodes.values()))
         if not node.running or node.paused_since is not None or not isinstance(node.engine.role, Leader):
             return
         self.read_at(node)
 
     def read_at(self, node: Node) -> None:
-        """A linearizable read, checked when it is served."""
+        """Start a linearizable read, and check it when it is served."""
         committed = len(self.history.committed)
 
         def served(ok: bool) -> None:
@@ -276,14 +276,14 @@ class RaftWorld:
             if isinstance(node.engine.role, Leader):
                 try:
                     node.engine.transfer(self.rng.choice(list(self.nodes)))
-                except Refused:  # Of a learner, or of one that was removed.
+                except Refused:  # The target is a learner or was removed.
                     self.mark("transfer refused")
                     continue
                 self.mark("transfer asked for")
                 node.pump()
 
     def _fail_syncs_of_one(self) -> None:
-        self.rng.choice(list(self.nodes.values())).disk.fail_syncs = True  # Until the process has ended by it.
+        self.rng.choice(list(self.nodes.values())).disk.fail_syncs = True  # Until the process dies from it.
 
     def _jump_one(self) -> None:
         self.rng.choice(list(self.nodes.values())).clock_ahead_us += self.rng.randint(1, 5_000 * MS)
@@ -328,7 +328,7 @@ class RaftWorld:
         self.at(self.rng.randint(1, 500 * MS), self._cut.clear)
 
     def _cut_single_links(self, names: list[MemberId]) -> None:
-        """Some members then reach others only through a third, which no message of Raft does."""
+        """Create a partial partition. Raft does not relay messages through third members."""
         pairs = [(a, b) for a in names for b in names if a < b]
         one_way = self.rng.random() < 0.3
         for one, other in self.rng.sample(pairs, self.rng.randint(1, len(pairs))):
@@ -337,21 +337,21 @@ class RaftWorld:
         self.at(self.rng.randint(1, 1_000 * MS), self._cut.clear)
 
     def cut_between(self, some: set[MemberId], others: set[MemberId]) -> None:
-        """Both ways, until `heal`."""
+        """Cut the links in both directions until `heal`."""
         self._cut |= {(a, b) for a in some for b in others} | {(b, a) for a in some for b in others}
 
     def cut_one_way(self, some: set[MemberId], others: set[MemberId]) -> None:
-        """What `some` say is not heard by `others`, until `heal`."""
+        """Drop messages from `some` to `others` until `heal`."""
         self._cut |= {(a, b) for a in some for b in others}
 
-    def mend_between(self, one: MemberId, other: MemberId) -> None:
+    def heal_between(self, one: MemberId, other: MemberId) -> None:
         self._cut -= {(one, other), (other, one)}
 
     def heal(self) -> None:
         self._cut.clear()
 
     def cut_off(self, node: Node) -> None:
-        """From some of the others, for a while."""
+        """Temporarily partition `node` from some of the others."""
         names = [name for name in node.engine.members if name != node.member]
         some = set(self.rng.sample(names, self.rng.randint(0, len(names))))
         self.cut_between({node.member}, some)

@@ -1,4 +1,4 @@
-"""Locks outside the cluster: their names, what a job may do without its lock, and what a keeper says of a guard."""
+"""Tests for external locks: URLs and lock names, their effect on jobs, and the lock holder."""
 
 from collections.abc import Mapping
 
@@ -23,7 +23,7 @@ GUARD = "etcd://host:2379/jobs"
 OTHER = job_id_from_number(8)
 
 
-# --- the URL ----------------------------------------------------------------------------------------------------------
+# --- URLs -------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -35,10 +35,8 @@ OTHER = job_id_from_number(8)
         ("consul://127.0.0.1:8501/jobs", (("127.0.0.1", 8501),), "jobs/s3:::b:daily"),
     ],
 )
-def test_a_lock_has_the_name_that_people_write_in_their_scripts(
-    url: str, hosts: tuple[tuple[str, int], ...], name: str
-) -> None:
-    """With another name, nobody would keep anybody away."""
+def test_lock_name_matches_name_used_by_other_tools(url: str, hosts: tuple[tuple[str, int], ...], name: str) -> None:
+    """With different names, there would be no mutual exclusion."""
     address = parse_external_lock(url)
     assert (address.hosts, address.lock_name("s3://b/daily")) == (hosts, name)
 
@@ -57,20 +55,20 @@ def test_a_lock_has_the_name_that_people_write_in_their_scripts(
         ("zookeeper://host/jobs?recipe=mine", "kazoo or curator"),
     ],
 )
-def test_a_wrong_url_is_refused_in_one_line(url: str, says: str) -> None:
+def test_invalid_url_gets_one_line_error(url: str, says: str) -> None:
     with pytest.raises(SpecError) as refusal:
         parse_external_lock(url)
     assert says in str(refusal.value) and "\n" not in str(refusal.value)
 
 
-def test_a_password_in_the_url_is_refused_and_not_shown() -> None:
-    """The masters' log would keep it forever."""
+def test_password_in_url_is_rejected_and_not_echoed() -> None:
+    """Otherwise it would be stored in the Raft log."""
     with pytest.raises(SpecError, match=r"allowed: \?auth=FILE") as refusal:
         parse_external_lock("etcd://ann:pin1234@host/jobs")
     assert "pin1234" not in str(refusal.value)
 
 
-def test_a_missing_library_is_named_with_the_way_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_shows_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobrunner.external_locks.address.find_spec", lambda name: None)
     with pytest.raises(SpecError, match=r"pip install 'jobrunner\[etcd\]'"):
         check_external_lock(GUARD, "/out")
@@ -89,14 +87,14 @@ def phase(cluster: FakeCluster) -> JobPhase:  # noqa: F811
 
 @pytest.fixture
 def guarded(cluster: FakeCluster) -> FakeCluster:  # noqa: F811
-    """A cluster with a job that waits for its lock."""
+    """Return a cluster with a job that is waiting for its lock."""
     cluster.register(1)
     cluster.submit(guard=GUARD)
     return cluster
 
 
-def test_a_job_begins_only_when_it_has_its_lock(guarded: FakeCluster) -> None:
-    """Somebody else may be changing the output."""
+def test_job_starts_only_after_acquiring_lock(guarded: FakeCluster) -> None:
+    """Another client may be modifying the output."""
     say(guarded, ExternalLockState.WAITING, "held by host-7")
     guarded.run()
     reason = wait_reason(guarded.state, guarded.state.jobs[JOB])
@@ -111,8 +109,8 @@ def test_a_job_begins_only_when_it_has_its_lock(guarded: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("loss", ["another holder", "the session ended", "no answer", "a new leader"])
-def test_a_lost_lock_stops_the_publication_and_not_the_work(guarded: FakeCluster, loss: str) -> None:
-    """Hours of work would be lost, or the output of somebody else."""
+def test_lost_lock_blocks_publication_but_not_tasks(guarded: FakeCluster, loss: str) -> None:
+    """Stopping the tasks would waste hours of work, and publishing could overwrite another client's output."""
     say(guarded, ExternalLockState.HELD)
     guarded.run_stage("setup")
     if loss == "a new leader":
@@ -137,7 +135,7 @@ def publishing(cluster: FakeCluster) -> FakeCluster:  # noqa: F811
     return cluster
 
 
-def test_a_publication_is_stopped_if_somebody_else_has_the_lock_and_begins_again_with_it(guarded: FakeCluster) -> None:
+def test_publication_stops_on_lock_loss_and_restarts_on_reacquisition(guarded: FakeCluster) -> None:
     publishing(guarded)
     say(guarded, ExternalLockState.IN_DOUBT, "no answer")
     guarded.tick()
@@ -150,8 +148,8 @@ def test_a_publication_is_stopped_if_somebody_else_has_the_lock_and_begins_again
     assert phase(guarded) == JobPhase.COMMITTED_CLEAN
 
 
-def test_a_slow_publication_gets_no_second_attempt_while_its_lock_is_in_doubt(guarded: FakeCluster) -> None:
-    """No publication may begin without the lock."""
+def test_slow_publication_gets_no_speculative_attempt_while_lock_is_in_doubt(guarded: FakeCluster) -> None:
+    """No publication may start without the lock."""
     guarded.register(7)
     publishing(guarded)
     ((slow, _),) = guarded.running("publish")
@@ -161,8 +159,8 @@ def test_a_slow_publication_gets_no_second_attempt_while_its_lock_is_in_doubt(gu
         assert len(guarded.running("publish")) == attempts
 
 
-def test_a_publication_that_ended_before_it_was_stopped_counts(guarded: FakeCluster) -> None:
-    """The output is there, whoever has the lock now."""
+def test_publication_that_finishes_before_being_stopped_counts(guarded: FakeCluster) -> None:
+    """The output exists, regardless of who holds the lock now."""
     publishing(guarded)
     ((session, start),) = guarded.running("publish")
     say(guarded, ExternalLockState.WAITING, "host-7")
@@ -170,8 +168,8 @@ def test_a_publication_that_ended_before_it_was_stopped_counts(guarded: FakeClus
     assert phase(guarded) == JobPhase.COMMITTED
 
 
-def test_a_job_that_waits_for_a_lock_can_be_killed(guarded: FakeCluster) -> None:
-    """The lock may never come back."""
+def test_job_waiting_for_lock_can_be_killed(guarded: FakeCluster) -> None:
+    """The lock may never become available."""
     guarded.propose(Kill(JOB, ""))
     assert phase(guarded) == JobPhase.KILLED
 
@@ -181,13 +179,13 @@ def test_a_job_that_waits_for_a_lock_can_be_killed(guarded: FakeCluster) -> None
     [
         (2, "withdrawn", JobPhase.KILLED_CLEAN),
         (2, "published", JobPhase.COMMITTED_CLEAN),
-        (1, "withdrawn", JobPhase.FAILED_CLEAN),  # As on masters of older versions.
+        (1, "withdrawn", JobPhase.FAILED_CLEAN),  # The behaviour of older masters.
     ],
 )
-def test_a_kill_while_the_publication_waits_finds_out_whether_it_happened(
+def test_kill_during_blocked_publication_determines_its_outcome(
     guarded: FakeCluster, level: int, outcome: str, end: JobPhase
 ) -> None:
-    """Scripts repeat a job that has failed, but not one that was killed. The stopped publisher reports too late."""
+    """Scripts retry failed jobs but not killed ones. The stopped publisher's report arrives too late."""
     guarded.propose(RaiseLevel(level))
     publishing(guarded)
     (publisher,) = guarded.running("publish")
@@ -205,8 +203,8 @@ def test_a_kill_while_the_publication_waits_finds_out_whether_it_happened(
     assert guarded.state.jobs[JOB].error == (None if outcome == "published" else JobError("killed", "enough"))
 
 
-def test_a_guard_that_refuses_fails_a_job_only_before_it_has_begun(guarded: FakeCluster) -> None:
-    """A wrong password is told at once. A changed one must not cost the work."""
+def test_permanent_lock_error_fails_job_only_before_start(guarded: FakeCluster) -> None:
+    """A wrong password is reported immediately, but a rotated one must not discard completed work."""
     say(guarded, ExternalLockState.HELD)
     guarded.run_stage("setup")
     say(guarded, ExternalLockState.IN_DOUBT, "wrong password", is_final=True)
@@ -221,19 +219,19 @@ def test_a_guard_that_refuses_fails_a_job_only_before_it_has_begun(guarded: Fake
     assert error is not None and (error.kind, error.message) == ("guard", "output.guard, wrong password")
 
 
-def test_a_snapshot_keeps_locks_and_sessions(guarded: FakeCluster) -> None:
-    """The next leader goes on with them."""
+def test_snapshot_preserves_locks_and_sessions(guarded: FakeCluster) -> None:
+    """The next leader resumes them."""
     say(guarded, ExternalLockState.HELD)
     restored = decode_state(encode_state(guarded.state))
     assert restored.guards == guarded.state.guards and restored.guards.sessions == {GUARD: "session 1"}
     assert "session 1" not in repr(RecordExternalLock(GUARD, "session 1"))
 
 
-# --- the keeper -------------------------------------------------------------------------------------------------------
+# --- lock holder ------------------------------------------------------------------------------------------------------
 
 
-class FakeGuard:
-    """Gives each lock to the first who asks. Sessions are numbered."""
+class FakeLockService:
+    """A first-come, first-served lock service with numbered sessions."""
 
     def __init__(self) -> None:
         self.lines: dict[str, list[str]] = {}
@@ -241,18 +239,18 @@ class FakeGuard:
         self.count = 0
         self.problem: Exception | None = None
 
-    def open(self, address: ExternalLockAddress, id: str) -> "FakeGuardSession":
+    def open(self, address: ExternalLockAddress, id: str) -> "FakeLockSession":
         if self.problem is not None:
             raise self.problem
         if not id:
             self.count += 1
             id = str(self.count)
             self.live.add(id)
-        return FakeGuardSession(self, id)
+        return FakeLockSession(self, id)
 
 
-class FakeGuardSession:
-    def __init__(self, guard: FakeGuard, id: str) -> None:
+class FakeLockSession:
+    def __init__(self, guard: FakeLockService, id: str) -> None:
         self._guard, self.id = guard, id
 
     def renew(self) -> None:
@@ -262,10 +260,10 @@ class FakeGuardSession:
             raise ExternalSessionEnded
 
     def take(self, lock: str, job: JobId) -> str:
-        line = self._guard.lines.setdefault(lock, [])
-        if self.id not in line:
-            line.append(self.id)
-        return "" if line[0] == self.id else f"session {line[0]}"
+        queue = self._guard.lines.setdefault(lock, [])
+        if self.id not in queue:
+            queue.append(self.id)
+        return "" if queue[0] == self.id else f"session {queue[0]}"
 
     def release(self, lock: str, job: JobId) -> None:
         if self.id in self._guard.lines.get(lock, ()):
@@ -278,7 +276,7 @@ class FakeGuardSession:
         pass
 
 
-def new_keeper(guard: FakeGuard) -> LockHolder:
+def new_holder(guard: FakeLockService) -> LockHolder:
     return LockHolder("etcd://127.0.0.1:1/jobs", lambda report: None, guard.open)
 
 
@@ -286,51 +284,51 @@ def locks(**outputs: str) -> Mapping[JobId, ExternalLock]:
     return {JobId(job): ExternalLock(GUARD, output, 0) for job, output in outputs.items()}
 
 
-def test_a_session_is_in_the_log_before_it_holds_a_lock() -> None:
-    """A lock of an unknown session would keep the next leader out until its time is over."""
-    guard = FakeGuard()
-    keeper = new_keeper(guard)
-    assert keeper.look("", locks(a="/out")) == ExternalLockReport("1")
-    assert keeper.look("", locks(a="/out")) == ExternalLockReport("1")  # The log is slow.
+def test_session_is_logged_before_it_acquires_locks() -> None:
+    """A lock held by an unrecorded session would block the next leader until the session expires."""
+    guard = FakeLockService()
+    holder = new_holder(guard)
+    assert holder.poll("", locks(a="/out")) == ExternalLockReport("1")
+    assert holder.poll("", locks(a="/out")) == ExternalLockReport("1")  # Not in the log yet.
     assert guard.lines == {}
     held = ExternalLockReport("1", [ExternalLockResponse(JobId("a"), ExternalLockState.HELD)])
-    assert keeper.look("1", locks(a="/out")) == held
-    assert new_keeper(guard).look("1", locks(a="/out")) == held  # The next leader.
+    assert holder.poll("1", locks(a="/out")) == held
+    assert new_holder(guard).poll("1", locks(a="/out")) == held  # The next leader.
     guard.live.clear()
-    assert keeper.look("1", locks(a="/out")) == ExternalLockReport("")
+    assert holder.poll("1", locks(a="/out")) == ExternalLockReport("")
 
 
-def test_two_outputs_with_the_same_name_there_have_the_lock_in_turn() -> None:
-    """One session has one place in line. Releasing it for the first job would take it from the second."""
-    guard, wanted = FakeGuard(), dict(locks(a="/x/y", b="/x:y"))
-    keeper = new_keeper(guard)
-    keeper.look("", wanted)
-    answers = keeper.look("1", wanted).answers
+def test_outputs_with_same_lock_name_take_turns() -> None:
+    """A session queues only once per lock, so releasing it for one job would also release it for the other."""
+    guard, wanted = FakeLockService(), dict(locks(a="/x/y", b="/x:y"))
+    holder = new_holder(guard)
+    holder.poll("", wanted)
+    answers = holder.poll("1", wanted).answers
     assert [(one.state, one.detail) for one in answers] == [("held", ""), ("waiting", "held by jobrunner job a")]
     wanted[JobId("a")] = ExternalLock(GUARD, "/x/y", 0, is_over=True)
-    assert [one.state for one in keeper.look("1", wanted).answers] == [None, "held"]
-    assert keeper.look("1", {JobId("b"): ExternalLock(GUARD, "/x:y", 0, is_over=True)}) == ExternalLockReport(
+    assert [one.state for one in holder.poll("1", wanted).answers] == [None, "held"]
+    assert holder.poll("1", {JobId("b"): ExternalLock(GUARD, "/x:y", 0, is_over=True)}) == ExternalLockReport(
         "", [ExternalLockResponse(JobId("b"), None)]
     )
     assert guard.lines == {"/jobs/:x:y": []} and not guard.live
 
 
-def test_a_silent_guard_says_so_once_and_what_libraries_say_is_not_shown() -> None:
-    """An answer that changes each second would fill the log. An address may hold a session."""
-    guard = FakeGuard()
-    keeper = new_keeper(guard)
+def test_outage_reason_is_stable_and_omits_library_messages() -> None:
+    """A reason that changed every second would fill the log, and a library message may contain the session id."""
+    guard = FakeLockService()
+    holder = new_holder(guard)
     for text in ("http://host/session/renew/secret", "another text"):
         guard.problem = ConnectionError(text)
-        (answer,) = keeper.look("1", locks(a="/out")).answers
+        (answer,) = holder.poll("1", locks(a="/out")).answers
         assert answer == ExternalLockResponse(
             JobId("a"), ExternalLockState.IN_DOUBT, "which cannot be reached: Connection refused"
         )
     guard.problem = ExternalLockError("wrong password", is_final=True)
-    (answer,) = keeper.look("1", locks(a="/out")).answers
+    (answer,) = holder.poll("1", locks(a="/out")).answers
     assert (answer.detail, answer.is_final) == ("which refuses: wrong password", True)
 
 
-def test_a_lock_of_a_killed_job_is_forgotten_if_its_guard_was_never_reached() -> None:
-    guard, over = FakeGuard(), {JobId("a"): ExternalLock(GUARD, "/out", 0, is_over=True)}
+def test_killed_job_drops_lock_if_service_was_never_reached() -> None:
+    guard, over = FakeLockService(), {JobId("a"): ExternalLock(GUARD, "/out", 0, is_over=True)}
     guard.problem = ConnectionError()
-    assert new_keeper(guard).look("", over) == ExternalLockReport("", [ExternalLockResponse(JobId("a"), None)])
+    assert new_holder(guard).poll("", over) == ExternalLockReport("", [ExternalLockResponse(JobId("a"), None)])

@@ -1,4 +1,4 @@
-"""Which notices wait for which sink: the replicated part, applied from a log as on every master."""
+"""Tests for the replicated notification outbox, driven by log commands."""
 
 from jobrunner.ids import JobId
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
@@ -12,7 +12,7 @@ from tests.support.fake_cluster import JOB, FakeCluster
 ENDS: tuple[NotificationEvent, ...] = ("committed", "failed", "killed")
 
 
-def cluster_that_tells(**sinks: tuple[NotificationEvent, ...]) -> FakeCluster:
+def cluster_with_sinks(**sinks: tuple[NotificationEvent, ...]) -> FakeCluster:
     cluster = FakeCluster()
     limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, sinks=sinks)
     cluster.leader = Controller(cluster.leader.epoch, cluster.now, limits)
@@ -22,28 +22,27 @@ def cluster_that_tells(**sinks: tuple[NotificationEvent, ...]) -> FakeCluster:
 
 
 def waiting(cluster: FakeCluster) -> list[tuple[str, str]]:
-    return [(one.sink, one.event) for notices in cluster.state.outbox.pending.values() for one in notices]
+    return [(one.sink, one.event) for notifications in cluster.state.outbox.pending.values() for one in notifications]
 
 
 def record(cluster: FakeCluster, sink: str, event: NotificationEvent, problem: str = "", job: JobId = JOB) -> None:
     cluster.propose(RecordNotification(job, sink, event, problem))
 
 
-def test_each_sink_is_told_what_it_asked_for_and_only_until_it_has_taken_it() -> None:
-    cluster = cluster_that_tells(oncall=("failed", "killed"), lineage=("running", *ENDS))
+def test_subscribed_events_stay_pending_until_delivered() -> None:
+    cluster = cluster_with_sinks(oncall=("failed", "killed"), lineage=("running", *ENDS))
     cluster.submit()
     cluster.run()
     assert waiting(cluster) == [("lineage", "running"), ("lineage", "committed")]
     record(cluster, "lineage", "running")
-    record(cluster, "lineage", "running")  # Also by the leader before, which has sent it too.
+    record(cluster, "lineage", "running")  # A duplicate from the previous leader.
     assert waiting(cluster) == [("lineage", "committed")]
     record(cluster, "lineage", "committed")
     assert cluster.state.outbox.pending == {}
     assert cluster.state.outbox.given_up == {}
 
 
-def test_without_sinks_nothing_is_kept_and_no_entry_is_made() -> None:
-    """A cluster that tells nobody must not pay for it."""
+def test_no_sinks_means_no_state_or_log_entries() -> None:
     cluster = FakeCluster()
     cluster.register(1)
     cluster.submit()
@@ -51,16 +50,16 @@ def test_without_sinks_nothing_is_kept_and_no_entry_is_made() -> None:
     assert cluster.state.outbox.pending == {}
 
 
-def test_a_job_that_is_killed_while_it_waits_is_told_about() -> None:
-    cluster = cluster_that_tells(oncall=ENDS)
+def test_killing_waiting_job_sends_notification() -> None:
+    cluster = cluster_with_sinks(oncall=ENDS)
     cluster.submit()
     cluster.propose(Kill(JOB, "by hand"))
     assert waiting(cluster) == [("oncall", "killed")]
 
 
-def test_after_all_tries_the_story_says_who_was_not_told_also_in_snapshots() -> None:
-    """By then the job is cleaned up, and snapshots keep the bytes of such jobs."""
-    cluster = cluster_that_tells(oncall=ENDS)
+def test_exhausted_retries_appear_in_event_history_and_snapshots() -> None:
+    """The job is cleaned up by then, and snapshots cache the encoding of such jobs."""
+    cluster = cluster_with_sinks(oncall=ENDS)
     cluster.submit()
     cluster.run()
     encoder = SnapshotEncoder()
@@ -75,9 +74,9 @@ def test_after_all_tries_the_story_says_who_was_not_told_also_in_snapshots() -> 
     assert encoder.encode(cluster.state) == encode_state(cluster.state)
 
 
-def test_a_forgotten_job_takes_its_notices_along() -> None:
-    """Otherwise a sink that is down for days would fill the masters."""
-    cluster = cluster_that_tells(oncall=ENDS)
+def test_purging_job_drops_its_notifications() -> None:
+    """Otherwise a sink that is down for days would exhaust the masters' memory."""
+    cluster = cluster_with_sinks(oncall=ENDS)
     for number in range(5):
         cluster.submit(maps=1, reduces=0, job=JobId(f"{JOB}-{number}"), output=f"/{number}")
         cluster.run()
@@ -85,17 +84,17 @@ def test_a_forgotten_job_takes_its_notices_along() -> None:
     assert cluster.state.outbox.given_up == {"oncall": 2}
 
 
-def test_a_sink_that_was_removed_gets_nothing_more() -> None:
-    cluster = cluster_that_tells(oncall=ENDS, lineage=ENDS)
+def test_removed_sink_gets_no_more_notifications() -> None:
+    cluster = cluster_with_sinks(oncall=ENDS, lineage=ENDS)
     cluster.submit()
     cluster.run()
     cluster.propose(SetSinks({"lineage": ENDS}))
     assert waiting(cluster) == [("lineage", "committed")]
 
 
-def test_notices_are_in_snapshots_and_in_the_corruption_check() -> None:
-    """A new leader would not send them, or a master would differ without being noticed."""
-    cluster = cluster_that_tells(oncall=ENDS)
+def test_notifications_are_in_snapshots_and_corruption_check() -> None:
+    """Otherwise a new leader would not send them, or a master could diverge undetected."""
+    cluster = cluster_with_sinks(oncall=ENDS)
     cluster.submit()
     cluster.run()
     again = decode_state(encode_state(cluster.state))

@@ -1,4 +1,4 @@
-"""Notices on their way: to a real HTTP server, with a clock that jumps and a master that is a dict."""
+"""Tests for notification delivery to a real HTTP server, with a fake clock and a fake master."""
 
 import asyncio
 import base64
@@ -31,12 +31,12 @@ SECRET = "whsec_" + base64.b64encode(b"k" * 32).decode()
 
 
 class World:
-    """A receiver, and the part of a master that the sender uses."""
+    """An HTTP receiver, and a fake of the master interface that the sender uses."""
 
     def __init__(self) -> None:
         self.got: list[tuple[dict[str, str], bytes]] = []
         self.hanging = 0
-        self.answers: list[int] = []  # Status of the next answers; then 204.
+        self.answers: list[int] = []  # Status codes of the next responses, followed by 204.
         self.outbox = NotificationOutbox()
         self.time = 0.0
         self.leads = True
@@ -51,12 +51,12 @@ class World:
         status = self.answers.pop(0) if self.answers else 204
         return web.Response(status=status, headers={"Location": "/elsewhere"} if status == 302 else None)
 
-    async def record(self, notice: Notification, problem: str) -> None:
+    async def record(self, notification: Notification, problem: str) -> None:
         if self.log_errors:
             self.leads = not isinstance(self.log_errors[0], NotLeader)
             raise self.log_errors.pop(0)
         self.problems.append(problem)
-        self.outbox.record(notice.job, notice.sink, notice.event, problem)
+        self.outbox.record(notification.job, notification.sink, notification.event, problem)
 
     async def ask(self, message: msgspec.Struct) -> msgspec.Struct:
         return STATUS
@@ -69,7 +69,7 @@ class World:
 
 @asynccontextmanager
 async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
-    """Run a sender. The address of each sink is the receiver's."""
+    """Run a sender with every sink pointed at the receiver."""
     app = web.Application()
     app.router.add_post("/{path}", world.receive)
     server = TestServer(app)
@@ -101,7 +101,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "_RECORD_S", 0.001)
 
 
-def test_a_webhook_is_signed_and_says_why_the_job_failed(tmp_path: Path) -> None:
+def test_webhook_is_signed_and_includes_failure_reason(tmp_path: Path) -> None:
     async def scene() -> None:
         secret, world = tmp_path / "secret", World()
         secret.write_text(SECRET + "\n")
@@ -123,8 +123,8 @@ def test_a_webhook_is_signed_and_says_why_the_job_failed(tmp_path: Path) -> None
     asyncio.run(scene())
 
 
-def test_a_notice_is_tried_again_ever_more_slowly_and_then_given_up() -> None:
-    """A receiver that is down for minutes must get it, and one that is gone must not be asked for ever."""
+def test_delivery_is_retried_with_backoff_then_dropped() -> None:
+    """Delivery must survive an outage of several minutes, but retries must be bounded."""
 
     async def scene() -> None:
         world = World()
@@ -145,7 +145,7 @@ def test_a_notice_is_tried_again_ever_more_slowly_and_then_given_up() -> None:
     asyncio.run(scene())
 
 
-def test_a_dead_sink_holds_up_no_other_one_and_its_address_is_not_told() -> None:
+def test_dead_sink_does_not_block_others_or_leak_its_url() -> None:
     async def scene() -> None:
         world = World()
         dead = SinkSection(url="http://127.0.0.1:9/hidden")
@@ -160,8 +160,8 @@ def test_a_dead_sink_holds_up_no_other_one_and_its_address_is_not_told() -> None
     asyncio.run(scene())
 
 
-def test_a_sink_that_hangs_holds_up_no_other_one() -> None:
-    """Its requests wait for ten seconds each. A few of them would take every place."""
+def test_hung_sink_does_not_block_others() -> None:
+    """Its requests take ten seconds to time out, so a few of them would exhaust a shared concurrency limit."""
 
     async def scene() -> None:
         world = World()
@@ -169,12 +169,12 @@ def test_a_sink_that_hangs_holds_up_no_other_one() -> None:
             for number in range(50):
                 world.outbox.add(JobId(f"{JOB}-{number}"), "failed", 2_800)
             await world.until(lambda: len(world.got) == 50)
-        assert world.hanging == sender._AT_ONCE_MAX
+        assert world.hanging == sender._CONCURRENCY_MAX
 
     asyncio.run(scene())
 
 
-def test_an_answer_is_recorded_without_sending_again_when_the_log_is_busy() -> None:
+def test_busy_log_does_not_cause_redelivery() -> None:
     async def scene() -> None:
         world = World()
         world.log_errors = [Unavailable("too many proposals"), Unavailable("too many proposals")]
@@ -186,7 +186,7 @@ def test_an_answer_is_recorded_without_sending_again_when_the_log_is_busy() -> N
     asyncio.run(scene())
 
 
-def test_who_no_longer_leads_leaves_the_notice_to_the_next_leader() -> None:
+def test_deposed_leader_leaves_notification_to_successor() -> None:
     async def scene() -> None:
         world = World()
         world.log_errors = [NotLeader("replaced", leader="")]
@@ -203,7 +203,7 @@ def test_who_no_longer_leads_leaves_the_notice_to_the_next_leader() -> None:
 
 
 @pytest.mark.parametrize("text", ["whsec_not base64", "", "a\nb"])
-def test_a_wrong_secret_is_a_problem_that_does_not_show_it(tmp_path: Path, text: str) -> None:
+def test_invalid_secret_is_reported_without_revealing_it(tmp_path: Path, text: str) -> None:
     async def scene() -> None:
         world, secret = World(), tmp_path / "secret"
         secret.write_text(text)
@@ -219,8 +219,8 @@ def test_a_wrong_secret_is_a_problem_that_does_not_show_it(tmp_path: Path, text:
     asyncio.run(scene())
 
 
-def test_a_webhook_stays_small_whatever_the_job_is_like() -> None:
-    """The standard asks for less than 20 kB, and some receivers refuse more."""
+def test_webhook_payload_size_is_bounded() -> None:
+    """The standard recommends less than 20 kB, and some receivers reject larger payloads."""
     error = JobError("exception", "é" * 50_000, traceback="line\n" * 50_000)
     stages = [StageStatus(StageName(f"{n}-map"), TaskKind.MAP, 3, 0, 0, {"started": 3}) for n in range(500)]
     params = {f"name{n}": "x" * 100 for n in range(1_000)}

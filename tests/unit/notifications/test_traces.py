@@ -1,4 +1,4 @@
-"""The trace of a job, from columns that come in pieces."""
+"""Tests for building a job's trace from pages of task columns."""
 
 import json
 from array import array
@@ -23,7 +23,7 @@ def spans(builder: TraceBuilder) -> dict[str, Any]:
     return {span["name"]: span for span in sent["resourceSpans"][0]["scopeSpans"][0]["spans"]}
 
 
-def test_a_trace_has_the_slowest_attempts_of_all_pieces_and_the_times_of_their_stage() -> None:
+def test_trace_has_slowest_attempts_and_stage_times_across_pages() -> None:
     builder = TraceBuilder()
     builder.add(columns(0, bytes([2] * 300), list(range(100, 400)), list(range(300))))
     builder.add(columns(300, bytes([2, 0, 2, 1]), [50, 0, 60, 70], [1, 0, 5_000, 0]))
@@ -37,6 +37,6 @@ def test_a_trace_has_the_slowest_attempts_of_all_pieces_and_the_times_of_their_s
     assert len({span["spanId"] for span in found.values()}) == len(found)
 
 
-def test_spans_of_user_code_join_the_trace_below_their_stage() -> None:
+def test_user_spans_join_trace_under_their_stage() -> None:
     assert traceparent(JOB, MAP) == f"00-{job_number(JOB):032x}-{stage_span(MAP):016x}-01"
     assert job_number(JOB) == 7

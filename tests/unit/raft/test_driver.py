@@ -1,4 +1,4 @@
-"""Three drivers in one loop, on real directories, with a transport in memory."""
+"""Tests for the driver: three members on one event loop, with real directories and an in-memory transport."""
 
 import asyncio
 import random
@@ -15,21 +15,22 @@ from jobrunner.raft.driver import Driver
 from jobrunner.raft.storage.store import Store
 from tests.support.raft_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
-PATIENT = RaftSettings(heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS))  # No time-out ends within a test.
+LONG_TIMEOUTS = RaftSettings(
+    heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS)
+)  # No election timeout within a test.
 
 
-def test_a_fresh_group_elects_its_first_master_at_once(tmp_path: Path) -> None:
-    """An embedded job would otherwise wait an election time-out before it starts."""
+def test_new_group_elects_leader_immediately(tmp_path: Path) -> None:
+    """Otherwise an embedded job would wait for an election timeout before starting."""
 
     async def body(group: Group) -> None:
-        assert (await group.leader()).member == "m1"  # Within the deadline, which is half the time-out.
+        assert (await group.leader()).member == "m1"  # The deadline is half the election timeout.
 
-    play(tmp_path, 3, body, PATIENT)
+    play(tmp_path, 3, body, LONG_TIMEOUTS)
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_proposals_are_applied_once_in_order_everywhere(tmp_path: Path, count: int) -> None:
-    """The whole point; a group of one takes the same path."""
+def test_proposals_are_applied_once_and_in_order_on_all_members(tmp_path: Path, count: int) -> None:
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -40,8 +41,8 @@ def test_proposals_are_applied_once_in_order_everywhere(tmp_path: Path, count: i
     play(tmp_path, count, body)
 
 
-def test_an_exception_of_the_machine_reaches_its_proposer_alone(tmp_path: Path) -> None:
-    """A refused command is no failure of the group."""
+def test_error_returned_by_machine_reaches_only_its_proposer(tmp_path: Path) -> None:
+    """A rejected command is not a failure of the group."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -52,8 +53,8 @@ def test_an_exception_of_the_machine_reaches_its_proposer_alone(tmp_path: Path) 
     play(tmp_path, 3, body)
 
 
-def test_a_follower_refuses_and_names_the_leader(tmp_path: Path) -> None:
-    """A definite refusal: the client may ask elsewhere without asking twice."""
+def test_follower_rejects_proposal_with_leader_hint(tmp_path: Path) -> None:
+    """The failure is definite, so the client can safely retry on the leader."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -68,8 +69,8 @@ def test_a_follower_refuses_and_names_the_leader(tmp_path: Path) -> None:
     play(tmp_path, 3, body)
 
 
-def test_a_killed_leader_is_replaced_and_catches_up_from_its_disk(tmp_path: Path) -> None:
-    """Acknowledged entries outlive the leader that acknowledged them, and a restart forgets nothing."""
+def test_killed_leader_is_replaced_and_recovers_from_disk(tmp_path: Path) -> None:
+    """Acknowledged entries survive both the failover and the restart."""
 
     async def body(group: Group) -> None:
         first = await group.leader()
@@ -85,26 +86,26 @@ def test_a_killed_leader_is_replaced_and_catches_up_from_its_disk(tmp_path: Path
     play(tmp_path, 3, body)
 
 
-def test_a_closed_connection_starts_an_election_long_before_the_time_out(tmp_path: Path) -> None:
-    """A kill would otherwise cost a whole election time-out."""
+def test_leader_disconnect_triggers_early_election(tmp_path: Path) -> None:
+    """Otherwise failover after a kill would take a full election timeout."""
 
     async def body(group: Group) -> None:
-        group.settings = PATIENT
+        group.settings = LONG_TIMEOUTS
         await (await group.leader()).propose(add(1))
         for member in [member.id for member in group.members]:
             await group.drivers.pop(member).stop()
         for member in group.members:
             await group.start(member.id, campaign=member.slot == 1)
         leader = await group.leader()
-        await leader.propose(add(1))  # Only who has heard the leader notices its end.
+        await leader.propose(add(1))  # Followers must know the leader to notice its loss.
         await group.kill(leader.member)
-        await group.leader()  # Within the deadline, which is half the time-out.
+        await group.leader()  # The deadline is half the election timeout.
 
     play(tmp_path, 3, body)
 
 
-def test_a_leader_without_a_quorum_answers_unknown_and_steps_down(tmp_path: Path) -> None:
-    """Its entry may yet be committed by another: *failed* would be a lie."""
+def test_leader_without_quorum_returns_unknown_and_steps_down(tmp_path: Path) -> None:
+    """Another leader may still commit the entry, so the failure is not definite."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -119,8 +120,8 @@ def test_a_leader_without_a_quorum_answers_unknown_and_steps_down(tmp_path: Path
     play(tmp_path, 3, body)
 
 
-def test_what_is_no_message_is_refused_and_changes_nothing(tmp_path: Path) -> None:
-    """A peer of another version, or a scanner, must not end a master."""
+def test_invalid_message_is_rejected_without_effect(tmp_path: Path) -> None:
+    """A peer with another version, or a port scanner, must not crash a master."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -142,8 +143,8 @@ class BrokenStore(Store):
         super().sync()
 
 
-def test_a_failed_sync_is_fatal_once_and_is_never_acknowledged(tmp_path: Path) -> None:
-    """After a failed sync nothing can be promised, and trying again would call lost data safe."""
+def test_failed_sync_is_fatal_and_never_acknowledged(tmp_path: Path) -> None:
+    """A retried sync could report lost data as durable."""
 
     async def run() -> None:
         group = Group(tmp_path, 1)
@@ -168,8 +169,8 @@ class Explosive(Counter):
         raise ZeroDivisionError
 
 
-def test_an_exception_raised_by_the_machine_is_fatal(tmp_path: Path) -> None:
-    """A member that skips what it cannot apply would differ from the others from then on."""
+def test_exception_raised_by_machine_is_fatal(tmp_path: Path) -> None:
+    """A member that skipped an entry would diverge from the others."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -182,7 +183,7 @@ def test_an_exception_raised_by_the_machine_is_fatal(tmp_path: Path) -> None:
 
 
 class Instant(Store):
-    """A disk that takes no time, and says when it was asked to sync."""
+    """A store with instant syncs, which it records."""
 
     said: list[str]
 
@@ -191,13 +192,13 @@ class Instant(Store):
 
 
 class Frozen(SystemClock):
-    """Nothing is ever slow by it."""
+    """A stopped clock, by which no sync is ever slow."""
 
     now = staticmethod(lambda: 0.0)
 
 
-def test_a_follower_acknowledges_before_it_applies_what_was_committed_earlier(tmp_path: Path) -> None:
-    """The leader, and so a client, waits for the acknowledgement; for what a follower applies, nobody does."""
+def test_follower_acknowledges_before_applying(tmp_path: Path) -> None:
+    """The acknowledgement is on the client's critical path; applying on a follower is not."""
 
     async def run() -> None:
         group = Group(tmp_path, 3)
@@ -231,8 +232,8 @@ class JumpingClock(SystemClock):
         return super().now() + self.skipped
 
 
-def test_a_process_that_was_stopped_does_not_depose_a_living_leader(tmp_path: Path) -> None:
-    """SIGSTOP, a closed laptop, a long collection: the silence was the sleeper's own."""
+def test_resumed_process_does_not_depose_live_leader(tmp_path: Path) -> None:
+    """SIGSTOP, a laptop suspend or a long GC pause is not evidence that the leader failed."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -251,8 +252,8 @@ def test_a_process_that_was_stopped_does_not_depose_a_living_leader(tmp_path: Pa
     play(tmp_path, 3, body)
 
 
-def test_a_driver_stops_with_proposals_under_way(tmp_path: Path) -> None:
-    """A future that is never answered would hang the caller for ever."""
+def test_stop_fails_pending_proposals(tmp_path: Path) -> None:
+    """An unresolved future would hang its caller forever."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()

@@ -1,4 +1,4 @@
-"""Changes of the members, on drivers with real directories."""
+"""Tests for membership changes, using drivers with real directories."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -20,7 +20,7 @@ NEWCOMER = Member(NEW, 4, "h4:1")
 
 
 async def join(group: Group, leader: Driver, member: Member = NEWCOMER) -> Driver:
-    """A fresh directory becomes a learner."""
+    """Create a new member and add it as a learner."""
     init_store(str(group.directory / member.id), cluster_id="c", member=member.id, slot=member.slot, members=())
     driver = await group.start(member.id)
     await leader.add_learner(member)
@@ -28,7 +28,7 @@ async def join(group: Group, leader: Driver, member: Member = NEWCOMER) -> Drive
 
 
 async def insist(change: Callable[[MemberId], Awaitable[Members]], member: MemberId) -> Members:
-    """As an operator's tool does: until it has caught up, and enough of the others have answered lately."""
+    """Retry a change until the learner has caught up and a quorum is responsive, as the admin tool does."""
     async with asyncio.timeout(60):
         while True:
             try:
@@ -41,8 +41,8 @@ def ids(members: tuple[Member, ...]) -> set[MemberId]:
     return {member.id for member in members}
 
 
-def test_a_dead_member_is_replaced_by_a_fresh_one(tmp_path: Path) -> None:
-    """The operator's way back to full strength: learner, promotion, removal; the group works all the time."""
+def test_dead_member_is_replaced_by_new_one(tmp_path: Path) -> None:
+    """The group stays available while a learner is added and promoted and the dead member is removed."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -63,8 +63,8 @@ def test_a_dead_member_is_replaced_by_a_fresh_one(tmp_path: Path) -> None:
     play(tmp_path, 3, body)
 
 
-def test_a_fresh_learner_of_a_compacted_log_gets_the_state_without_traffic(tmp_path: Path) -> None:
-    """B18, openraft#1828: nothing new to send must not mean nothing to send."""
+def test_new_learner_receives_snapshot_from_idle_leader(tmp_path: Path) -> None:
+    """openraft#1828: replication must start even if there are no new entries."""
     settings = RaftSettings(heartbeat_ms=20, election_ms=150, snapshot_entries=10, trailing_entries=0)
 
     async def run() -> None:
@@ -90,8 +90,8 @@ def test_a_fresh_learner_of_a_compacted_log_gets_the_state_without_traffic(tmp_p
     asyncio.run(run())
 
 
-def test_a_leader_removes_itself_and_another_leads_at_once(tmp_path: Path) -> None:
-    """T42: under load; the removed one raises nobody's term afterwards, and nothing acknowledged is lost."""
+def test_leader_removing_itself_hands_over_immediately(tmp_path: Path) -> None:
+    """Under load, no acknowledged write is lost, and the removed member does not disrupt the term afterwards."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -110,19 +110,19 @@ def test_a_leader_removes_itself_and_another_leads_at_once(tmp_path: Path) -> No
     play(tmp_path, 3, body)
 
 
-def test_changes_that_the_group_does_not_make_are_refused(tmp_path: Path) -> None:
-    """Each has its own error, so that a tool can say what to do."""
+def test_invalid_membership_changes_are_rejected(tmp_path: Path) -> None:
+    """Each case has its own error, so that tools can suggest a fix."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
         follower = next(driver for driver in group.drivers.values() if driver is not leader)
         with pytest.raises(NotLeader):
             await follower.remove(M1)
-        with pytest.raises(MemberRefused, match="member already"):
+        with pytest.raises(MemberRefused, match="already a member"):
             await leader.add_learner(group.members[0])
         with pytest.raises(MemberRefused, match="not a member"):
             await leader.remove(NEW)
-        with pytest.raises(MemberRefused, match="votes already"):
+        with pytest.raises(MemberRefused, match="already a voter"):
             await leader.promote(M1)
         await leader.add_learner(NEWCOMER)
         with pytest.raises(MemberBehind) as refusal:

@@ -1,4 +1,4 @@
-"""Linearizable reads and leadership transfer: the engine's edges, and drivers on real directories."""
+"""Tests for linearizable reads and leadership transfer, on the engine and on drivers with real directories."""
 
 import asyncio
 from pathlib import Path
@@ -16,8 +16,8 @@ from tests.support.raft_group import RaftGroup
 M1, M2, M3 = MemberId("m1"), MemberId("m2"), MemberId("m3")
 
 
-def test_reads_that_arrive_during_a_round_share_the_next() -> None:
-    """One round a read would be a storm of heartbeats under load."""
+def test_reads_arriving_during_round_share_next_round() -> None:
+    """One round per read would cause a heartbeat storm under load."""
     reads = ReadIndexQueue()
     reads.add(1)
     assert reads.begin_round(5) and reads.round == 1
@@ -30,8 +30,8 @@ def test_reads_that_arrive_during_a_round_share_the_next() -> None:
     assert not reads.begin_round(8)
 
 
-def test_a_beat_begins_a_round_although_one_is_unanswered() -> None:
-    """A lost answer would otherwise hold up every later read."""
+def test_heartbeat_starts_new_round_while_one_is_pending() -> None:
+    """Otherwise a lost reply would block all later reads."""
     reads = ReadIndexQueue()
     reads.add(1)
     assert reads.begin_round(5)
@@ -40,8 +40,8 @@ def test_a_beat_begins_a_round_although_one_is_unanswered() -> None:
     assert reads.confirmed(2) == [ReadReady(1, 5), ReadReady(2, 6)]
 
 
-def test_a_read_dies_with_the_leadership_it_was_asked_of() -> None:
-    """Confirmed by a later leadership of the same member it would serve the commit index of the earlier one."""
+def test_pending_read_is_dropped_when_leadership_ends() -> None:
+    """If the same member confirmed it in a later term, the read would use a stale commit index."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     engine.read()
@@ -51,8 +51,8 @@ def test_a_read_dies_with_the_leadership_it_was_asked_of() -> None:
     assert not engine.ready().reads
 
 
-def test_a_follower_that_is_told_twice_campaigns_once() -> None:
-    """T21: a doubled or late TimeoutNow would depose the new leader."""
+def test_duplicate_timeout_now_starts_one_election() -> None:
+    """A duplicate or delayed TimeoutNow would depose the new leader."""
     group = RaftGroup(3)
     group.elect(M1)
     target = group.engines[M2]
@@ -67,8 +67,8 @@ def test_a_follower_that_is_told_twice_campaigns_once() -> None:
     assert target.term == 3
 
 
-def test_only_the_leader_may_say_timeout_now() -> None:
-    """A confused peer would start elections as it likes."""
+def test_timeout_now_from_non_leader_is_ignored() -> None:
+    """Otherwise a faulty peer could trigger elections at will."""
     group = RaftGroup(3)
     group.elect(M1)
     engine = group.engines[M2]
@@ -76,8 +76,8 @@ def test_only_the_leader_may_say_timeout_now() -> None:
     assert isinstance(engine.role, Follower)
 
 
-def test_another_target_replaces_the_first_and_a_lost_one_ends_the_transfer() -> None:
-    """T21: proposals must not wait for a member that is gone."""
+def test_transfer_can_be_retargeted_and_aborts_on_disconnect() -> None:
+    """Proposals must not wait for a member that is gone."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     group.propose(M1, b"waits")
@@ -90,20 +90,20 @@ def test_another_target_replaces_the_first_and_a_lost_one_ends_the_transfer() ->
         engine.transfer(MemberId("m9"))
 
 
-def test_leadership_is_not_handed_to_who_does_not_answer() -> None:
-    """Nothing would be written for an election time-out; and for a minute, since who asked would ask again."""
+def test_transfer_to_unresponsive_member_is_rejected() -> None:
+    """Writes would stall for an election timeout, or for a minute if the client retries."""
     engine = RaftGroup(3).elect(M1)
     for _ in range(2 * engine.settings.election_ms // engine.settings.heartbeat_ms + 1):
         engine.tick(engine.settings.heartbeat_ms)
         engine.step(M2, HeartbeatReply(engine.term))
-    with pytest.raises(Refused, match="does not answer"):
+    with pytest.raises(Refused, match="does not respond"):
         engine.transfer(M3)
     engine.propose(b"taken")
     assert engine.transfer(M2) == M2
 
 
-def test_a_member_that_cannot_be_reached_is_not_chosen() -> None:
-    """Leadership would wait for an election time-out, with another member there to take it."""
+def test_unreachable_member_is_not_chosen_as_successor() -> None:
+    """The transfer would time out although another member could take over."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     group.propose(M1, b"known to all")
@@ -112,8 +112,8 @@ def test_a_member_that_cannot_be_reached_is_not_chosen() -> None:
     assert engine.transfer() == M2
 
 
-def test_voters_loyal_to_the_leader_follow_its_own_wish() -> None:
-    """Stickiness would otherwise refuse every transfer until an election time-out."""
+def test_transfer_bypasses_leader_stickiness() -> None:
+    """Otherwise voters would reject every transfer for an election timeout."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     engine.transfer(M3)
@@ -122,8 +122,8 @@ def test_voters_loyal_to_the_leader_follow_its_own_wish() -> None:
     assert not group.sent(Heartbeat, M3)
 
 
-def test_a_read_barrier_sees_what_was_acknowledged_before_it(tmp_path: Path) -> None:
-    """A status that is older than the answer to a submission looks like a lost job."""
+def test_read_barrier_sees_earlier_acknowledged_writes(tmp_path: Path) -> None:
+    """A stale status after an acknowledged submission would look like a lost job."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -138,8 +138,8 @@ def test_a_read_barrier_sees_what_was_acknowledged_before_it(tmp_path: Path) -> 
     play(tmp_path, 3, body)
 
 
-def test_a_leader_that_is_cut_off_serves_no_read(tmp_path: Path) -> None:
-    """T17: the others may have elected and written meanwhile."""
+def test_partitioned_leader_serves_no_reads(tmp_path: Path) -> None:
+    """The others may have elected a new leader and accepted writes."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -152,8 +152,8 @@ def test_a_leader_that_is_cut_off_serves_no_read(tmp_path: Path) -> None:
     play(tmp_path, 3, body)
 
 
-def test_a_single_member_serves_reads_and_cannot_hand_over(tmp_path: Path) -> None:
-    """The embedded default may be a group of one."""
+def test_single_member_serves_reads_and_rejects_transfer(tmp_path: Path) -> None:
+    """An embedded cluster may have a single member."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -170,7 +170,7 @@ def test_a_single_member_serves_reads_and_cannot_hand_over(tmp_path: Path) -> No
 
 
 def test_transfers_under_load_lose_no_acknowledged_proposal(tmp_path: Path) -> None:
-    """T20: what was accepted before the hand-over is answered before it; what comes during it is refused, not lost."""
+    """Proposals accepted before a transfer complete first. Those that arrive during it are rejected, not lost."""
 
     async def body(group: Group) -> None:
         done, unknown = 0, []
@@ -204,8 +204,8 @@ def test_transfers_under_load_lose_no_acknowledged_proposal(tmp_path: Path) -> N
     play(tmp_path, 3, body)
 
 
-def test_a_transfer_to_a_member_that_is_cut_off_is_given_up(tmp_path: Path) -> None:
-    """T21: the leader must lead on, not wait for ever."""
+def test_transfer_to_partitioned_member_times_out(tmp_path: Path) -> None:
+    """The leader must resume accepting proposals."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -227,8 +227,8 @@ def test_a_transfer_to_a_member_that_is_cut_off_is_given_up(tmp_path: Path) -> N
     play(tmp_path, 3, body)
 
 
-def test_a_transfer_ends_with_its_target_also_when_the_leader_has_stepped_down(tmp_path: Path) -> None:
-    """Masters that stop together would wait for one that asked for their votes and is gone: seconds at every stop."""
+def test_transfer_fails_on_target_disconnect_after_leader_steps_down(tmp_path: Path) -> None:
+    """Otherwise masters that shut down together would wait seconds for a candidate that has already exited."""
 
     async def body(group: Group) -> None:
         leader = await group.leader()

@@ -1,4 +1,4 @@
-"""Every script in raft/ prints what it says it prints. JOBRUNNER_REWRITE=1 writes what is printed now, for review."""
+"""Golden tests that run the scripts in scenarios/. Set JOBRUNNER_REWRITE=1 to regenerate their expected output."""
 
 import os
 from pathlib import Path
@@ -11,8 +11,8 @@ SCRIPTS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
-def test_a_script_prints_what_it_says(script: Path) -> None:
-    """The order of saves and messages is the algorithm; here a change of it shows as a readable difference."""
+def test_scenario_output_matches(script: Path) -> None:
+    """Any change in the order of saves and messages shows up as a readable diff."""
     said = script.read_text()
     printed = play(said)
     if os.environ.get("JOBRUNNER_REWRITE"):
@@ -21,32 +21,32 @@ def test_a_script_prints_what_it_says(script: Path) -> None:
         assert printed == said
 
 
-def test_there_are_scripts() -> None:
-    """A moved directory would pass in silence."""
+def test_scenarios_are_discovered() -> None:
+    """Otherwise moving the directory would silently disable them."""
     assert len(SCRIPTS) >= 6
 
 
 RULES = {
-    "figure 2: a candidate needs a majority; each votes once a term, first come first served": "lost_vote_reply",
+    "figure 2: a candidate needs a majority; each member votes once per term": "lost_vote_reply",
     "figure 2: a leader sends heartbeats at once and replicates what it appends": "election",
-    "figure 2: terms only rise, and who meets a higher one follows": "deposed_leader",
-    "figure 2: an append that does not fit is refused, and tried again from an earlier place": "conflict_hint",
-    "figure 2: an entry that conflicts is removed with all after it": "deposed_leader",
-    "figure 2: what is lost is sent again, and repeating it changes nothing": "lost_append",
-    "5.4.2: only entries of the own term are committed by counting": "figure_8",
-    "7: what has left the log is sent as state": "snapshot",
-    "8: reads wait for the own term and for a quorum": "read",
-    "thesis 3.10: leadership is handed over": "transfer",
-    "thesis 9.6: a pre-vote disturbs nobody": "prevote",
-    "thesis 4.1: a configuration counts from its append on, and not when it is taken back": "members_taken_back",
-    "thesis 4.1, corrected: no change before an entry of the own term is committed": "members_own_term",
+    "figure 2: terms only increase, and a higher term forces a step-down": "deposed_leader",
+    "figure 2: a mismatched append is rejected and retried from an earlier index": "conflict_hint",
+    "figure 2: a conflicting entry and all later ones are truncated": "deposed_leader",
+    "figure 2: lost appends are resent and are idempotent": "lost_append",
+    "5.4.2: only entries of the current term are committed by counting": "figure_8",
+    "7: compacted entries are sent as a snapshot": "snapshot",
+    "8: reads wait for a commit in the current term and for a quorum": "read",
+    "thesis 3.10: leadership can be transferred": "transfer",
+    "thesis 9.6: a pre-vote does not disrupt the group": "prevote",
+    "thesis 4.1: a configuration applies from its append until its truncation": "members_taken_back",
+    "thesis 4.1, corrected: no change before an entry of the current term is committed": "members_own_term",
     "thesis 4.2.1: a new member catches up before it votes; one change at a time": "members_replace",
     "thesis 4.2.2: a removed leader steps down when that is committed": "members_leader_removed",
-    "thesis 4.2.2: whose vote counts is the candidate's configuration's to say": "members_learner_votes",
+    "thesis 4.2.2: the candidate's configuration determines the voters": "members_learner_votes",
 }
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_each_rule_of_the_paper_has_its_script(rule: str) -> None:
-    """Which rule a difference breaks should not have to be guessed."""
+def test_each_raft_rule_has_scenario(rule: str) -> None:
+    """The mapping shows which rule a failing scenario violates."""
     assert RULES[rule] in {path.stem for path in SCRIPTS}

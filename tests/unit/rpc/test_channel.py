@@ -1,4 +1,4 @@
-"""The channel: ids, deadlines, limits and frames, without a socket."""
+"""Tests for the I/O-free channel: request ids, deadlines, limits and frames."""
 
 from typing import Any
 
@@ -23,28 +23,27 @@ def channel(**changes: Any) -> Channel:
 
 
 def carry(sender: Channel, receiver: Channel, now: float = 0.0) -> list[Any]:
-    """Move all that waits from one end to the other."""
+    """Deliver all queued frames from one channel to the other."""
     envelopes: list[Any] = []
     while frame := sender.next_frame():
         envelopes += receiver.receive(frame, now=now)
     return envelopes
 
 
-def test_a_call_travels_and_its_reply_comes_back() -> None:
-    """The basic exchange; without it nothing else means anything."""
+def test_call_and_reply_round_trip() -> None:
     here, there = channel(), channel()
     call = here.call(Word("ping"), now=0, timeout_s=1)
     (request,) = carry(here, there)
     assert isinstance(request, Request) and request.deadline_ms == 1000
     assert msgspec.msgpack.decode(request.body, type=Word) == Word("ping")
-    assert there.answer(request.id, Word("pong"))
+    assert there.reply_to(request.id, Word("pong"))
     (reply,) = carry(there, here)
     assert isinstance(reply, Reply) and reply.id == call
     assert here.close() == {} and there.close() == {}
 
 
-def test_an_error_arrives_as_the_same_class_with_its_fields() -> None:
-    """A caller catches `NotLeader` and reads `leader`; as plain text it could only give up."""
+def test_error_keeps_class_and_fields() -> None:
+    """Callers catch `NotLeader` and read its `leader` field."""
     here, there = channel(), channel()
     here.call(Word("x"), now=0, timeout_s=1)
     (request,) = carry(here, there)
@@ -54,8 +53,8 @@ def test_an_error_arrives_as_the_same_class_with_its_fields() -> None:
     assert type(error) is NotLeader and error.leader == "127.0.0.1:7" and str(error) == "ask another"
 
 
-def test_an_error_whose_fields_cannot_travel_goes_without_them() -> None:
-    """Else the answer is never sent, and the caller waits for its whole deadline."""
+def test_unserializable_error_fields_are_dropped() -> None:
+    """Otherwise no response is sent, and the caller waits until its deadline."""
     loop: list[Any] = []
     loop.append(loop)
     for error in (
@@ -72,20 +71,20 @@ def test_an_error_whose_fields_cannot_travel_goes_without_them() -> None:
         assert failure.kind == "OutputBusy" and failure.fields == {}
 
 
-def test_fields_of_a_failure_that_would_break_an_error_are_left_out() -> None:
-    """A field named `message` or `__class__` would raise in the reader, or change what the error is."""
+def test_reserved_failure_fields_are_ignored() -> None:
+    """A field named `message` or `__class__` would raise in the reader or change the error's type."""
     fields = {"message": 1, "self": 2, "__class__": 3, "exit_status": 4, "not a name": 5, "job": "j"}
     error = remote_error(Failure(1, "JobrunnerError", "text", fields))
     assert type(error) is JobrunnerError and error.fields == {"job": "j"} and str(error) == "text"
 
 
-def test_an_unknown_error_class_reads_as_unavailable() -> None:
-    """A newer peer may raise what this version does not know; asking again is the safe reading."""
+def test_unknown_error_class_becomes_unavailable() -> None:
+    """A newer peer may raise errors that this version does not know, and retrying is the safe default."""
     assert type(remote_error(Failure(1, "FromTheFuture", "text", {}))) is Unavailable
 
 
-def test_a_burst_shares_one_frame() -> None:
-    """A frame each would cost a write and a wake-up each: half the throughput."""
+def test_burst_is_coalesced_into_one_frame() -> None:
+    """One frame per message would halve the throughput."""
     here, there = channel(), channel()
     for number in range(40):
         assert here.push(Word(str(number)))
@@ -95,8 +94,8 @@ def test_a_burst_shares_one_frame() -> None:
     assert bodies == [Word(str(number)) for number in range(40)]
 
 
-def test_a_message_that_fits_no_frame_is_refused_here() -> None:
-    """The receiver would drop the connection, and with it everybody else's calls."""
+def test_sender_rejects_oversized_message() -> None:
+    """The receiver would drop the connection, failing all other calls on it."""
     here = channel()
     for send in (here.push, lambda message: here.call(message, now=0, timeout_s=1)):
         with pytest.raises(SpecError, match="does not fit a frame"):
@@ -104,8 +103,8 @@ def test_a_message_that_fits_no_frame_is_refused_here() -> None:
     assert here.next_frame() is None and here.close() == {}
 
 
-def test_the_largest_message_that_is_accepted_fits_a_frame() -> None:
-    """An off-by-one between the sender's check and the receiver's would cut connections on rare sizes only."""
+def test_largest_accepted_message_fits_in_frame() -> None:
+    """An off-by-one between the sender's and the receiver's limit would drop connections only for rare sizes."""
     here, there = channel(), channel()
     for size in range(FRAME - 80, FRAME):
         try:
@@ -114,20 +113,20 @@ def test_the_largest_message_that_is_accepted_fits_a_frame() -> None:
         except SpecError:
             break
         (request,) = [each for each in carry(here, there) if isinstance(each, Request)]
-        there.answer(request.id, Word("", bytes(size)))
+        there.reply_to(request.id, Word("", bytes(size)))
         assert len(carry(there, here)) == 1
     else:
         pytest.fail("no size was refused")
 
 
-def test_an_oversized_frame_is_refused_before_it_is_decoded() -> None:
-    """Decoding first would let a peer choose how much memory we use."""
+def test_oversized_frame_is_rejected_before_decoding() -> None:
+    """Decoding first would let the peer control memory usage."""
     with pytest.raises(BadFrame, match="frame_bytes_max"):
         channel().receive(b"\x91" * (FRAME + 1), now=0)
 
 
-def test_a_full_queue_refuses_pushes_and_calls_and_keeps_what_it_has() -> None:
-    """A peer that does not read may cost its bound, not more."""
+def test_full_queue_rejects_new_messages_and_keeps_queued_ones() -> None:
+    """A peer that does not read must use bounded memory."""
     here = channel(queue_bytes_max=10_000)
     sent = 0
     while here.push(Word("", bytes(1000))):
@@ -139,14 +138,14 @@ def test_a_full_queue_refuses_pushes_and_calls_and_keeps_what_it_has() -> None:
     assert here.push(Word("again")) and here.close() == {}
 
 
-def test_a_message_larger_than_the_queue_passes_when_it_is_alone() -> None:
-    """Limits set against each other would otherwise block that message for ever."""
+def test_empty_queue_accepts_message_over_its_limit() -> None:
+    """Otherwise a queue limit below the frame limit would block that message forever."""
     here = channel(queue_bytes_max=1000)
     assert here.push(Word("", bytes(5000))) and not here.push(Word("no"))
 
 
-def test_too_many_open_calls_are_refused_here() -> None:
-    """calls_max bounds the memory of callers that never give up."""
+def test_calls_over_limit_are_rejected_locally() -> None:
+    """calls_max bounds the memory used by outstanding calls."""
     here = channel(calls_max=3)
     for _ in range(3):
         here.call(Word("x"), now=0, timeout_s=1)
@@ -154,21 +153,21 @@ def test_too_many_open_calls_are_refused_here() -> None:
         here.call(Word("x"), now=0, timeout_s=1)
 
 
-def test_requests_over_the_limit_are_answered_unavailable_and_not_handed_over() -> None:
-    """calls_max bounds the tasks that one peer can start here."""
+def test_requests_over_limit_fail_as_unavailable_without_dispatch() -> None:
+    """calls_max bounds the number of tasks that one peer can start."""
     here, there = channel(), channel(calls_max=3)
     calls = [here.call(Word("x"), now=0, timeout_s=1) for _ in range(5)]
     requests = carry(here, there)
     assert [each.id for each in requests] == calls[:3]
     refused = carry(there, here)
     assert [(each.id, each.kind) for each in refused] == [(call, "Unavailable") for call in calls[3:]]
-    there.answer(calls[0], Word("done"))
+    there.reply_to(calls[0], Word("done"))
     here.call(Word("x"), now=0, timeout_s=1)
     assert len(carry(here, there)) == 1
 
 
-def test_a_peer_that_floods_requests_and_reads_nothing_is_a_bad_peer() -> None:
-    """The refusals themselves would fill memory."""
+def test_request_flood_without_reading_raises_bad_frame() -> None:
+    """The queued rejections would otherwise exhaust memory."""
     here = channel(calls_max=1, queue_bytes_max=1000)
     body = msgspec.Raw(msgspec.msgpack.encode(Word("x")))
     flood = msgspec.msgpack.encode([Request(number, 10, body) for number in range(1, 100)])
@@ -176,16 +175,16 @@ def test_a_peer_that_floods_requests_and_reads_nothing_is_a_bad_peer() -> None:
         here.receive(flood, now=0)
 
 
-def test_a_request_id_used_twice_is_a_bad_frame() -> None:
-    """The answer to one would be taken for the answer to the other."""
+def test_duplicate_request_id_raises_bad_frame() -> None:
+    """The two responses would be indistinguishable."""
     body = msgspec.Raw(b"\x01")
     frame = msgspec.msgpack.encode([Request(1, 10, body), Request(1, 10, body)])
-    with pytest.raises(BadFrame, match="open already"):
+    with pytest.raises(BadFrame, match="already in progress"):
         channel().receive(frame, now=0)
 
 
-def test_an_expired_call_that_was_not_sent_is_never_sent() -> None:
-    """It was reported as not carried out; sending it later would make that a lie."""
+def test_expired_unsent_call_is_never_sent() -> None:
+    """The caller was already told that it was not executed."""
     here, there = channel(), channel()
     early = here.call(Word("early"), now=0, timeout_s=1)
     late = here.call(Word("late"), now=0, timeout_s=5)
@@ -193,21 +192,21 @@ def test_an_expired_call_that_was_not_sent_is_never_sent() -> None:
     assert here.expire(1.0) == ({early: False}, [])
     assert [each.id for each in carry(here, there)] == [late]
     assert here.expire(9.0) == ({late: True}, [])
-    assert there.answer(late, Word("too late"))
+    assert there.reply_to(late, Word("too late"))
     assert carry(there, here) == []
 
 
-def test_requests_expire_where_they_are_served_too() -> None:
-    """Requests of callers that gave up would use up calls_max for ever."""
+def test_requests_expire_on_server_side() -> None:
+    """Otherwise abandoned requests would count toward calls_max forever."""
     here, there = channel(), channel()
     call = here.call(Word("x"), now=0, timeout_s=1)
     carry(here, there, now=100.0)
     assert there.earliest == 101 and there.expire(101) == ({}, [call])
-    assert there.answer(call, Word("late")) and there.next_frame() is None
+    assert there.reply_to(call, Word("late")) and there.next_frame() is None
 
 
-def test_at_the_end_every_open_call_is_told_whether_it_was_sent() -> None:
-    """Not sent is safe to repeat by anyone; sent is not known: the two must not be confused."""
+def test_close_reports_whether_each_call_was_sent() -> None:
+    """An unsent call is always safe to retry, whereas a sent call has an unknown outcome."""
     here, there = channel(), channel()
     sent = here.call(Word("a"), now=0, timeout_s=1)
     carry(here, there)
@@ -216,20 +215,19 @@ def test_at_the_end_every_open_call_is_told_whether_it_was_sent() -> None:
     assert here.next_frame() is None and here.close() == {}
 
 
-def test_a_forgotten_call_is_not_sent_and_its_reply_is_dropped() -> None:
-    """A cancelled caller must not leave work behind that nobody waits for."""
+def test_abandoned_call_is_not_sent_and_its_reply_is_dropped() -> None:
     here, there = channel(), channel()
     assert here.forget(here.call(Word("x"), now=0, timeout_s=1)) is False
     assert here.next_frame() is None
     call = here.call(Word("y"), now=0, timeout_s=1)
     carry(here, there)
     assert here.forget(call) is True
-    there.answer(call, Word("z"))
+    there.reply_to(call, Word("z"))
     assert carry(there, here) == []
 
 
-def test_deadlines_stay_small_when_most_are_removed() -> None:
-    """At 60,000 calls a second with deadlines of 10 s a heap without this holds 600,000 dead entries."""
+def test_deadline_heap_stays_small_after_removals() -> None:
+    """At 60,000 calls per second with 10 s deadlines, the heap would otherwise hold 600,000 stale entries."""
     deadlines = RequestTimeouts()
     for number in range(10_000):
         deadlines.add(number, number + 10.0)
@@ -249,22 +247,21 @@ NOT_FRAMES = (
     b"\x91\x94\x00\x00\x0a\x01",  # Request id 0.
     b"\x91\x94\x00\x01\xff\x01",  # Negative deadline.
     b"\x91\x92\x09\x01",  # Unknown tag.
-    b"\x91\x93\x03\x01\x01",  # A push with a field too many.
+    b"\x91\x93\x03\x01\x01",  # A push with an extra field.
     b"\x91\x93\x01\xa1\xff\x01",  # Not UTF-8.
     b"\x80\x04\x95\x1d\x00\x00\x00\x00\x00\x00\x00\x8c\x05posix\x94\x8c\x06system\x94\x93\x94\x8c\x02id\x94\x85\x94R\x94.",
 )
 
 
 @pytest.mark.parametrize("frame", NOT_FRAMES, ids=range(len(NOT_FRAMES)))
-def test_what_is_no_frame_is_refused(frame: bytes) -> None:
-    """Anything but BadFrame would end the reader with a traceback, or worse."""
+def test_malformed_frame_raises_bad_frame(frame: bytes) -> None:
+    """Any other exception would crash the reader."""
     with pytest.raises(BadFrame):
         channel().receive(frame, now=0)
 
 
 @given(st.binary(max_size=300))
-def test_random_bytes_are_a_frame_or_a_bad_frame(frame: bytes) -> None:
-    """No input of a peer may raise anything else."""
+def test_random_bytes_decode_or_raise_bad_frame(frame: bytes) -> None:
     try:
         envelopes = channel().receive(frame, now=0)
     except BadFrame:
@@ -281,8 +278,8 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_every_call_has_exactly_one_end(steps: list[tuple[str, int]]) -> None:
-    """Calls, losses of interest, expiry and answers in any order: none ends twice, none is forgotten."""
+def test_every_call_completes_exactly_once(steps: list[tuple[str, int]]) -> None:
+    """Interleave calls, cancellations, expiry and replies in arbitrary order."""
     here, there = channel(calls_max=4, queue_bytes_max=600), channel(calls_max=3, queue_bytes_max=600)
     now = 0.0
     open_, ended, served, seen = set[int](), list[int](), list[int](), list[int]()
@@ -302,7 +299,7 @@ def test_every_call_has_exactly_one_end(steps: list[tuple[str, int]]) -> None:
             ended += [each.id for each in carry(there, here, now)]
         elif what in ("answer", "fail") and served:
             request = served.pop(number % len(served))
-            there.answer(request, Word("r")) if what == "answer" else there.fail(request, Unavailable("no"))
+            there.reply_to(request, Word("r")) if what == "answer" else there.fail(request, Unavailable("no"))
         elif what == "forget" and open_ - set(ended):
             ended.append(call := min(open_ - set(ended)))
             here.forget(call)

@@ -1,4 +1,4 @@
-"""`MasterClient` over three fake masters: finding the leader, following it, and what is said when there is none."""
+"""Tests for `MasterClient` against three fake masters: leader discovery, failover and errors."""
 
 import asyncio
 import contextlib
@@ -32,14 +32,14 @@ from tests.support.rpc_fakes import (
 
 
 class FakeMaster(Recorder):
-    """Answers if the group says it leads, otherwise names the leader it believes in."""
+    """A master that serves requests if it is the group's leader, and otherwise returns a leader hint."""
 
     def __init__(self, group: "Group", number: int) -> None:
         super().__init__()
         self.group = group
         self.number = number
         self.address = ""
-        self.believes: int | None = None  # Whom it names; None: the group's leader.
+        self.believes: int | None = None  # The hinted master, or None for the actual leader.
         self.mute = False
         self.server: RpcServer | None = None
 
@@ -79,7 +79,7 @@ class FakeMaster(Recorder):
         self.address = await self.server.start(bind("127.0.0.1", port))
 
     async def stop(self) -> None:
-        """End without a word, as by kill -9."""
+        """Stop abruptly, like kill -9."""
         assert self.server is not None
         for connection in list(self.server.connections):
             connection.abort()
@@ -102,14 +102,14 @@ class Group:
         return [master.address for master in self.masters]
 
     def lead(self, number: int, epoch: int) -> None:
-        """Make a master the leader, announced by all that run."""
+        """Make a master the leader, and have all running masters announce it."""
         self.leader = number
         for master in self.masters:
             if master.server is not None:
                 master.announce(epoch, self.masters[number].address)
 
     def beat(self, epoch: int) -> None:
-        """Beacons of the leader, unless it is mute, from now on."""
+        """Start sending the leader's beacons, except while it is muted."""
 
         async def beats() -> None:
             while True:
@@ -159,8 +159,8 @@ async def text(masters: MasterClient, word: str, **options: Any) -> str:
     return reply.text
 
 
-def test_a_call_finds_the_leader_by_hints_alone() -> None:
-    """A client that has just started knows addresses only."""
+def test_call_finds_leader_from_hints() -> None:
+    """A new client knows only the seed addresses."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -173,8 +173,8 @@ def test_a_call_finds_the_leader_by_hints_alone() -> None:
     run(main)
 
 
-def test_a_refusal_that_is_older_than_its_senders_election_is_forgotten() -> None:
-    """Each start of a cluster might wait for the next beacon: its worker asks while the first leader is elected."""
+def test_rejection_that_predates_election_is_ignored() -> None:
+    """Workers call during the first election, so cluster startup would otherwise wait for the next beacon."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as calls:
@@ -186,26 +186,26 @@ def test_a_refusal_that_is_older_than_its_senders_election_is_forgotten() -> Non
     run(main)
 
 
-def test_masters_that_joined_are_dialled_and_those_that_left_no_longer() -> None:
-    """A client that lives long enough would end with addresses where nobody listens any more."""
+def test_client_follows_membership_changes() -> None:
+    """Otherwise a long-lived client would end up with only dead addresses."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses[:1]) as asking:
             first, second, third = masters.addresses
             asking.set_masters(5, [first, second])
             await until(lambda: asking.connected == [first, second])
-            asking.set_masters(4, [third])  # Said by one that is behind.
+            asking.set_masters(4, [third])  # From a lagging master.
             assert third not in asking._dialers
             asking.set_masters(7, [third])
-            await until(lambda: asking.connected == [first, third])  # What was given at the start is dialled for ever.
+            await until(lambda: asking.connected == [first, third])  # Seed addresses stay connected.
             masters.leader = 2
             assert await text(asking, "x") == "x by 2"
 
     run(main)
 
 
-def test_an_announced_leader_is_asked_directly_and_an_older_epoch_changes_nothing() -> None:
-    """An isolated old leader goes on announcing itself; it must not win calls back."""
+def test_announced_leader_is_used_and_stale_epoch_is_ignored() -> None:
+    """An isolated former leader keeps announcing itself and must not attract calls."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -221,8 +221,8 @@ def test_an_announced_leader_is_asked_directly_and_an_older_epoch_changes_nothin
     run(main)
 
 
-def test_a_master_that_lost_its_link_to_the_leader_does_not_end_its_epoch() -> None:
-    """Calls would go from one master to the next, although the leader is known and can be reached."""
+def test_disconnected_follower_does_not_clear_known_leader() -> None:
+    """Otherwise calls would cycle through the masters although the leader is reachable."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -239,8 +239,8 @@ def test_a_master_that_lost_its_link_to_the_leader_does_not_end_its_epoch() -> N
     run(main)
 
 
-def test_pending_calls_move_when_a_newer_leader_is_announced() -> None:
-    """A stopped leader answers nothing; waiting for the time-out of each call would cost ten seconds a call."""
+def test_pending_calls_move_to_newly_announced_leader() -> None:
+    """A suspended leader never responds, and waiting for the timeout would cost ten seconds per call."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -255,8 +255,8 @@ def test_pending_calls_move_when_a_newer_leader_is_announced() -> None:
     run(main)
 
 
-def test_a_call_survives_the_death_of_the_leader_and_its_restart() -> None:
-    """Leaders die in the middle of calls: the same message goes to the next, then to the one that came back."""
+def test_call_survives_leader_crash_and_restart() -> None:
+    """The same message is resent to the next leader, and then to the restarted one."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -276,8 +276,8 @@ def test_a_call_survives_the_death_of_the_leader_and_its_restart() -> None:
     run(main)
 
 
-def test_a_silent_leader_is_given_up_after_three_beacons() -> None:
-    """A leader stopped by SIGSTOP closes nothing; the others must be asked before the call's own time-out."""
+def test_silent_leader_is_abandoned_after_three_beacons() -> None:
+    """SIGSTOP closes no connections, so the client must fail over before the call times out."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -294,8 +294,8 @@ def test_a_silent_leader_is_given_up_after_three_beacons() -> None:
     run(main)
 
 
-def test_a_leader_that_sends_beacons_may_take_its_time() -> None:
-    """A client that waits for its job must not wander about while the leader lives."""
+def test_slow_leader_with_beacons_is_not_abandoned() -> None:
+    """A long poll must stay with a live leader."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -311,8 +311,8 @@ def test_a_leader_that_sends_beacons_may_take_its_time() -> None:
     run(main)
 
 
-def test_followers_that_name_each_other_do_not_catch_a_call() -> None:
-    """During an election everybody is wrong for a while; the call must come through, without a storm."""
+def test_circular_leader_hints_do_not_trap_call() -> None:
+    """Hints are stale during an election. The call must still succeed, without a retry storm."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -328,8 +328,8 @@ def test_followers_that_name_each_other_do_not_catch_a_call() -> None:
     run(main)
 
 
-def test_unavailable_is_asked_again_and_in_doubt_is_sent_again() -> None:
-    """Time mends both: the reply of a leader that lost its epoch, and of one that has not got it yet."""
+def test_unavailable_and_unknown_are_retried() -> None:
+    """Both are transient: they come from a leader that has lost its epoch or is not ready yet."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -341,8 +341,8 @@ def test_unavailable_is_asked_again_and_in_doubt_is_sent_again() -> None:
     run(main)
 
 
-def test_what_must_not_be_sent_twice_ends_as_unknown() -> None:
-    """Without an id of its own in it, a second sending could be a second doing."""
+def test_non_idempotent_call_fails_with_unknown() -> None:
+    """Without a request id, resending could execute it twice."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -354,8 +354,7 @@ def test_what_must_not_be_sent_twice_ends_as_unknown() -> None:
     run(main)
 
 
-def test_refusals_and_oversized_messages_are_the_callers_at_once() -> None:
-    """A rule says no again however often it is asked."""
+def test_refusals_and_oversized_messages_are_not_retried() -> None:
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -367,11 +366,11 @@ def test_refusals_and_oversized_messages_are_the_callers_at_once() -> None:
     run(main)
 
 
-def test_a_master_that_takes_long_to_connect_was_not_reached() -> None:
-    """The client said that it had not answered as leader, if the deadline came before the first dial had failed."""
+def test_slow_handshake_is_reported_as_unreachable() -> None:
+    """The deadline expires before the first connection attempt fails."""
 
     async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as silent:  # Its kernel accepts, and nobody answers.
+        with socket.create_server(("127.0.0.1", 0)) as silent:  # The kernel accepts, but nothing responds.
             address = f"127.0.0.1:{silent.getsockname()[1]}"
             async with client([address]) as asking:
                 error = await outcome(text(asking, "x", deadline_s=0.05))
@@ -380,8 +379,8 @@ def test_a_master_that_takes_long_to_connect_was_not_reached() -> None:
     run(main)
 
 
-def test_nobody_there_is_unavailable_and_names_the_addresses() -> None:
-    """Exit status 3 with what was tried; and sent to a leader that never answered is Unknown, not Unavailable."""
+def test_unreachable_error_lists_addresses() -> None:
+    """A call that was sent to an unresponsive leader fails with Unknown rather than Unavailable."""
 
     async def main() -> None:
         async with group() as masters:
@@ -402,20 +401,20 @@ def test_nobody_there_is_unavailable_and_names_the_addresses() -> None:
     run(main)
 
 
-def test_no_leader_at_all_is_unavailable_and_definite() -> None:
-    """Every answer was a refusal, so nothing was carried out: the caller may do anything."""
+def test_missing_leader_is_unavailable_not_unknown() -> None:
+    """Every master rejected the call, so it was definitely not executed."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
             await until(lambda: len(asking.connected) == 3)
             error = await outcome(text(asking, "x", deadline_s=1))
-            assert type(error) is Unavailable and "answered as leader" in str(error)
+            assert type(error) is Unavailable and "responded as leader" in str(error)
 
     run(main)
 
 
-def test_masters_that_all_turn_us_away_are_an_error_at_once() -> None:
-    """A wrong token does not mend in sixty seconds."""
+def test_denial_by_all_masters_fails_immediately() -> None:
+    """Retrying cannot fix a wrong token."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses, cluster_token="wrong") as asking:
@@ -426,8 +425,8 @@ def test_masters_that_all_turn_us_away_are_an_error_at_once() -> None:
     run(main)
 
 
-def test_a_master_that_is_only_named_by_others_is_dialled() -> None:
-    """A member added later is in no client's list of addresses."""
+def test_client_connects_to_hinted_master() -> None:
+    """A master added later is not among the seed addresses."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses[:1]) as asking:
@@ -438,8 +437,8 @@ def test_a_master_that_is_only_named_by_others_is_dialled() -> None:
     run(main)
 
 
-def test_connections_are_announced_before_anything_is_received_on_them() -> None:
-    """An agent registers in on_connected; an instruction that comes earlier would meet no session."""
+def test_on_connected_runs_before_first_message() -> None:
+    """An agent registers in on_connected, so an earlier instruction would find no session."""
 
     async def main() -> None:
         events = list[str]()
@@ -467,8 +466,8 @@ def test_connections_are_announced_before_anything_is_received_on_them() -> None
     run(main)
 
 
-def test_blobs_come_from_any_master_that_has_them() -> None:
-    """A follower may not have applied the last blob yet."""
+def test_fetch_falls_back_to_master_that_has_blob() -> None:
+    """A follower may not have applied the latest blob yet."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:
@@ -480,8 +479,8 @@ def test_blobs_come_from_any_master_that_has_them() -> None:
     run(main)
 
 
-def test_close_ends_waiting_calls() -> None:
-    """A tool that is interrupted must not hang for its reach time-out."""
+def test_close_fails_pending_calls() -> None:
+    """An interrupted command must not hang until its reach timeout."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:

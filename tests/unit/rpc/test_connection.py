@@ -1,4 +1,4 @@
-"""Connections over real sockets: calls and their ends, pushes, slow readers, dead peers."""
+"""Tests for connections over real sockets: calls, pushes, slow readers and dead peers."""
 
 import asyncio
 import gc
@@ -36,8 +36,8 @@ def texts(replies: list[Any]) -> list[str]:
 
 
 @LOOPS
-def test_requests_of_one_connection_run_beside_each_other(loop: str) -> None:
-    """One long wait (a client waiting for its job) would hold up every other call of that client."""
+def test_requests_on_one_connection_run_concurrently(loop: str) -> None:
+    """Otherwise a long poll would block all other calls from the same client."""
 
     async def main() -> None:
         handler = Recorder()
@@ -54,8 +54,8 @@ def test_requests_of_one_connection_run_beside_each_other(loop: str) -> None:
 
 
 @LOOPS
-def test_pushes_arrive_in_order_from_both_ends(loop: str) -> None:
-    """Raft and instructions rely on order within a connection; a frame at once must not overtake queued ones."""
+def test_pushes_arrive_in_order_in_both_directions(loop: str) -> None:
+    """Raft and worker instructions rely on ordering, so a direct write must not overtake queued frames."""
 
     async def main() -> None:
         handler, got = Recorder(), list[msgspec.Struct]()
@@ -76,8 +76,8 @@ def test_pushes_arrive_in_order_from_both_ends(loop: str) -> None:
     run(main, loop=loop)
 
 
-def test_a_call_that_is_not_answered_in_time_is_unknown_and_is_cancelled_there() -> None:
-    """The caller must not hear "not done" of what may be done, and the server must not keep the task for ever."""
+def test_timed_out_call_is_unknown_and_cancelled_on_server() -> None:
+    """The call may have been executed, and the server must not leak its task."""
 
     async def main() -> None:
         handler = Recorder()
@@ -92,8 +92,8 @@ def test_a_call_that_is_not_answered_in_time_is_unknown_and_is_cancelled_there()
     run(main)
 
 
-def test_a_lost_connection_makes_sent_calls_unknown_and_later_ones_unavailable() -> None:
-    """What was never sent may be sent again by anybody; what was sent only under the same id."""
+def test_disconnect_makes_sent_calls_unknown_and_others_unavailable() -> None:
+    """An unsent call is always safe to retry; a sent call only with the same id."""
 
     async def main() -> None:
         handler = Recorder()
@@ -103,7 +103,7 @@ def test_a_lost_connection_makes_sent_calls_unknown_and_later_ones_unavailable()
             await until(lambda: handler.asked == ["wait"])
             unsent = asyncio.ensure_future(outcome(connection.call(Ask("never sent"), 10)))
             queued = asyncio.ensure_future(outcome(connection.call(Ask("queued", bytes(60_000)), 10)))
-            await asyncio.sleep(0)  # Both have asked: the small one at once, the large one waits for the writer.
+            await asyncio.sleep(0)  # The small call is sent; the large one waits for the writer.
             connection.abort()
             assert type(await sent) is Unknown
             assert type(await queued) is Unavailable
@@ -116,8 +116,8 @@ def test_a_lost_connection_makes_sent_calls_unknown_and_later_ones_unavailable()
     run(main)
 
 
-def test_errors_of_the_handler_reach_the_caller_as_they_were_raised() -> None:
-    """A bug in one handler is one failed request: logged there, Unavailable here, and the connection lives."""
+def test_handler_errors_propagate_to_caller() -> None:
+    """A bug in a handler is logged and fails that one request with Unavailable. The connection stays open."""
 
     async def main() -> None:
         class Refusing(Recorder):
@@ -140,8 +140,8 @@ def test_errors_of_the_handler_reach_the_caller_as_they_were_raised() -> None:
     run(main)
 
 
-def test_a_message_too_long_for_a_frame_fails_alone() -> None:
-    """The sender checks: the receiver could only drop the connection."""
+def test_oversized_message_fails_only_its_own_call() -> None:
+    """The sender must check the size, because the receiver can only drop the connection."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -155,8 +155,8 @@ def test_a_message_too_long_for_a_frame_fails_alone() -> None:
     run(main)
 
 
-def test_a_cancelled_caller_leaves_the_connection_in_order() -> None:
-    """A reply that nobody waits for must be dropped, not given to the next caller."""
+def test_cancelled_call_leaves_connection_usable() -> None:
+    """The orphaned reply must be dropped rather than delivered to the next caller."""
 
     async def main() -> None:
         handler = Recorder()
@@ -173,8 +173,8 @@ def test_a_cancelled_caller_leaves_the_connection_in_order() -> None:
     run(main)
 
 
-def test_calls_beyond_the_limit_are_refused_and_the_rest_is_served() -> None:
-    """calls_max (64 here) bounds what one peer may have running."""
+def test_only_calls_over_limit_are_rejected() -> None:
+    """calls_max (64 here) bounds the concurrent requests of one peer."""
 
     async def main() -> None:
         handler = Recorder()
@@ -193,7 +193,7 @@ def test_calls_beyond_the_limit_are_refused_and_the_rest_is_served() -> None:
 
 
 async def deaf_link(address: str) -> tuple[aiohttp.ClientSession, Any]:
-    """A connection whose other end never reads after the handshake; keep what is returned, or it is collected."""
+    """Open a connection that never reads after the handshake. Keep a reference to prevent garbage collection."""
     session = aiohttp.ClientSession(headers={"Authorization": f"Bearer {TOKEN}"})
     wire = await session.ws_connect(f"http://{address}/rpc", compress=0)
     await wire.send_bytes(msgspec.msgpack.encode(Hello(PROTOCOL, CLUSTER, "client", "", "deaf")))
@@ -204,8 +204,8 @@ async def deaf_link(address: str) -> tuple[aiohttp.ClientSession, Any]:
 
 
 @LOOPS
-def test_a_peer_that_does_not_read_delays_nobody_else(loop: str) -> None:
-    """With one `await send` in a loop over peers, a stopped client would stop the masters' beacons to all."""
+def test_slow_reader_does_not_delay_other_peers(loop: str) -> None:
+    """If sending blocked, one suspended client would stop the master's beacons to all clients."""
 
     async def main() -> None:
         handler = Recorder()
@@ -233,8 +233,8 @@ def test_a_peer_that_does_not_read_delays_nobody_else(loop: str) -> None:
     run(main, loop=loop)
 
 
-def test_a_full_queue_that_does_not_move_for_the_session_ttl_is_a_dead_peer() -> None:
-    """A host that vanished keeps its connection for a quarter of an hour; aborting it lets the redial find the new."""
+def test_queue_stalled_for_session_ttl_aborts_connection() -> None:
+    """TCP keeps a connection to a vanished host for 15 minutes. Aborting it allows an earlier reconnect."""
 
     class Jumping:
         offset = 0.0
@@ -263,8 +263,8 @@ def test_a_full_queue_that_does_not_move_for_the_session_ttl_is_a_dead_peer() ->
     run(main)
 
 
-def test_a_peer_that_asks_and_never_reads_the_replies_is_aborted() -> None:
-    """Replies cannot be dropped (the caller waits), so its queue would grow without end."""
+def test_peer_that_never_reads_replies_is_disconnected() -> None:
+    """Replies cannot be dropped, so the queue would otherwise grow without bound."""
 
     async def main() -> None:
         handler = Recorder()
@@ -288,8 +288,8 @@ def test_a_peer_that_asks_and_never_reads_the_replies_is_aborted() -> None:
     run(main)
 
 
-def test_abort_ends_the_other_side_at_once() -> None:
-    """A closing handshake would wait for a peer that is dead."""
+def test_abort_closes_remote_end_immediately() -> None:
+    """A closing handshake would block on a dead peer."""
 
     async def main() -> None:
         handler = Recorder()
@@ -304,13 +304,13 @@ def test_abort_ends_the_other_side_at_once() -> None:
             handler.opened[1].abort()
             await other.closed.wait()
             await until(lambda: closed == [other])
-            assert time.monotonic() - start < 8  # A closing handshake with a dead peer takes ten.
+            assert time.monotonic() - start < 8  # A closing handshake with a dead peer takes 10 s.
 
     run(main)
 
 
-def test_what_is_queued_before_close_still_arrives() -> None:
-    """A server that stops would else lose the replies it has just given, and make them Unknown."""
+def test_close_flushes_queued_messages() -> None:
+    """Otherwise a stopping server would lose its last replies, and their calls would fail with Unknown."""
 
     async def main() -> None:
         handler = Recorder()
@@ -324,8 +324,7 @@ def test_what_is_queued_before_close_still_arrives() -> None:
     run(main)
 
 
-def test_callbacks_that_raise_end_nothing() -> None:
-    """A bug in one callback must not take the connection, and its other calls, with it."""
+def test_callback_exception_does_not_close_connection() -> None:
 
     async def main() -> None:
         class Clumsy(Recorder):
@@ -347,8 +346,8 @@ def test_callbacks_that_raise_end_nothing() -> None:
     run(main)
 
 
-def test_a_push_that_is_refused_ends_its_connection(caplog: pytest.LogCaptureFixture) -> None:
-    """A peer that says what no correct one says would else fill the log with tracebacks, and go on."""
+def test_rejected_push_closes_connection(caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise a peer that violates the protocol would keep filling the log with tracebacks."""
 
     async def main() -> None:
         class Strict(Recorder):
@@ -364,8 +363,8 @@ def test_a_push_that_is_refused_ends_its_connection(caplog: pytest.LogCaptureFix
     assert [record.exc_info for record in caplog.records if "not a word of ours" in record.message] == [None]
 
 
-def test_a_dialled_connection_takes_no_requests() -> None:
-    """A worker or client that would serve masters' calls has no handler to do it; the master must hear so."""
+def test_outgoing_connection_rejects_requests() -> None:
+    """The master must get an error if the worker or client has no request handler."""
 
     async def main() -> None:
         handler = Recorder()
@@ -373,14 +372,14 @@ def test_a_dialled_connection_takes_no_requests() -> None:
             connection = await dial(server.address)
             await until(lambda: handler.opened)
             error = await outcome(handler.opened[0].call(Ask("serve me"), 5))
-            assert "take no requests" in str(error) and not connection.closed.is_set()
+            assert "does not accept requests" in str(error) and not connection.closed.is_set()
             await connection.close()
 
     run(main)
 
 
-def test_a_reply_that_cannot_be_read_closes_the_connection() -> None:
-    """A peer whose words we do not know is no peer; the call is Unknown."""
+def test_undecodable_reply_closes_connection() -> None:
+    """The call fails with Unknown."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -395,8 +394,8 @@ def test_a_reply_that_cannot_be_read_closes_the_connection() -> None:
     run(main)
 
 
-def test_a_request_of_a_newer_client_is_refused_by_name() -> None:
-    """If the connection ended, the client would try each master again for a minute, and then blame the network."""
+def test_request_from_newer_client_gets_version_error() -> None:
+    """If the connection were closed instead, the client would retry for a minute and then report a network error."""
 
     async def main() -> None:
         class NewAsk(msgspec.Struct, tag="Ask"):
@@ -415,8 +414,8 @@ def test_a_request_of_a_newer_client_is_refused_by_name() -> None:
 
 
 @LOOPS
-def test_a_lost_connection_leaves_nothing_open_in_the_http_client(loop: str) -> None:
-    """aiohttp would print "Unclosed connection" on the terminal of whoever runs a command."""
+def test_lost_connection_leaks_nothing_in_http_client(loop: str) -> None:
+    """Otherwise aiohttp prints "Unclosed connection" on the user's terminal."""
     reports: list[dict[str, Any]] = []
 
     async def main() -> None:
@@ -437,8 +436,8 @@ def test_a_lost_connection_leaves_nothing_open_in_the_http_client(loop: str) -> 
     assert not reports
 
 
-def test_a_shared_session_survives_its_connections() -> None:
-    """Redials use one session: one closed with the first connection would end them all."""
+def test_shared_session_outlives_its_connections() -> None:
+    """Reconnects reuse the session."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -452,7 +451,7 @@ def test_a_shared_session_survives_its_connections() -> None:
     run(main)
 
 
-def test_connection_that_is_closed_at_once_leaves_no_task() -> None:
+def test_immediately_closed_connection_leaks_no_task() -> None:
     async def main() -> None:
         async with serving(Recorder()) as server:
             before = asyncio.all_tasks()

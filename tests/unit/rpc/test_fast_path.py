@@ -1,4 +1,4 @@
-"""Requests that a server takes without a task: answered whenever it likes, together, and to nobody who has gone."""
+"""Tests for the fast path, which handles requests without creating a task."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ from tests.support.rpc_fakes import Ask, Recorder, dial, outcome, run, serving, 
 
 
 class Taker:
-    """Takes what begins with "later", and answers it when told."""
+    """A fast path that accepts requests starting with "later" and responds on demand."""
 
     def __init__(self) -> None:
         self.taken: list[tuple[str, Answer]] = []
@@ -29,8 +29,8 @@ class Taker:
         self.taken.clear()
 
 
-def test_what_is_taken_is_answered_later_and_in_one_frame() -> None:
-    """A frame an answer would wake the client, and be a system call, for each of the many that one sync carries."""
+def test_deferred_responses_share_one_frame() -> None:
+    """One frame per response would cost a system call and a client wake-up for each write in a group commit."""
 
     async def main() -> None:
         handler, taker = Recorder(), Taker()
@@ -49,8 +49,8 @@ def test_what_is_taken_is_answered_later_and_in_one_frame() -> None:
     run(main)
 
 
-def test_who_knows_that_no_more_answers_come_lets_them_leave() -> None:
-    """They would wait for whatever else the loop reads before its next turn."""
+def test_outbox_flush_sends_responses_immediately() -> None:
+    """Otherwise they would wait for the rest of the loop iteration."""
 
     async def main() -> None:
         taker = Taker()
@@ -73,8 +73,8 @@ def test_who_knows_that_no_more_answers_come_lets_them_leave() -> None:
     run(main)
 
 
-def test_errors_and_answers_too_long_reach_the_caller() -> None:
-    """An error that is lost leaves the caller waiting until its deadline, and then in doubt."""
+def test_errors_and_oversized_responses_are_reported_to_caller() -> None:
+    """A lost error would leave the caller waiting until its deadline, with an unknown outcome."""
 
     async def main() -> None:
         taker = Taker()
@@ -93,8 +93,8 @@ def test_errors_and_answers_too_long_reach_the_caller() -> None:
     run(main)
 
 
-def test_answers_to_who_has_gone_or_no_longer_waits_are_dropped() -> None:
-    """The log applies what it was given whether or not anybody still listens."""
+def test_responses_to_disconnected_or_expired_callers_are_dropped() -> None:
+    """The log applies a proposal whether or not its caller is still waiting."""
 
     async def main() -> None:
         taker = Taker()

@@ -1,4 +1,4 @@
-"""Connections that never show the cluster's token: they are closed, and keep nobody out. Real sockets on loopback."""
+"""Tests for closing unauthenticated connections without locking out others, over loopback sockets."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from jobrunner.files import RealFiles
 from jobrunner.spec.settings import Settings
 from tests.support.rpc_fakes import SETTINGS, TOKEN, Ask, Recorder, dial, run, serving, until
 
-HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # Half of one.
+HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request head.
 LOOPS = pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 
 
@@ -54,7 +54,7 @@ def is_closed(stranger: socket.socket) -> bool:
 
 
 def keep_open(strangers: list[socket.socket]) -> int:
-    """Forget those that the server closed; how many are left."""
+    """Drop the sockets that the server has closed, and return how many remain."""
     for stranger in [each for each in strangers if is_closed(each)]:
         strangers.remove(stranger)
         stranger.close()
@@ -63,8 +63,8 @@ def keep_open(strangers: list[socket.socket]) -> int:
 
 @LOOPS
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_who_shows_no_token_in_time_is_closed_and_who_did_stays(tmp_path: Path, loop: str, tls: bool) -> None:
-    """Silent connections were never closed. With TLS they say nothing even before HTTP begins."""
+def test_only_unauthenticated_connections_time_out(tmp_path: Path, loop: str, tls: bool) -> None:
+    """With TLS, an idle connection stalls before HTTP even starts."""
     settings = hurried(500)
     if tls:
         made = make_certificates(tmp_path / "tls")
@@ -85,8 +85,8 @@ def test_who_shows_no_token_in_time_is_closed_and_who_did_stays(tmp_path: Path, 
 
 
 @LOOPS
-def test_a_refused_request_ends_its_connection(loop: str) -> None:
-    """Kept open, one wrong request would be as good as the token."""
+def test_rejected_request_closes_connection(loop: str) -> None:
+    """Otherwise one bad request would keep a connection open just like a valid token."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -97,8 +97,8 @@ def test_a_refused_request_ends_its_connection(loop: str) -> None:
 
 
 @LOOPS
-def test_a_flood_of_silent_connections_keeps_nobody_out(loop: str) -> None:
-    """The oldest of them go when new ones come. Who belongs here is let in at once, and files can be opened."""
+def test_flood_of_idle_connections_does_not_block_clients(loop: str) -> None:
+    """The oldest idle connections are evicted, so valid clients can connect and files can be opened."""
 
     async def main() -> None:
         async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
@@ -121,8 +121,8 @@ def test_a_flood_of_silent_connections_keeps_nobody_out(loop: str) -> None:
 
 
 @LOOPS
-def test_clients_leave_descriptors_to_members_and_workers(loop: str) -> None:
-    """Ten thousand clients have a token, but the group must go on."""
+def test_client_limit_reserves_descriptors_for_masters_and_workers(loop: str) -> None:
+    """The cluster must keep working even with thousands of authenticated clients."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -145,8 +145,8 @@ def test_clients_leave_descriptors_to_members_and_workers(loop: str) -> None:
 
 
 @LOOPS
-def test_a_server_without_a_free_descriptor_goes_on_when_there_is_one(loop: str) -> None:
-    """The loop must neither spin nor forget that it listens."""
+def test_accept_resumes_after_descriptor_exhaustion(loop: str) -> None:
+    """The loop must neither spin nor stop listening."""
 
     async def main() -> None:
         async with serving(Recorder(), settings=hurried(10_000)) as server:
@@ -181,8 +181,8 @@ def take_all() -> list[socket.socket]:
     return taken
 
 
-def test_a_file_waits_for_a_descriptor(tmp_path: Path) -> None:
-    """A master took "too many open files" for a failed disk, and ended."""
+def test_file_open_waits_for_free_descriptor(tmp_path: Path) -> None:
+    """A master must not mistake "too many open files" for a disk failure and exit."""
     import threading
 
     opened: list[Callable[[], None]] = []

@@ -1,4 +1,4 @@
-"""Links between masters: who is linked, what is dropped, and who hears of it."""
+"""Tests for the links between masters: routing, dropped messages and callbacks."""
 
 import asyncio
 from typing import Any
@@ -16,7 +16,7 @@ A, B, C = (MemberId(letter * 32) for letter in "abc")
 
 
 class Heard:
-    """The callbacks' side."""
+    """A recorder for the callbacks of PeerLinks."""
 
     def __init__(self) -> None:
         self.unreachable = list[MemberId]()
@@ -35,7 +35,7 @@ def word(text: str, size: int = 0) -> bytes:
 
 
 def linked(links: PeerLinks, member: MemberId) -> bool:
-    """Both connections are up here; there they are a moment earlier."""
+    """Return whether both connections are open locally. The remote end sees them slightly earlier."""
     link = links._links[member]
     return link.control.connection is not None and link.bulk.connection is not None
 
@@ -44,8 +44,8 @@ def roles(handler: Recorder) -> list[str]:
     return sorted(peer.role for peer in handler.opened)
 
 
-def test_messages_go_over_the_link_they_were_meant_for_in_order() -> None:
-    """A snapshot on the control link would delay heartbeats, and so cause elections."""
+def test_messages_use_requested_link_in_order() -> None:
+    """A snapshot on the control link would delay heartbeats and trigger elections."""
 
     async def main() -> None:
         handler, heard = Recorder(), Heard()
@@ -66,8 +66,8 @@ def test_messages_go_over_the_link_they_were_meant_for_in_order() -> None:
     run(main)
 
 
-def test_what_cannot_be_sent_is_dropped_and_reported_on_a_later_turn() -> None:
-    """Raft must hear of it, but not from inside its own call."""
+def test_dropped_message_is_reported_in_later_loop_iteration() -> None:
+    """Raft must be notified, but not reentrantly."""
 
     async def main() -> None:
         heard = Heard()
@@ -83,8 +83,8 @@ def test_what_cannot_be_sent_is_dropped_and_reported_on_a_later_turn() -> None:
     run(main)
 
 
-def test_a_peer_with_another_uuid_is_not_linked() -> None:
-    """A directory made anew at an old address has forgotten its votes: it must not be taken for the old member."""
+def test_peer_with_wrong_uuid_is_not_connected() -> None:
+    """A directory recreated at the same address has lost its votes and must not pass for the old member."""
 
     async def main() -> None:
         handler, heard = Recorder(), Heard()
@@ -101,8 +101,8 @@ def test_a_peer_with_another_uuid_is_not_linked() -> None:
     run(main)
 
 
-def test_a_lost_peer_is_reported_once_and_dialled_until_it_is_back() -> None:
-    """on_lost starts the election that makes a killed leader cost milliseconds."""
+def test_lost_peer_is_reported_once_and_reconnected() -> None:
+    """on_lost triggers an early election, so failover after a kill takes milliseconds."""
 
     async def main() -> None:
         handler, heard = Recorder(), Heard()
@@ -125,8 +125,7 @@ def test_a_lost_peer_is_reported_once_and_dialled_until_it_is_back() -> None:
     run(main)
 
 
-def test_members_come_go_and_move() -> None:
-    """A removed member must be left alone, and one that moved be found at its new address."""
+def test_links_follow_added_removed_and_moved_members() -> None:
 
     async def main() -> None:
         old, new, third, heard = Recorder(), Recorder(), Recorder(), Heard()
@@ -150,8 +149,8 @@ def test_members_come_go_and_move() -> None:
     run(main)
 
 
-def test_a_peer_that_reads_nothing_costs_its_bound_and_not_the_other_link() -> None:
-    """A stopped follower's bulk queue fills; its control link and the leader's loop must not notice."""
+def test_stalled_bulk_link_is_bounded_and_spares_control_link() -> None:
+    """A suspended follower's full bulk queue must not affect its control link or the leader's event loop."""
 
     async def main() -> None:
         heard = Heard()
@@ -183,8 +182,8 @@ def test_a_peer_that_reads_nothing_costs_its_bound_and_not_the_other_link() -> N
     run(main)
 
 
-def test_a_peer_may_say_nothing_on_a_link_that_we_dialled() -> None:
-    """Each direction has its own connections; what comes the wrong way has no handler."""
+def test_incoming_message_on_outgoing_link_is_rejected() -> None:
+    """Each direction has its own connections, so there is no handler for such messages."""
 
     async def main() -> None:
         handler, heard = Recorder(), Heard()

@@ -1,4 +1,4 @@
-"""The one port against everybody: handshakes refused, hostile frames, HTTP beside /rpc. Real sockets on loopback."""
+"""Tests for the server over loopback sockets: handshakes, authorization, malformed frames and HTTP routes."""
 
 import asyncio
 import os
@@ -41,8 +41,8 @@ def client_hello(**changes: Any) -> Hello:
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_a_caller_with_the_right_words_is_let_in(loop: str) -> None:
-    """The way in; on both loops, because uvloop is not everywhere."""
+def test_valid_handshake_is_accepted(loop: str) -> None:
+    """Runs on both event loops, because uvloop is not available everywhere."""
 
     async def main() -> None:
         handler = Recorder()
@@ -59,10 +59,10 @@ def test_a_caller_with_the_right_words_is_let_in(loop: str) -> None:
     run(main, loop=loop)
 
 
-def test_a_handshake_that_cannot_be_answered_leaves_no_traceback(
+def test_disconnect_during_handshake_logs_no_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The caller is gone between its word and ours: what the transport then raises is no failure of the handler."""
+    """The transport raises if the caller disconnects before the response, which is not a handler failure."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -78,10 +78,10 @@ def test_a_handshake_that_cannot_be_answered_leaves_no_traceback(
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-def test_a_caller_that_is_gone_before_it_is_upgraded_leaves_no_traceback(
+def test_disconnect_before_upgrade_logs_no_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever dials and gives up is nobody's trouble, and must not fill a master's log."""
+    """Aborted connection attempts are harmless and must not fill a master's log."""
 
     async def gone(self: web.WebSocketResponse, request: web.BaseRequest) -> None:
         raise ConnectionResetError("Cannot write to closing transport")
@@ -97,8 +97,8 @@ def test_a_caller_that_is_gone_before_it_is_upgraded_leaves_no_traceback(
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-def test_every_path_wants_the_token_and_says_nothing_else() -> None:
-    """A port on loopback is open to every user of the machine."""
+def test_every_path_requires_token_and_reveals_nothing() -> None:
+    """A loopback port is open to every user of the machine."""
 
     async def main() -> None:
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
@@ -124,8 +124,8 @@ def test_every_path_wants_the_token_and_says_nothing_else() -> None:
     run(main)
 
 
-def test_paths_that_no_process_asks_for_go_to_people_and_nothing_else_does() -> None:
-    """The rule for people must never open a route of the cluster."""
+def test_only_unregistered_paths_reach_front_end() -> None:
+    """The front end's authorization must never expose an internal route."""
 
     async def people(request: web.Request) -> web.Response:
         return web.Response(text="page")
@@ -149,8 +149,8 @@ def test_paths_that_no_process_asks_for_go_to_people_and_nothing_else_does() -> 
     run(main)
 
 
-def test_what_a_browser_could_be_made_to_send_is_refused() -> None:
-    """A web page can reach loopback ports: by Origin it is known, by a foreign Host name its DNS trick."""
+def test_browser_requests_are_rejected() -> None:
+    """Web pages can reach loopback ports. Origin reveals cross-site requests, and Host reveals DNS rebinding."""
 
     async def main() -> None:
         handler = Recorder()
@@ -161,14 +161,15 @@ def test_what_a_browser_could_be_made_to_send_is_refused() -> None:
             for host in ("evil.example", f"evil.example:{port}", "[::2]", "127.0.0.1.evil.example"):
                 assert (await status_of(address, GOOD | {"Host": host}))[0] == 403, host
             for host in ("localhost", f"LOCALHOST:{port}", f"[::1]:{port}", "master.example", address):
-                assert (await status_of(address, GOOD | {"Host": host}))[0] == 400, host  # No WebSocket, but let in.
+                # Authorized, but not a WebSocket.
+                assert (await status_of(address, GOOD | {"Host": host}))[0] == 400, host
             assert not handler.opened
 
     run(main)
 
 
-def test_a_client_that_knows_only_addresses_and_token_is_let_in() -> None:
-    """`--cluster ADDR --token-file FILE` names no cluster id; the token proves that the client belongs here."""
+def test_client_without_cluster_id_is_accepted() -> None:
+    """`--cluster ADDR --token-file FILE` provides no cluster id, and the token is proof enough."""
 
     async def main() -> None:
         handler = Recorder()
@@ -193,8 +194,8 @@ def test_a_client_that_knows_only_addresses_and_token_is_let_in() -> None:
         ({"name": "removed"}, "not a member"),
     ],
 )
-def test_a_wrong_handshake_is_turned_away_with_the_reason(changes: dict[str, Any], reason: str) -> None:
-    """A daemon of another cluster, version or directory must stop by itself, not be half connected."""
+def test_invalid_handshake_is_rejected_with_reason(changes: dict[str, Any], reason: str) -> None:
+    """A daemon with the wrong cluster, version or directory must exit rather than stay half connected."""
 
     async def main() -> None:
         handler = Recorder()
@@ -212,8 +213,8 @@ def test_a_wrong_handshake_is_turned_away_with_the_reason(changes: dict[str, Any
     run(main)
 
 
-def test_the_caller_sees_denied_for_a_wrong_cluster_identity_or_name() -> None:
-    """Denied ends a daemon with its reason; Unavailable would make it try for ever."""
+def test_wrong_cluster_identity_or_host_name_raises_denied() -> None:
+    """A daemon exits on Denied, but would retry Unavailable forever."""
 
     async def main() -> None:
         async with serving(Recorder()) as server:
@@ -224,8 +225,8 @@ def test_the_caller_sees_denied_for_a_wrong_cluster_identity_or_name() -> None:
     run(main)
 
 
-def test_a_hello_with_fields_of_the_future_gets_a_clear_answer() -> None:
-    """An upgrade in progress must say `protocol`, not look like a broken network."""
+def test_hello_with_unknown_fields_gets_protocol_error() -> None:
+    """During an upgrade, a version mismatch must not look like a network failure."""
 
     async def main() -> None:
         async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
@@ -236,8 +237,8 @@ def test_a_hello_with_fields_of_the_future_gets_a_clear_answer() -> None:
     run(main)
 
 
-def test_who_says_nothing_is_dropped() -> None:
-    """Silent connections would be kept for ever, one file descriptor each."""
+def test_connection_without_handshake_times_out() -> None:
+    """Otherwise each idle connection would hold a file descriptor forever."""
 
     async def main() -> None:
         settings = msgspec.structs.replace(
@@ -269,8 +270,8 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("what", HOSTILE)
-def test_a_hostile_frame_ends_its_connection_and_nothing_else(what: str) -> None:
-    """One broken or malicious peer must cost one connection: not the process, not the others, not memory."""
+def test_malformed_frame_closes_only_its_connection(what: str) -> None:
+    """A faulty or malicious peer must not affect the process, other connections or memory usage."""
 
     async def main() -> None:
         handler = Recorder()
@@ -289,14 +290,14 @@ def test_a_hostile_frame_ends_its_connection_and_nothing_else(what: str) -> None
             assert (await other.call(Ask("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
             assert handler.asked == ["still here"] and not handler.pushed
             grown_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
-            assert grown_kib < 65_536 + len(HOSTILE[what]) // 256  # The test's own copies of it, masked and not.
+            assert grown_kib < 65_536 + len(HOSTILE[what]) // 256  # Allow for the test's own copies of the frame.
             await other.close()
 
     run(main)
 
 
-def test_a_text_frame_and_a_ping_end_the_connection() -> None:
-    """rpc sends neither; answering pings would make the reader write."""
+def test_text_frame_or_ping_closes_connection() -> None:
+    """The protocol uses neither, and replying to pings would make the reader write."""
 
     async def main() -> None:
         async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
@@ -310,8 +311,8 @@ def test_a_text_frame_and_a_ping_end_the_connection() -> None:
     run(main)
 
 
-def test_fetch_returns_bodies_and_tells_refusals_from_trouble() -> None:
-    """Trouble is tried at the next master; a blob that is not there, or too large, is not."""
+def test_fetch_distinguishes_refusals_from_transient_errors() -> None:
+    """Server errors are transient; a missing or oversized blob is not."""
 
     async def main() -> None:
         async def blob(request: web.Request) -> web.StreamResponse:
@@ -343,8 +344,8 @@ def test_fetch_returns_bodies_and_tells_refusals_from_trouble() -> None:
     run(main)
 
 
-def test_a_client_that_knows_only_addresses_and_the_token_is_let_in() -> None:
-    """The cluster's id is in its directory, which a program on another host does not have; the token proves enough."""
+def test_client_connects_with_only_addresses_and_token() -> None:
+    """The cluster id is stored in the cluster directory, which clients on other hosts do not have."""
 
     async def main() -> None:
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
@@ -358,8 +359,8 @@ def test_a_client_that_knows_only_addresses_and_the_token_is_let_in() -> None:
     run(main)
 
 
-def test_a_port_in_use_is_the_users_error_by_name() -> None:
-    """Exit status 2 with the address, instead of a traceback."""
+def test_port_in_use_error_names_address() -> None:
+    """The user gets exit status 2 instead of a traceback."""
     with bind("127.0.0.1", 0) as sock:
         sock.listen()
         port = sock.getsockname()[1]
@@ -367,15 +368,15 @@ def test_a_port_in_use_is_the_users_error_by_name() -> None:
             bind("127.0.0.1", port)
 
 
-def test_addresses_are_written_and_read_alike() -> None:
-    """An IPv6 host without brackets would lose its last group as the port."""
+def test_address_round_trip() -> None:
+    """Without brackets, the last group of an IPv6 host would be parsed as the port."""
     for host, port in (("127.0.0.1", 80), ("::1", 8080), ("master-1.example", 7000)):
         assert split_address(join_address(host, port)) == (host, port)
     assert split_address("[::1]") == ("::1", 0) and split_address("h:x") == ("h", 0) and split_address("") == ("", 0)
 
 
-def test_a_server_started_on_a_bound_socket_serves_there() -> None:
-    """Ports are chosen before the processes exist; binding again would race with everybody."""
+def test_server_listens_on_prebound_socket() -> None:
+    """Ports are chosen before the processes start, and binding again would be a race."""
 
     async def main() -> None:
         sock = bind("127.0.0.1", 0)

@@ -1,4 +1,4 @@
-"""TLS: who shows no certificate of the cluster's own authority is turned away."""
+"""Tests for mutual TLS with the cluster's own CA."""
 
 from pathlib import Path
 
@@ -21,8 +21,7 @@ def settings_with(made: Certificates) -> Settings:
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
-def test_processes_of_one_cluster_speak_through_tls(tmp_path: Path, loop: str) -> None:
-    """Without it the token of the cluster would be read on the way."""
+def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> None:
     settings = settings_with(make_certificates(tmp_path))
 
     async def main() -> None:
@@ -40,8 +39,8 @@ def test_processes_of_one_cluster_speak_through_tls(tmp_path: Path, loop: str) -
     run(main, loop=loop)
 
 
-def test_a_stranger_s_certificate_and_none_are_turned_away(tmp_path: Path) -> None:
-    """A token that has leaked is not enough to be of the cluster; nor is a listener that has only stolen an address."""
+def test_foreign_or_missing_certificate_is_rejected(tmp_path: Path) -> None:
+    """Neither a leaked token nor a hijacked address is enough to join the cluster."""
     ours = settings_with(make_certificates(tmp_path / "ours"))
     theirs = settings_with(make_certificates(tmp_path / "theirs"))
 
@@ -55,8 +54,7 @@ def test_a_stranger_s_certificate_and_none_are_turned_away(tmp_path: Path) -> No
     run(main)
 
 
-def test_wrong_files_are_named(tmp_path: Path) -> None:
-    """A daemon that does not start says which of its three files is wrong."""
+def test_error_names_invalid_tls_file(tmp_path: Path) -> None:
     made = make_certificates(tmp_path)
     with pytest.raises(SpecError, match="already"):
         make_certificates(tmp_path)
@@ -78,8 +76,8 @@ def new_session_of(certificates: Certificates) -> None:
     client_context(certificates)
 
 
-def test_an_address_that_others_reach_needs_tls(tmp_path: Path) -> None:
-    """The token would go over the network for everybody to read."""
+def test_public_address_requires_tls(tmp_path: Path) -> None:
+    """Otherwise the token would cross the network in plain text."""
     with pytest.raises(SpecError, match="certificates"):
         create_cluster_dir(tmp_path / "c", Settings(), workers=0, slots=1, addresses=["far.example:7100"])
     made = make_certificates(tmp_path / "tls")
@@ -89,8 +87,8 @@ def test_an_address_that_others_reach_needs_tls(tmp_path: Path) -> None:
     assert [daemon.address for daemon in found.file.masters] == ["a.example:7100", "b.example:7100"]
 
 
-def test_other_programs_find_a_name_in_the_certificate(tmp_path: Path) -> None:
-    """Prometheus checks one, and could not read metrics over TLS."""
+def test_certificate_has_name_for_host_name_verification(tmp_path: Path) -> None:
+    """Prometheus verifies the name when it scrapes metrics over TLS."""
     certificate = x509.load_pem_x509_certificate(Path(make_certificates(tmp_path).cert).read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == ["jobrunner"]

@@ -1,4 +1,4 @@
-"""The rules of Raft, one by one, on engines moved by hand."""
+"""Tests for the individual Raft rules, on manually stepped engines."""
 
 import pytest
 from msgspec.structs import replace
@@ -27,7 +27,7 @@ M1, M2, M3, M4, M5 = (MemberId(f"m{slot}") for slot in range(1, 6))
 
 
 def candidate(group: RaftGroup, member: MemberId = M1) -> Engine:
-    """Make `member` a candidate whose own vote is not yet durable; nothing else is under way."""
+    """Make `member` a candidate whose own vote is not yet durable, with no messages in flight."""
     engine = group.engines[member]
     engine.campaign()
     group.pump(member)
@@ -50,8 +50,8 @@ def leader_role(engine: Engine) -> Leader:
 # --- elections ---
 
 
-def test_a_candidates_own_vote_counts_only_when_it_is_durable() -> None:
-    """T03. A vote that a crash can take back may be given twice."""
+def test_own_vote_counts_only_when_durable() -> None:
+    """A vote that a crash can erase could be cast twice."""
     group = RaftGroup(3)
     engine = candidate(group)
     engine.step(M2, VoteReply(2, True))
@@ -60,8 +60,8 @@ def test_a_candidates_own_vote_counts_only_when_it_is_durable() -> None:
     assert isinstance(engine.role, Leader)
 
 
-def test_vote_requests_leave_only_after_the_save() -> None:
-    """A request promises the log it names: a candidate that loses its tail would collect votes for what it lost."""
+def test_vote_requests_are_sent_after_save() -> None:
+    """Otherwise a candidate that loses its log tail would collect votes for entries that it no longer has."""
     group = RaftGroup(3)
     candidate(group)
     assert not group.sent(VoteRequest)
@@ -70,8 +70,8 @@ def test_vote_requests_leave_only_after_the_save() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_leaders_own_entry_counts_only_when_it_is_durable(count: int) -> None:
-    """T03, T32, etcd#14370: a group of one would acknowledge what a power cut takes back."""
+def test_leader_counts_own_entry_only_when_durable(count: int) -> None:
+    """etcd#14370: a single-member group would acknowledge writes that a power loss erases."""
     group = RaftGroup(count)
     engine = group.elect(M1)
     before = engine.commit_index
@@ -82,8 +82,8 @@ def test_a_leaders_own_entry_counts_only_when_it_is_durable(count: int) -> None:
     assert engine.commit_index == (before + 1 if count == 1 else before)
 
 
-def test_a_vote_that_arrives_four_times_counts_once() -> None:
-    """T04, xraft#27."""
+def test_duplicate_votes_count_once() -> None:
+    """See xraft#27."""
     group = RaftGroup(5)
     engine = candidate(group)
     group.save(M1)
@@ -94,8 +94,8 @@ def test_a_vote_that_arrives_four_times_counts_once() -> None:
     assert isinstance(engine.role, Leader)
 
 
-def test_the_first_answer_of_a_voter_counts() -> None:
-    """A refusal that arrives late must not take a vote back, nor a vote a refusal."""
+def test_only_first_reply_from_voter_counts() -> None:
+    """A delayed rejection must not override a vote, or vice versa."""
     group = RaftGroup(3)
     engine = candidate(group)
     group.save(M1)
@@ -104,8 +104,8 @@ def test_the_first_answer_of_a_voter_counts() -> None:
     assert isinstance(engine.role, Candidate)
 
 
-def test_the_same_candidate_is_answered_again_and_another_is_refused() -> None:
-    """T05, akka-raft#29: a lost reply must not cost the election; a second vote must not be given."""
+def test_vote_is_repeated_for_same_candidate_and_denied_to_others() -> None:
+    """akka-raft#29: a lost reply must not cost the election, and a member must not vote twice."""
     group = RaftGroup(3)
     voter = group.engines[M2]
     for _ in range(2):
@@ -120,8 +120,8 @@ def test_the_same_candidate_is_answered_again_and_another_is_refused() -> None:
     assert [sent.message for sent in group.network] == [VoteReply(2, False)]
 
 
-def test_a_vote_survives_a_restart() -> None:
-    """T01, PySyncObj#84."""
+def test_vote_survives_restart() -> None:
+    """See PySyncObj#84."""
     group = RaftGroup(3)
     group.engines[M2].step(M1, VoteRequest(5, 1, 1))
     group.pump(M2)
@@ -132,8 +132,8 @@ def test_a_vote_survives_a_restart() -> None:
     assert [sent.message for sent in group.network] == [VoteReply(5, False)]
 
 
-def test_a_vote_is_kept_when_a_candidate_becomes_a_follower_in_its_term() -> None:
-    """CCF#8094: forgetting the vote without a higher term elects two leaders."""
+def test_vote_is_kept_when_candidate_steps_down_in_same_term() -> None:
+    """CCF#8094: clearing the vote without a higher term can elect two leaders."""
     group = RaftGroup(3)
     engine = candidate(group)
     group.save(M1)
@@ -146,8 +146,8 @@ def test_a_vote_is_kept_when_a_candidate_becomes_a_follower_in_its_term() -> Non
     assert group.sent(VoteReply, M2)[0].message == VoteReply(2, False)
 
 
-def test_stale_answers_count_for_nothing() -> None:
-    """T07. A pre-vote is no vote, and a vote of an earlier term is none of this one."""
+def test_stale_vote_replies_are_ignored() -> None:
+    """Neither a pre-vote nor a vote from an earlier term counts as a vote."""
     group = RaftGroup(3)
     engine = candidate(group)
     group.save(M1)
@@ -156,8 +156,8 @@ def test_stale_answers_count_for_nothing() -> None:
     assert isinstance(engine.role, Candidate) and set(engine.role.votes) == {M1}
 
 
-def test_a_log_that_is_behind_gets_no_vote_and_no_pre_vote() -> None:
-    """Raft, 5.4.1: the leader must hold everything that is committed."""
+def test_lagging_candidate_gets_no_vote_or_pre_vote() -> None:
+    """Raft, 5.4.1: the leader must hold every committed entry."""
     group = RaftGroup(3)
     engine = group.give_log(M2, [1, 2], term=2)
     for last_index, last_term in ((2, 2), (9, 1)):
@@ -169,8 +169,8 @@ def test_a_log_that_is_behind_gets_no_vote_and_no_pre_vote() -> None:
     assert engine.term == 5 and engine.vote is None
 
 
-def test_a_pre_vote_changes_nothing_and_saves_nothing() -> None:
-    """Thesis, 9.6: an isolated member may ask for ever without raising anybody's term, its own included."""
+def test_pre_vote_changes_and_saves_no_state() -> None:
+    """Thesis, 9.6: an isolated member can retry forever without raising any term, including its own."""
     group = RaftGroup(3)
     for _ in range(10):
         group.tick(M3, 2_000)
@@ -180,8 +180,8 @@ def test_a_pre_vote_changes_nothing_and_saves_nothing() -> None:
     assert not group.saving and all(engine.vote is None for engine in group.engines.values())
 
 
-def test_voters_are_loyal_to_a_leader_they_hear() -> None:
-    """Thesis, 4.2.3: a member that misses the leader must not depose it for the others."""
+def test_voters_with_live_leader_reject_candidates() -> None:
+    """Thesis, 4.2.3: a member that loses contact with the leader must not depose it."""
     group = RaftGroup(3)
     leader = group.elect(M1)
     voter = group.engines[M2]
@@ -196,8 +196,8 @@ def test_voters_are_loyal_to_a_leader_they_hear() -> None:
     assert voter.term == 9 and voter.vote == M3
 
 
-def test_a_voter_whose_connection_to_the_leader_closed_is_not_held_back() -> None:
-    """A kill would otherwise cost a whole time-out although everybody has seen it."""
+def test_leader_disconnect_lifts_stickiness() -> None:
+    """Otherwise failover after a kill would take a full election timeout."""
     group = RaftGroup(3)
     group.elect(M1)
     for member in (M2, M3):
@@ -209,8 +209,8 @@ def test_a_voter_whose_connection_to_the_leader_closed_is_not_held_back() -> Non
     assert group.engines[M2].now_ms < 2 * SETTINGS.heartbeat_ms
 
 
-def test_a_leader_that_is_heard_again_is_not_lost() -> None:
-    """A connection that breaks and opens again is no death."""
+def test_leader_message_after_disconnect_cancels_early_election() -> None:
+    """A dropped and reopened connection does not mean that the leader died."""
     group = RaftGroup(3)
     group.elect(M1)
     group.engines[M2].peer_disconnected(M1)
@@ -220,8 +220,7 @@ def test_a_leader_that_is_heard_again_is_not_lost() -> None:
     assert not group.sent(PreVoteRequest)
 
 
-def test_a_lost_connection_to_a_follower_starts_nothing() -> None:
-    """Only the leader's death is an election's business."""
+def test_follower_disconnect_starts_no_election() -> None:
     group = RaftGroup(3)
     group.elect(M1)
     group.engines[M2].peer_disconnected(M3)
@@ -229,8 +228,8 @@ def test_a_lost_connection_to_a_follower_starts_nothing() -> None:
     assert isinstance(group.engines[M2].role, Follower)
 
 
-def test_two_that_ask_in_the_same_hurry_do_not_both_ask_again_at_once() -> None:
-    """Split votes in a hurry would cost more than the hurry saves."""
+def test_simultaneous_early_candidates_back_off() -> None:
+    """Split votes would cost more time than the early election saves."""
     group = RaftGroup(3)
     group.elect(M1)
     engine = group.engines[M2]
@@ -241,8 +240,8 @@ def test_two_that_ask_in_the_same_hurry_do_not_both_ask_again_at_once() -> None:
     assert not group.sent(PreVoteRequest)
 
 
-def test_an_older_leader_and_an_older_asker_are_answered_with_the_higher_term() -> None:
-    """etcd#8499: a silent drop leaves them stuck for ever."""
+def test_stale_leader_and_candidate_learn_higher_term() -> None:
+    """etcd#8499: silently dropping their messages leaves them stuck forever."""
     group = RaftGroup(3)
     engine = group.give_log(M2, [], term=7)
     for message in (Append(5, 1, 1, 1, ()), Heartbeat(5, 1), PreVoteRequest(5, 1, 1), VoteRequest(5, 1, 1)):
@@ -252,8 +251,8 @@ def test_an_older_leader_and_an_older_asker_are_answered_with_the_higher_term() 
         group.network.clear()
 
 
-def test_a_leader_that_hears_from_no_quorum_steps_down() -> None:
-    """T18: one that can send but not receive would otherwise keep the others loyal for ever."""
+def test_leader_without_quorum_steps_down() -> None:
+    """A leader that can send but not receive would otherwise block elections forever."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     for _ in range(2):
@@ -261,8 +260,8 @@ def test_a_leader_that_hears_from_no_quorum_steps_down() -> None:
     assert isinstance(engine.role, Follower) and engine.leader is None and engine.term == 2
 
 
-def test_a_leader_with_a_quorum_keeps_leading() -> None:
-    """One follower of two is enough; the other may be down for days."""
+def test_leader_with_quorum_stays_leader() -> None:
+    """One of two followers is enough; the other may be down for days."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     for _ in range(100):
@@ -271,8 +270,8 @@ def test_a_leader_with_a_quorum_keeps_leading() -> None:
     assert isinstance(engine.role, Leader)
 
 
-def test_a_leader_that_slept_must_hear_from_a_quorum_soon() -> None:
-    """It may be deposed; by its own count of time no time has passed."""
+def test_paused_leader_must_confirm_quorum_quickly() -> None:
+    """It may have been deposed, although no time has passed on its engine clock."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     engine.skip_gap(60_000)
@@ -282,8 +281,8 @@ def test_a_leader_that_slept_must_hear_from_a_quorum_soon() -> None:
     assert isinstance(engine.role, Follower)
 
 
-def test_a_follower_that_slept_blames_nobody() -> None:
-    """T12: its silence was its own; the leader gets a beat's time to be heard."""
+def test_paused_follower_does_not_campaign_immediately() -> None:
+    """The follower caused the silence itself, so the leader gets one more heartbeat interval."""
     group = RaftGroup(3)
     group.elect(M1)
     engine = group.engines[M2]
@@ -293,8 +292,8 @@ def test_a_follower_that_slept_blames_nobody() -> None:
     assert isinstance(engine.role, Follower) and engine.leader == M1
 
 
-def test_a_group_of_one_elects_itself_at_once_by_the_same_path() -> None:
-    """There is no second code path without replication."""
+def test_single_member_elects_itself_immediately() -> None:
+    """There is no separate code path for unreplicated groups."""
     group = RaftGroup(1)
     group.tick(M1, 0)
     engine = group.engines[M1]
@@ -305,8 +304,8 @@ def test_a_group_of_one_elects_itself_at_once_by_the_same_path() -> None:
     assert engine.commit_index == 2
 
 
-def test_a_member_that_the_log_does_not_name_never_campaigns() -> None:
-    """A directory of another group would otherwise raise terms here."""
+def test_member_outside_configuration_never_campaigns() -> None:
+    """Otherwise a directory from another group would disrupt the term."""
     group = RaftGroup(3)
     log = group.engines[M1].log
     stranger = Engine(
@@ -318,8 +317,8 @@ def test_a_member_that_the_log_does_not_name_never_campaigns() -> None:
     assert group.engines[M1].term == 1
 
 
-def test_a_disk_that_hangs_makes_a_leader_step_down_and_nobody_campaign() -> None:
-    """etcd#3068: heartbeats without commits keep everybody waiting."""
+def test_hung_disk_forces_step_down_and_blocks_campaigning() -> None:
+    """etcd#3068: a leader that sends heartbeats but cannot commit stalls the group."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     group.propose(M1, b"x")
@@ -335,8 +334,8 @@ def test_a_disk_that_hangs_makes_a_leader_step_down_and_nobody_campaign() -> Non
     assert group.sent(PreVoteRequest)
 
 
-def test_a_found_peer_is_asked_again() -> None:
-    """The first master of a fresh group campaigns before the others listen."""
+def test_vote_request_is_resent_when_peer_connects() -> None:
+    """The first master of a new group campaigns before the others are listening."""
     group = RaftGroup(3)
     engine = group.engines[M1]
     engine.campaign()
@@ -351,16 +350,16 @@ def test_a_found_peer_is_asked_again() -> None:
 # --- replication ---
 
 
-def test_a_new_leader_appends_an_entry_of_its_own() -> None:
-    """Without traffic, nothing of earlier terms could ever be committed."""
+def test_new_leader_appends_noop_entry() -> None:
+    """Otherwise entries from earlier terms would never commit in an idle group."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     assert engine.log.slice(2, 2, 1)[0].kind == EntryKind.NOOP and engine.commit_index == 2
     assert all(other.commit_index == 2 for other in group.engines.values())
 
 
-def test_an_older_terms_entry_is_never_committed_by_counting() -> None:
-    """T13; Raft, 5.4.2."""
+def test_entry_from_older_term_is_not_committed_by_counting() -> None:
+    """See Raft, 5.4.2."""
     group = RaftGroup(3)
     group.give_log(M1, [2], term=3)
     group.give_log(M2, [2], term=3)
@@ -375,8 +374,8 @@ def test_an_older_terms_entry_is_never_committed_by_counting() -> None:
     assert engine.commit_index == 3
 
 
-def test_a_heartbeat_never_names_more_than_its_receiver_has_acknowledged() -> None:
-    """T09: the receiver may hold other entries there, of an older term."""
+def test_heartbeat_commit_never_exceeds_match_index() -> None:
+    """Beyond it, the follower may hold conflicting entries from an older term."""
     group = RaftGroup(3)
     group.give_log(M3, [1, 1, 1, 1, 1, 1])
     group.give_log(M1, [1, 1, 2])
@@ -393,8 +392,8 @@ def test_a_heartbeat_never_names_more_than_its_receiver_has_acknowledged() -> No
     assert follower.commit_index == 3 and follower.log.last_index == 7
 
 
-def test_a_late_rejection_moves_nothing_back() -> None:
-    """T10, openraft#1500."""
+def test_delayed_rejection_does_not_undo_progress() -> None:
+    """See openraft#1500."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     for number in range(18):
@@ -406,8 +405,8 @@ def test_a_late_rejection_moves_nothing_back() -> None:
     assert (progress.match, progress.next, progress.state) == (before.match, before.next, before.state)
 
 
-def test_a_late_ack_moves_nothing_back() -> None:
-    """Acks only rise; they may arrive in any order."""
+def test_delayed_ack_does_not_undo_progress() -> None:
+    """Acknowledgements may arrive in any order."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     group.propose(M1, b"x")
@@ -416,8 +415,8 @@ def test_a_late_ack_moves_nothing_back() -> None:
     assert leader_role(engine).progress[M2].match == 3
 
 
-def test_a_late_append_removes_nothing() -> None:
-    """akka-raft#66: what was acknowledged after it stays."""
+def test_delayed_append_does_not_truncate_log() -> None:
+    """akka-raft#66: entries acknowledged since then must be kept."""
     group = RaftGroup(3)
     group.elect(M1)
     follower = group.engines[M2]
@@ -428,8 +427,8 @@ def test_a_late_append_removes_nothing() -> None:
     assert follower.log.last_index == 4
 
 
-def test_a_conflict_removes_from_the_first_entry_that_differs() -> None:
-    """Raft, figure 7: the tail of a deposed leader gives way, what agrees stays."""
+def test_conflict_truncates_from_first_mismatch() -> None:
+    """Raft, figure 7: a deposed leader's tail is replaced, and the matching prefix is kept."""
     group = RaftGroup(3)
     follower = group.give_log(M2, [1, 1, 2, 2, 2])
     entries = (Entry(3, 1, EntryKind.DATA, b"old3"), Entry(4, 3, EntryKind.DATA, b"new"))
@@ -437,8 +436,8 @@ def test_a_conflict_removes_from_the_first_entry_that_differs() -> None:
     assert follower.log.last_index == 4 and follower.log.term_at(4) == 3
 
 
-def test_a_long_divergence_costs_one_round_for_each_term() -> None:
-    """T14: 1000 entries, one by one, would take 1000 round trips."""
+def test_long_divergence_takes_one_round_per_term() -> None:
+    """Backing up one entry at a time would take 1,000 round trips."""
     group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1 << 20, bulk_bytes_max=1 << 20))
     group.give_log(M1, [1] * 10 + [7], term=8)
     group.give_log(M2, [1] * 10 + [7], term=8)
@@ -453,8 +452,8 @@ def test_a_long_divergence_costs_one_round_for_each_term() -> None:
     assert rounds / 2 <= 5 + 3
 
 
-def test_an_acknowledgement_waits_for_the_save() -> None:
-    """T32: a quorum must never count what a power cut takes back; rejections wait as well."""
+def test_acknowledgement_waits_for_save() -> None:
+    """A quorum must never count entries that a power loss can erase. Rejections wait too."""
     group = RaftGroup(3)
     group.elect(M1)
     follower = group.engines[M2]
@@ -469,7 +468,7 @@ def test_an_acknowledgement_waits_for_the_save() -> None:
     assert [sent.message for sent in group.network] == [AppendReply(2, 3), AppendReply(2, 4)]
 
 
-def test_an_entry_replaced_while_it_is_written_is_not_taken_for_durable() -> None:
+def test_entry_replaced_during_write_is_not_marked_durable() -> None:
     """The ABA race of overlapping writes (etcd-io/raft, async_storage_writes_append_aba_race)."""
     group = RaftGroup(3)
     follower = group.engines[M2]
@@ -483,8 +482,8 @@ def test_an_entry_replaced_while_it_is_written_is_not_taken_for_durable() -> Non
     assert [entry.data for entry in group.disks[M2].entries[1:]] == [b"c"]
 
 
-def test_messages_are_bounded_in_bytes_and_in_number() -> None:
-    """A follower that comes back must not get the whole log at once."""
+def test_appends_are_bounded_in_size_and_count() -> None:
+    """A returning follower must not receive the whole log at once."""
     group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, inflight_max=4))
     engine = group.elect(M1)
     for _ in range(100):
@@ -499,8 +498,8 @@ def test_messages_are_bounded_in_bytes_and_in_number() -> None:
     assert group.engines[M2].log.last_index == 102
 
 
-def test_large_entries_take_the_bulk_connection_and_never_overtake() -> None:
-    """Two connections keep no order between them: a message that overtakes would be rejected."""
+def test_large_entries_use_bulk_connection_without_reordering() -> None:
+    """There is no ordering across connections, and a message that overtakes another would be rejected."""
     group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, bulk_bytes_max=10_000))
     engine = group.elect(M1)
     engine.propose(b"small")
@@ -519,8 +518,8 @@ def test_large_entries_take_the_bulk_connection_and_never_overtake() -> None:
     assert leader_role(engine).progress[M2].match >= 5
 
 
-def test_a_bulk_message_that_is_lost_is_sent_again() -> None:
-    """The connection may close with it in the queue, and nobody be told."""
+def test_lost_bulk_message_is_resent() -> None:
+    """The connection may close silently while the message is queued."""
     group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, bulk_bytes_max=10_000))
     group.elect(M1)
     group.propose(M1, b"x" * 2_000)
@@ -531,8 +530,8 @@ def test_a_bulk_message_that_is_lost_is_sent_again() -> None:
     assert all(engine.commit_index == 3 for engine in group.engines.values())
 
 
-def test_an_unreachable_follower_gets_heartbeats_only_until_it_answers() -> None:
-    """Entries would be dropped again and again, each time with the work of making the message."""
+def test_unreachable_follower_gets_only_heartbeats_until_it_responds() -> None:
+    """Otherwise appends would be built and dropped over and over."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     engine.report_unreachable(M2)
@@ -545,8 +544,8 @@ def test_an_unreachable_follower_gets_heartbeats_only_until_it_answers() -> None
     assert leader_role(engine).progress[M2].state is ProgressState.REPLICATE
 
 
-def test_a_full_window_with_lost_acks_opens_again() -> None:
-    """A leader that waits for acks that never come would wedge."""
+def test_full_window_reopens_after_lost_acks() -> None:
+    """Otherwise replication would stall forever."""
     group = RaftGroup(3, replace(SETTINGS, inflight_max=2, append_bytes_max=1_024))
     engine = group.elect(M1)
     for _ in range(20):
@@ -561,8 +560,8 @@ def test_a_full_window_with_lost_acks_opens_again() -> None:
     assert group.engines[M2].log.last_index == engine.log.last_index
 
 
-def test_proposals_are_refused_by_others_and_over_the_limits() -> None:
-    """Definite refusals: nothing is in any log."""
+def test_proposals_are_rejected_by_followers_and_over_limits() -> None:
+    """These failures are definite: nothing is appended to any log."""
     group = RaftGroup(3, replace(SETTINGS, proposals_bytes_max=1_000, bulk_bytes_max=900))
     engine = group.elect(M1)
     with pytest.raises(NotLeader) as refusal:
@@ -578,35 +577,35 @@ def test_proposals_are_refused_by_others_and_over_the_limits() -> None:
     engine.propose(b"x" * 400)
 
 
-# --- what must not be ---
+# --- corruption ---
 
 
-def test_a_member_that_lost_what_it_acknowledged_stops() -> None:
-    """It would vote with a memory that is not its own: an old copy of its directory, most likely."""
+def test_losing_acknowledged_entries_is_fatal() -> None:
+    """The directory is most likely a stale copy, and the member must not vote with it."""
     group = RaftGroup(3)
     group.elect(M1)
-    with pytest.raises(CorruptData, match="not what it was"):
+    with pytest.raises(CorruptData, match="corrupted or rolled back"):
         group.restart(M2).step(M1, Heartbeat(2, 40))
 
 
-def test_two_leaders_of_one_term_are_damage() -> None:
-    """It cannot be unless some member voted twice: better to stop than to go on."""
+def test_two_leaders_in_one_term_is_corruption() -> None:
+    """This implies that a member voted twice, so it is safer to stop."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     with pytest.raises(CorruptData):
         engine.step(M2, Append(2, 1, 1, 1, ()))
 
 
-def test_an_ack_beyond_the_leaders_log_is_damage() -> None:
-    """The leader's own log lost its end."""
+def test_ack_beyond_leader_log_is_corruption() -> None:
+    """This implies that the leader's log lost its tail."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     with pytest.raises(CorruptData):
         engine.step(M2, AppendReply(2, 50))
 
 
-def test_a_former_leader_remembers_what_was_promised_to_it() -> None:
-    """An older copy of a follower's disk would else vote as soon as its leader had stepped down."""
+def test_former_leader_remembers_acknowledgements() -> None:
+    """Otherwise a stale copy of a follower's disk could vote as soon as its leader stepped down."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     assert engine.acknowledged_by(M2) == (2, 2)
@@ -617,8 +616,8 @@ def test_a_former_leader_remembers_what_was_promised_to_it() -> None:
     assert engine.acknowledged_by(MemberId("m9")) == (0, 0)
 
 
-def test_a_follower_knows_how_far_it_is_behind() -> None:
-    """Who starts again after a day must not count as ready at once."""
+def test_follower_reports_replication_lag() -> None:
+    """A member that restarts after a long outage must not count as ready immediately."""
     group = RaftGroup(3)
     engine = group.engines[M2]
     engine.step(M1, Append(2, 0, 0, 100, ()))

@@ -1,4 +1,4 @@
-"""Rules for a network of which only some links are cut, on engines moved by hand."""
+"""Tests for elections and catch-up under partial partitions, on manually stepped engines."""
 
 from zlib import crc32
 
@@ -29,7 +29,7 @@ from jobrunner.raft.core.snapshot import Snapshot, read_chunk
 from tests.support.raft_group import SETTINGS, Kept, RaftGroup
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{slot}") for slot in range(1, 6))
-SMALL_PIECES = replace(SETTINGS, snapshot_piece_bytes=10)
+SMALL_CHUNKS = replace(SETTINGS, snapshot_piece_bytes=10)
 
 
 def give_logs(group: RaftGroup, logs: dict[MemberId, list[int]], *, term: int) -> None:
@@ -42,7 +42,7 @@ def terms_of(engine: Engine) -> list[int | None]:
 
 
 def campaign(group: RaftGroup, member: MemberId, others: set[MemberId]) -> Engine:
-    """Let `member` ask for votes in a network where it reaches only `others`, and they only it."""
+    """Let `member` campaign in a star network where it is connected only to `others`."""
     engine = group.engines[member]
     engine.campaign()
     for _ in range(200):
@@ -60,8 +60,8 @@ def campaign(group: RaftGroup, member: MemberId, others: set[MemberId]) -> Engin
     return engine
 
 
-def test_a_master_that_alone_reaches_a_majority_gets_what_its_log_lacks_and_leads() -> None:
-    """Otherwise the group stands still until the links are whole again: nobody else can win."""
+def test_lagging_hub_copies_missing_entries_and_leads() -> None:
+    """No other member can win, so the group would otherwise stall until the partition heals."""
     group = RaftGroup(5)
     give_logs(group, {M1: [2, 2, 2], M2: [2], M3: [2, 2, 2], M4: [2, 2], M5: [2, 2, 2]}, term=2)
     hub = campaign(group, M2, {M3, M4, M5})
@@ -69,8 +69,8 @@ def test_a_master_that_alone_reaches_a_majority_gets_what_its_log_lacks_and_lead
     assert terms_of(hub) == [2, 2, 2, 3]
 
 
-def test_what_a_log_has_instead_is_replaced_in_a_later_term() -> None:
-    """A leader of this term may count on the old entries: it would tell this master to commit what it lost."""
+def test_copy_advances_term_before_replacing_entries() -> None:
+    """The current term's leader may rely on the old entries and could instruct this member to commit their indexes."""
     group = RaftGroup(5)
     give_logs(group, {M2: [2, 2, 2, 2], M3: [2, 3, 3], M4: [2, 3, 3], M5: [2]}, term=5)
     engine = group.engines[M2]
@@ -84,8 +84,8 @@ def test_what_a_log_has_instead_is_replaced_in_a_later_term() -> None:
     assert engine.commit_index == 1
 
 
-def test_a_copy_from_a_log_that_is_behind_by_now_is_refused() -> None:
-    """The answer to an old question may come when this master has acknowledged more than it brings."""
+def test_copy_from_outdated_donor_is_ignored() -> None:
+    """A delayed reply may arrive after this member has acknowledged newer entries."""
     group = RaftGroup(3)
     give_logs(group, {M1: [2], M2: [2, 3]}, term=5)
     engine = group.engines[M1]
@@ -102,8 +102,8 @@ def test_a_copy_from_a_log_that_is_behind_by_now_is_refused() -> None:
     assert terms_of(engine) == [2, 5]
 
 
-def test_a_copy_is_acknowledged_to_nobody() -> None:
-    """A leader would count entries that this master may still replace."""
+def test_copy_is_not_acknowledged() -> None:
+    """A leader would count entries that this member may still replace."""
     group = RaftGroup(5)
     give_logs(group, {M2: [2], M3: [2, 2]}, term=2)
     group.engines[M2].campaign()
@@ -112,8 +112,8 @@ def test_a_copy_is_acknowledged_to_nobody() -> None:
     assert not [line for line in group.story if "AppendReply" in line or "HeartbeatReply" in line]
 
 
-def test_a_vote_is_asked_for_only_when_the_copy_is_durable() -> None:
-    """The request names entries: a power cut must not take them back."""
+def test_vote_request_waits_until_copy_is_durable() -> None:
+    """The request refers to the copied entries, so they must survive a power loss."""
     group = RaftGroup(3)
     give_logs(group, {M1: [2], M2: [2, 2]}, term=2)
     group.engines[M1].campaign()
@@ -128,8 +128,8 @@ def test_a_vote_is_asked_for_only_when_the_copy_is_durable() -> None:
     assert {sent.message.last_index for sent in group.sent(VoteRequest)} == {3}  # type: ignore[union-attr]
 
 
-def test_a_follower_of_a_living_leader_takes_no_copy() -> None:
-    """It comes too late, and would replace what the leader has sent."""
+def test_follower_with_live_leader_ignores_copy() -> None:
+    """A delayed copy would overwrite entries from the leader."""
     group = RaftGroup(3)
     give_logs(group, {M1: [2]}, term=2)
     engine = group.engines[M1]
@@ -142,8 +142,8 @@ def test_a_follower_of_a_living_leader_takes_no_copy() -> None:
     assert engine.leader == M2
 
 
-def test_a_snapshot_is_copied_if_the_voter_has_no_more_of_the_log() -> None:
-    """A hub that was cut off for long would never lead."""
+def test_snapshot_is_copied_if_donor_log_is_compacted() -> None:
+    """Otherwise a hub that was partitioned for a long time could never lead."""
     settings = SETTINGS
     group = RaftGroup(5, settings)
     leader = group.engines[M3]
@@ -164,8 +164,8 @@ def test_a_snapshot_is_copied_if_the_voter_has_no_more_of_the_log() -> None:
     assert hub.commit_index == hub.log.last_index == 7
 
 
-def test_a_leader_that_no_majority_answers_says_so_to_whom_it_reaches() -> None:
-    """They would wait for an election timeout of their own, after the leader had waited for one."""
+def test_leader_without_quorum_announces_resignation() -> None:
+    """Otherwise its followers would wait for an election timeout on top of the leader's quorum timeout."""
     group = RaftGroup(5)
     leader = group.elect(M1)
     for _ in range(SETTINGS.election_ms * 2 // SETTINGS.heartbeat_ms):
@@ -180,8 +180,8 @@ def test_a_leader_that_no_majority_answers_says_so_to_whom_it_reaches() -> None:
     assert isinstance(follower.role, PreCandidate)
 
 
-def test_a_leader_waits_for_the_last_answers_of_a_majority_not_for_a_window() -> None:
-    """A window counts an answer for up to twice its length."""
+def test_quorum_check_uses_last_response_times() -> None:
+    """With fixed windows, a response would count for up to twice the window length."""
     group = RaftGroup(3)
     leader = group.elect(M1)
     silent_ms = 0
@@ -191,15 +191,15 @@ def test_a_leader_waits_for_the_last_answers_of_a_majority_not_for_a_window() ->
     assert SETTINGS.election_ms < silent_ms <= 2 * SETTINGS.election_ms
 
 
-def test_a_master_that_was_asked_soon_asks_itself() -> None:
-    """The first that misses the leader may not reach a majority. Its neighbour should not wait for its own timeout."""
+def test_pre_vote_request_triggers_early_campaign() -> None:
+    """The first member to miss the leader may not reach a majority, so its peers should not wait for their timeouts."""
     group = RaftGroup(5)
     voter = group.engines[M1]
     voter.step(M2, PreVoteRequest(2, 1, 1))
     assert voter.wait_ms() <= 3 * SETTINGS.heartbeat_ms
 
 
-def test_a_master_that_asked_in_an_old_term_asks_again_at_once() -> None:
+def test_pre_vote_with_stale_term_is_retried_immediately() -> None:
     group = RaftGroup(3)
     engine = group.engines[M1]
     engine.campaign()
@@ -208,8 +208,8 @@ def test_a_master_that_asked_in_an_old_term_asks_again_at_once() -> None:
     assert engine.wait_ms() <= SETTINGS.heartbeat_ms // 5
 
 
-def test_what_a_member_acknowledged_is_remembered_with_the_term_of_that_time() -> None:
-    """A master that was cut off, and missed a later term, was taken for an older copy of itself when it started."""
+def test_acknowledgement_is_recorded_with_its_own_term() -> None:
+    """Otherwise a master that missed a later term would be mistaken for a stale copy when it restarts."""
     group = RaftGroup(3)
     leader = group.elect(M1)
     term, index = leader.acknowledged_by(M2)
@@ -218,7 +218,7 @@ def test_what_a_member_acknowledged_is_remembered_with_the_term_of_that_time() -
     assert leader.acknowledged_by(M2) == (2, 2)
 
 
-def test_a_damaged_copy_is_ignored() -> None:
+def test_corrupt_copy_is_ignored() -> None:
     missing = SnapshotChunk(2, 5, 2, 0, 10, 0, b"x")
     group = RaftGroup(3)
     engine = group.engines[M1]
@@ -229,8 +229,8 @@ def test_a_damaged_copy_is_ignored() -> None:
     assert not engine.installing
 
 
-def test_logs_that_differ_in_several_terms_are_searched_for_the_last_shared_entry() -> None:
-    """The voter can only guess it: what follows a wrong guess would mix two logs."""
+def test_copy_searches_divergent_terms_for_last_matching_entry() -> None:
+    """The donor can only guess the match point, and appending after a wrong guess would mix two logs."""
     group = RaftGroup(5)
     give_logs(group, {M2: [2, 2, 3, 3, 5, 5], M3: [2, 2, 2, 4, 4, 6], M4: [2], M5: [2]}, term=6)
     engine = campaign(group, M2, {M3, M4})
@@ -238,8 +238,8 @@ def test_logs_that_differ_in_several_terms_are_searched_for_the_last_shared_entr
     assert terms_of(engine)[:6] == [2, 2, 2, 4, 4, 6]
 
 
-def test_a_snapshot_that_the_leader_had_begun_to_send_goes_on_after_a_pause() -> None:
-    """On a link that fails every second, a large one would never arrive."""
+def test_interrupted_snapshot_transfer_resumes() -> None:
+    """Otherwise a large snapshot would never arrive over a link that fails every second."""
     group = RaftGroup(3)
     engine = group.engines[M1]
     half = SnapshotChunk(1, 9, 1, 0, 10, crc32(b"half."), b"half.")
@@ -253,11 +253,11 @@ def test_a_snapshot_that_the_leader_had_begun_to_send_goes_on_after_a_pause() ->
     assert reply.message == SnapshotReply(1, 9, 5)
 
 
-# --- membership changes that a member has missed ---
+# --- missed membership changes ---
 
 
 def run_star(group: RaftGroup, hub: MemberId, leaves: set[MemberId]) -> Engine:
-    """Let four election timeouts pass for `hub` and `leaves`, with no links but those between the hub and a leaf."""
+    """Run four election timeouts in a star network of `hub` and `leaves`."""
     links = {(hub, leaf) for leaf in leaves} | {(leaf, hub) for leaf in leaves}
     group.network.clear()
     for _ in range(4 * SETTINGS.election_ms // SETTINGS.heartbeat_ms):
@@ -274,7 +274,7 @@ def run_star(group: RaftGroup, hub: MemberId, leaves: set[MemberId]) -> Engine:
 
 
 def commit(group: RaftGroup, change: Change, among: set[MemberId]) -> None:
-    """Let M1, the leader, make a change that only the members `among` learn of."""
+    """Commit a membership change on the leader, M1, replicating it only to the members in `among`."""
     group.change(M1, change)
     group.stabilize(among)
     group.tick(M1, SETTINGS.heartbeat_ms)
@@ -296,7 +296,7 @@ def assert_leads(engine: Engine, voters: set[MemberId]) -> None:
 
 @pytest.mark.parametrize("compacted", [False, True])
 def test_hub_that_missed_its_promotion_leads(compacted: bool) -> None:
-    group = RaftGroup(4, SMALL_PIECES)
+    group = RaftGroup(4, SMALL_CHUNKS)
     group.elect(M1)
     add_learner(group, M5, {M1, M2, M3, M4, M5})
     commit(group, Promote(M5), {M1, M2, M3, M4})
@@ -307,7 +307,7 @@ def test_hub_that_missed_its_promotion_leads(compacted: bool) -> None:
 
 @pytest.mark.parametrize("compacted", [False, True])
 def test_hub_that_knows_none_of_its_peers_leads(compacted: bool) -> None:
-    group = RaftGroup(3, SMALL_PIECES)
+    group = RaftGroup(3, SMALL_CHUNKS)
     group.elect(M1)
     present = {M1, M2}
     for new in (M4, M5):
@@ -329,7 +329,7 @@ def test_hub_that_missed_removals_leads_with_the_smaller_majority() -> None:
 
 
 def test_member_with_an_empty_log_copies_from_a_candidate() -> None:
-    """The configuration that it copies first does not name it."""
+    """The first configuration that it copies does not include it."""
     group = RaftGroup(3, replace(SETTINGS, bulk_bytes_max=100))
     group.elect(M1)
     add_learner(group, M4, {M1, M2, M3, M4})
@@ -348,7 +348,7 @@ def test_member_that_missed_its_removal_is_ignored() -> None:
 
 
 def test_hub_needs_a_majority_of_an_uncommitted_configuration() -> None:
-    """M1, M3 and M4 might have committed the promotion, and M1 and M4 might have writes that followed it."""
+    """M1, M3 and M4 might have committed the promotion, and M1 and M4 might hold later writes."""
     group = RaftGroup(3)
     group.elect(M1)
     add_learner(group, M4, {M1, M2, M3, M4})
@@ -377,8 +377,8 @@ def test_member_whose_promotion_is_undone_by_a_copy_does_not_campaign() -> None:
 # --- snapshots ---
 
 
-def snapshot_piece(group: RaftGroup, term: int) -> SnapshotChunk:
-    """A whole snapshot of entry 9, in one piece."""
+def snapshot_chunk(group: RaftGroup, term: int) -> SnapshotChunk:
+    """Return a complete snapshot at index 9 as a single chunk."""
     snapshot = Kept(Snapshot(9, 1, group.engines[M1].membership, b"state"))
     return read_chunk(snapshot, term=term, offset=0, bytes_max=snapshot.size)
 
@@ -387,7 +387,7 @@ def test_late_pre_vote_starts_no_election_during_a_snapshot_install() -> None:
     group = RaftGroup(3)
     engine = group.engines[M1]
     engine.campaign()
-    engine.step(M2, PreVoteReply(2, False, snapshot_piece(group, 1), 9, 1))
+    engine.step(M2, PreVoteReply(2, False, snapshot_chunk(group, 1), 9, 1))
     assert engine.installing
     engine.step(M3, PreVoteReply(2, True))
     assert engine.elections == 0
@@ -400,7 +400,7 @@ def test_late_pre_vote_starts_no_election_during_a_snapshot_install() -> None:
 def test_transfer_starts_no_election_during_a_snapshot_install() -> None:
     group = RaftGroup(3)
     engine = group.engines[M1]
-    engine.step(M2, snapshot_piece(group, 1))
+    engine.step(M2, snapshot_chunk(group, 1))
     assert engine.installing
     engine.step(M2, TimeoutNow(1))
     assert engine.elections == 0
@@ -414,8 +414,8 @@ def compacted_donor(group: RaftGroup, member: MemberId, terms: list[int], *, ind
 
 
 def test_snapshot_is_copied_if_the_last_shared_entry_is_compacted() -> None:
-    """The donor's first guess is still in its log, so each piece is preceded by a search for the shared entry."""
-    group = RaftGroup(5, SMALL_PIECES)
+    """The donor's first guess is still in its log, so each chunk is preceded by a search for the match point."""
+    group = RaftGroup(5, SMALL_CHUNKS)
     give_logs(group, {M2: [3, 3, 3, 3], M4: []}, term=5)
     compacted_donor(group, M3, [2, 2, 2, 4], index=3)
     hub = run_star(group, M2, {M3, M4})
@@ -424,8 +424,8 @@ def test_snapshot_is_copied_if_the_last_shared_entry_is_compacted() -> None:
 
 
 def test_copy_switches_to_the_snapshot_of_a_more_up_to_date_donor() -> None:
-    """Without waiting for another election timeout."""
-    group = RaftGroup(5, SMALL_PIECES)
+    """The switch must not wait for another election timeout."""
+    group = RaftGroup(5, SMALL_CHUNKS)
     give_logs(group, {M2: []}, term=5)
     compacted_donor(group, M3, [2, 2], index=3)
     compacted_donor(group, M4, [2, 2, 2], index=4)

@@ -1,4 +1,4 @@
-"""Members of the group: who counts, who is heard, and what a configuration is after which change of the log."""
+"""Tests for membership rules: quorums, unknown senders, and how configurations track the log."""
 
 import pytest
 from msgspec.structs import replace
@@ -42,8 +42,8 @@ def configuration(*slots: int) -> Configuration:
     return Configuration(tuple(member(slot) for slot in slots))
 
 
-def test_configurations_follow_every_change_of_the_log() -> None:
-    """One that stays when its entry is gone, or goes with a snapshot, would count voters who are none."""
+def test_configurations_track_log_changes() -> None:
+    """A configuration that outlives truncation or is lost in compaction would count the wrong voters."""
     known = Memberships()
     assert known.current.index == 0 and not known.current.members
     for index, slots in ((1, (1, 2, 3)), (5, (1, 2)), (9, (1, 2, 4))):
@@ -62,26 +62,25 @@ def test_configurations_follow_every_change_of_the_log() -> None:
     assert set(known.current.voters) == {M4} and known.current.index == 12
 
 
-def test_a_configuration_that_cannot_be_read_is_damage() -> None:
-    """Guessing who votes is worse than stopping."""
+def test_undecodable_configuration_is_corruption() -> None:
+    """Stopping is safer than guessing the voters."""
     with pytest.raises(CorruptData, match="entry 3"):
         Memberships().add(Entry(3, 1, EntryKind.CONFIG, b"\xff"))
 
 
-def test_the_group_has_a_limit_and_a_last_voter() -> None:
-    """Neither mistake could be mended afterwards."""
+def test_member_limit_and_last_voter_are_enforced() -> None:
     full = Membership.of(1, configuration(*range(1, MEMBERS_MAX + 1)))
     with pytest.raises(MemberRefused, match="limit"):
         apply_change(full, AddLearner(member(99)))
-    with pytest.raises(MemberRefused, match="last that votes"):
+    with pytest.raises(MemberRefused, match="last voter"):
         apply_change(Membership.of(1, configuration(1)), Remove(M1))
 
 
-def test_a_second_change_waits_for_the_first_and_for_its_base() -> None:
-    """T41: two at once can leave two majorities that do not meet."""
+def test_change_requires_committed_and_expected_configuration() -> None:
+    """Two concurrent changes can produce disjoint majorities."""
     group = RaftGroup(3)
     engine = group.elect(M1)
-    with pytest.raises(ChangePending, match="meanwhile"):
+    with pytest.raises(ChangePending, match="concurrently"):
         engine.change_members(AddLearner(member(4)), expected=7)
     engine.change_members(AddLearner(member(4)), expected=1)
     with pytest.raises(ChangePending, match="not yet committed"):
@@ -89,12 +88,12 @@ def test_a_second_change_waits_for_the_first_and_for_its_base() -> None:
     group.join(M4)
     group.stabilize()
     engine.transfer(M2)
-    with pytest.raises(Unavailable, match="handed over"):
+    with pytest.raises(Unavailable, match="transfer is in progress"):
         engine.change_members(Remove(M4))
 
 
-def test_a_learner_counts_for_nothing() -> None:
-    """NuRaft#463: its acknowledgement commits nothing, its vote elects nobody, its silence deposes nobody."""
+def test_learner_counts_toward_no_quorum() -> None:
+    """NuRaft#463: a learner must not affect commits, elections or the quorum check."""
     group = RaftGroup(3)
     engine = group.elect(M1)
     group.join(M4)
@@ -114,8 +113,8 @@ def test_a_learner_counts_for_nothing() -> None:
     assert not isinstance(engine.role, Leader)
 
 
-def test_a_learner_does_not_campaign_even_if_it_is_told_to() -> None:
-    """A TimeoutNow that was meant for it before it was taken back."""
+def test_learner_ignores_timeout_now() -> None:
+    """The message may have been sent before its promotion was rolled back."""
     group = RaftGroup(1)
     group.elect(M1)
     learner = group.join(M2)
@@ -126,8 +125,8 @@ def test_a_learner_does_not_campaign_even_if_it_is_told_to() -> None:
     assert isinstance(learner.role, Follower) and not group.sent(PreVoteRequest)
 
 
-def test_a_stranger_is_answered_only_if_its_log_is_ahead() -> None:
-    """A removed member must not raise terms; one that was added by entries that are not here yet must be heard."""
+def test_unknown_candidate_gets_reply_only_if_its_log_is_ahead() -> None:
+    """A removed member must not disrupt the term, but one added by entries that are missing locally needs a reply."""
     group = RaftGroup(3)
     voter = group.engines[M2]
     voter.step(MemberId("m9"), VoteRequest(9, voter.log.last_index, voter.log.last_term))
@@ -137,8 +136,8 @@ def test_a_stranger_is_answered_only_if_its_log_is_ahead() -> None:
     assert voter.term == 9 and voter.vote == "m9"
 
 
-def test_a_leader_that_a_log_does_not_name_is_followed() -> None:
-    """Its claim is its term: it was added by entries that this member lacks."""
+def test_leader_outside_local_configuration_is_accepted() -> None:
+    """Its term proves its leadership. It was added by entries that this member lacks."""
     group = RaftGroup(3)
     follower = group.engines[M2]
     follower.step(MemberId("m9"), Heartbeat(4, 0))
@@ -147,8 +146,8 @@ def test_a_leader_that_a_log_does_not_name_is_followed() -> None:
     assert follower.leader == "m9" and follower.leader_address() == "h9:1"
 
 
-def test_a_voter_whose_removal_is_not_committed_may_still_be_needed() -> None:
-    """Thesis, 4.2.2: of two, the one that is to go has the longer log, and the other cannot win against it."""
+def test_voter_with_uncommitted_removal_may_campaign() -> None:
+    """Thesis, 4.2.2: of two members, the one being removed has the longer log, so the other cannot win."""
     group = RaftGroup(2)
     group.elect(M1)
     group.change(M1, Remove(M1))
@@ -163,21 +162,20 @@ def test_a_voter_whose_removal_is_not_committed_may_still_be_needed() -> None:
     assert isinstance(group.engines[M2].role, Leader) and set(group.engines[M2].voters) == {M2}
 
 
-def test_a_window_is_bounded_in_bytes_too() -> None:
-    """64 messages of 64 KiB to a follower that does not answer are memory for nothing."""
+def test_inflight_window_is_bounded_in_bytes() -> None:
+    """Otherwise an unresponsive follower would tie up 64 messages of 64 KiB."""
     group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, inflight_max=64, inflight_bytes_max=2_000))
     engine = group.elect(M1)
     for _ in range(50):
         engine.propose(b"x" * 500)
     group.pump(M1)
-    assert len(group.sent(Append, M2)) == 4  # Of one entry each; a fifth would begin above the limit.
+    assert len(group.sent(Append, M2)) == 4  # One entry each; a fifth would start above the limit.
     group.stabilize()
     assert group.engines[M2].log.last_index == engine.log.last_index
 
 
-def test_a_promotion_needs_a_learner() -> None:
-    """A voter is not made a voter, and nobody is from nothing."""
+def test_only_learners_can_be_promoted() -> None:
     before = Membership.of(1, configuration(1, 2))
-    for id, text in ((M1, "votes already"), (M3, "is not a member")):
+    for id, text in ((M1, "already a voter"), (M3, "is not a member")):
         with pytest.raises(MemberRefused, match=text):
             apply_change(before, Promote(id))

@@ -1,4 +1,4 @@
-"""The engine's parts: quorum arithmetic, progress, the log in memory, messages."""
+"""Tests for the engine's components: quorum arithmetic, progress, the in-memory log and messages."""
 
 from itertools import combinations
 
@@ -33,16 +33,16 @@ names = [MemberId(f"m{slot}") for slot in range(1, 8)]
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
-def test_the_quorum_index_is_the_highest_that_some_majority_holds(matches: list[int]) -> None:
-    """T11: one too high loses data, one too low stops progress."""
+def test_quorum_index_is_highest_index_on_majority(matches: list[int]) -> None:
+    """Too high loses data; too low stalls progress."""
     needed = len(matches) // 2 + 1
     brute = max(min(group) for group in combinations(matches, needed))
     assert quorum_index(matches) == brute
 
 
 @given(st.integers(1, 7), st.dictionaries(st.sampled_from(names), st.booleans()))
-def test_a_tally_says_what_no_further_vote_can_change(count: int, votes: dict[MemberId, bool]) -> None:
-    """T11: WON and LOST are final, PENDING is not; strangers' votes do not count."""
+def test_tally_is_decided_only_when_outcome_cannot_change(count: int, votes: dict[MemberId, bool]) -> None:
+    """WON and LOST are final, and votes from non-voters do not count."""
     voters = names[:count]
     open_votes = [voter for voter in voters if voter not in votes]
     granted = [voter for voter in voters if votes.get(voter)]
@@ -53,16 +53,15 @@ def test_a_tally_says_what_no_further_vote_can_change(count: int, votes: dict[Me
 
 
 @given(st.integers(1, 9))
-def test_two_majorities_meet(voters: int) -> None:
-    """What the whole algorithm rests on."""
+def test_majorities_intersect(voters: int) -> None:
     assert 2 * majority(voters) > voters and majority(voters) <= voters
 
 
 # --- progress ---
 
 
-def test_a_probe_sends_one_message_until_it_is_answered() -> None:
-    """The leader does not know the follower's log yet: a stream of guesses would be wasted."""
+def test_probe_allows_one_message_in_flight() -> None:
+    """The follower's log is still unknown, so further messages would be wasted."""
     progress = Progress(next=10)
     assert progress.may_send(64, 1_000)
     progress.sent(12, bytes=100, bulk=False, now_ms=0)
@@ -71,8 +70,7 @@ def test_a_probe_sends_one_message_until_it_is_answered() -> None:
     assert progress.state is ProgressState.REPLICATE and progress.next == 13 and progress.match == 12
 
 
-def test_replication_runs_ahead_up_to_the_window() -> None:
-    """Waiting for each ack would cost a round trip for each message."""
+def test_replication_pipelines_up_to_inflight_limit() -> None:
     progress = Progress(next=2, match=1, state=ProgressState.REPLICATE)
     for last in (4, 6, 8):
         assert progress.may_send(3, 1_000)
@@ -82,8 +80,8 @@ def test_replication_runs_ahead_up_to_the_window() -> None:
     assert list(progress.inflight) == [(8, 100)] and progress.inflight_bytes == 100 and progress.match == 6
 
 
-def test_an_unreachable_follower_keeps_the_place_where_it_is_searched() -> None:
-    """A new leader would otherwise send the whole log, from the first entry, to a master that was merely down."""
+def test_unreachable_follower_keeps_probe_position() -> None:
+    """Otherwise a new leader would send its whole log to a master that was only down briefly."""
     progress = Progress(next=1_000)
     progress.probe(paused=True)
     assert progress.next == 1_000 and not progress.may_send(64, 1_000)
@@ -94,8 +92,8 @@ def test_an_unreachable_follower_keeps_the_place_where_it_is_searched() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["ack", "reject", "send", "probe"]), st.integers(0, 30), st.integers(0, 30))))
-def test_progress_keeps_match_below_next_and_never_lowers_match(events: list[tuple[str, int, int]]) -> None:
-    """Replies come late, twice and in any order; next at or below match would send what is acknowledged."""
+def test_match_stays_below_next_and_never_decreases(events: list[tuple[str, int, int]]) -> None:
+    """Replies may be delayed, duplicated and reordered."""
     progress = Progress(next=5)
     for now_ms, (kind, index, guess) in enumerate(events):
         before = progress.match
@@ -114,7 +112,7 @@ def test_progress_keeps_match_below_next_and_never_lowers_match(events: list[tup
 
 
 def make_log(terms: list[int], *, cache_bytes_max: int = 1 << 20) -> tuple[Log, list[Entry]]:
-    """A durable log with an entry of each of `terms`, and what is stored of it."""
+    """Return a durable log with one entry per item of `terms`, and its stored entries."""
     stored = [Entry(index, term, EntryKind.DATA, b"%d" % index) for index, term in enumerate(terms, 1)]
 
     def read_older(first: int, last: int, bytes_max: int) -> list[Entry]:
@@ -131,18 +129,16 @@ some_terms = st.lists(st.integers(1, 5), max_size=20).map(sorted)
 
 
 @given(some_terms, st.integers(0, 25), st.integers(0, 6))
-def test_a_conflict_hint_is_the_last_entry_that_can_match(terms: list[int], index: int, term: int) -> None:
-    """One too low costs a round trip, one too high never ends."""
+def test_conflict_hint_is_last_entry_that_can_match(terms: list[int], index: int, term: int) -> None:
+    """Too low costs a round trip; too high never terminates."""
     log, _ = make_log(terms)
     brute = max((i for i in range(1, min(index, len(terms)) + 1) if terms[i - 1] <= term), default=0)
     assert log.conflict_hint(index, term) == (brute, terms[brute - 1] if brute else 0)
 
 
 @given(some_terms, some_terms)
-def test_the_hint_search_finds_the_last_common_entry_within_a_round_a_term(
-    leader: list[int], follower: list[int]
-) -> None:
-    """T14, for any two logs: both ends skip by term."""
+def test_hint_search_takes_at_most_one_round_per_term(leader: list[int], follower: list[int]) -> None:
+    """For any two logs, both sides skip whole terms."""
     one, _ = make_log(leader)
     other, _ = make_log(follower)
     place, rounds = len(leader), 0
@@ -156,7 +152,7 @@ def test_the_hint_search_finds_the_last_common_entry_within_a_round_a_term(
 
 
 @given(some_terms.filter(bool), st.integers(40, 400))
-def test_a_log_reads_the_same_whether_it_is_in_memory_or_not(terms: list[int], cache_bytes_max: int) -> None:
+def test_log_reads_are_independent_of_cache(terms: list[int], cache_bytes_max: int) -> None:
     """A lagging follower reads beyond the cache."""
     log, stored = make_log(terms, cache_bytes_max=cache_bytes_max)
     log.trim_cache(log.last_index)
@@ -167,8 +163,8 @@ def test_a_log_reads_the_same_whether_it_is_in_memory_or_not(terms: list[int], c
     assert [log.term_at(entry.index) for entry in stored] == terms
 
 
-def test_only_what_is_durable_and_no_longer_needed_leaves_the_memory() -> None:
-    """An entry that is not written yet would be lost."""
+def test_cache_evicts_only_durable_and_applied_entries() -> None:
+    """Evicting an unwritten entry would lose it."""
     log, _ = make_log([1, 1], cache_bytes_max=0)
     for index in (3, 4):
         log.append(Entry(index, 1, EntryKind.DATA))
@@ -180,8 +176,8 @@ def test_only_what_is_durable_and_no_longer_needed_leaves_the_memory() -> None:
     assert log.durable_index == 4
 
 
-def test_a_slice_holds_at_least_one_entry() -> None:
-    """An entry over the limit would never be sent."""
+def test_slice_returns_at_least_one_entry() -> None:
+    """Otherwise an entry over the limit would never be sent."""
     log = Log(read_older=lambda first, last, bytes_max: [], cache_bytes_max=1 << 20)
     log.append(Entry(1, 1, EntryKind.DATA, b"x" * 1_000))
     log.append(Entry(2, 1, EntryKind.DATA, b"x"))
@@ -189,8 +185,8 @@ def test_a_slice_holds_at_least_one_entry() -> None:
     assert len(log.slice(1, 2, 10_000)) == 2
 
 
-def test_a_committed_entry_is_never_replaced() -> None:
-    """An assertion that stays on in production: the log is worth more than the process."""
+def test_committed_entry_is_never_replaced() -> None:
+    """This assertion stays on in production, because crashing is better than corrupting the log."""
     log, _ = make_log([1, 1, 1])
     with pytest.raises(AssertionError):
         log.splice([Entry(2, 2, EntryKind.DATA)], committed=2)
@@ -209,14 +205,13 @@ def test_a_committed_entry_is_never_replaced() -> None:
         Heartbeat(3, 1),
     ],
 )
-def test_a_message_survives_the_wire_and_prints_on_one_line(message: Message) -> None:
-    """A reader of a log of messages sees one a line."""
+def test_message_round_trips_and_prints_on_one_line(message: Message) -> None:
     assert decode_message(encode_message(message)) == message
     assert "\n" not in str(message)
 
 
-def test_appends_that_no_correct_member_sends_are_refused_at_the_door() -> None:
-    """A gap or a falling term would reach the log."""
+def test_decoder_rejects_inconsistent_appends() -> None:
+    """Otherwise an index gap or a decreasing term would reach the log."""
     entry = Entry(2, 2, EntryKind.DATA)
     for message in (
         Append(3, 5, 1, 1, (entry,)),
@@ -229,16 +224,15 @@ def test_appends_that_no_correct_member_sends_are_refused_at_the_door() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_bytes_from_anywhere_are_a_message_or_refused(data: bytes) -> None:
-    """T60: the port may be reached by anything."""
+def test_arbitrary_bytes_decode_or_raise_refused(data: bytes) -> None:
     try:
         decode_message(data)
     except Refused:
         pass
 
 
-def test_the_first_entry_is_the_same_on_every_member() -> None:
-    """Its bytes are never compared again: logs that differ there would differ for ever."""
+def test_first_entry_is_identical_on_every_member() -> None:
+    """Its bytes are never compared, so any difference would be permanent."""
     members = tuple(Member(name, slot, f"h{slot}:1") for slot, name in enumerate(names[:3], 1))
     assert first_entry(members) == first_entry(members[::-1])
     assert decode_configuration(first_entry(members)).voters == members

@@ -1,4 +1,4 @@
-"""Where a save is made durable: here while the disk is quick, in a thread when it is not; one at a time in both."""
+"""Tests for the log writer, which syncs inline on a fast disk and in a thread on a slow one."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -19,7 +19,7 @@ ME = MemberId("m1")
 
 
 class Rig:
-    """A writer on a real directory, whose syncs take as long by its clock as `sync_s` says."""
+    """A writer on a real directory, with a fake clock on which each sync takes `sync_s`."""
 
     def __init__(self, directory: Path) -> None:
         init_store(str(directory), cluster_id="c", member=ME, slot=0, members=(Member(ME, 0, "h:1"),))
@@ -47,13 +47,13 @@ class Rig:
         self.time += self.sync_s
 
     def save(self, size: int = 8) -> bool:
-        """Whether it was made durable here."""
+        """Submit a save and return whether it completed inline."""
         self._index += 1
         entry = Entry(self._index, 1, EntryKind.DATA, bytes(size))
         return self.writer.save(Save(HardState(1, None, 1), (entry,)), ()) is not None
 
     async def save_there(self, size: int = 8) -> None:
-        """One that the thread must make."""
+        """Submit a save that must go to the thread, and wait for it."""
         before = len(self.saved)
         assert not self.save(size)
         await until(lambda: len(self.saved) > before)
@@ -78,8 +78,8 @@ def play(directory: Path, body: Callable[[Rig], Coroutine[Any, Any, None]]) -> N
     asyncio.run(main())
 
 
-def test_a_quick_disk_is_synced_here_and_what_was_saved_is_there(tmp_path: Path) -> None:
-    """The way through the thread costs more than such a sync, on every member, for every write."""
+def test_fast_disk_is_synced_inline(tmp_path: Path) -> None:
+    """A round trip to the thread would cost more than the sync itself."""
 
     async def body(rig: Rig) -> None:
         assert [rig.save() for _ in range(3)] == [True] * 3 and rig.saved == []
@@ -90,8 +90,8 @@ def test_a_quick_disk_is_synced_here_and_what_was_saved_is_there(tmp_path: Path)
     again.close()
 
 
-def test_a_slow_disk_is_tried_here_less_and_less_often(tmp_path: Path) -> None:
-    """A disk of ten milliseconds would hold up heartbeats, reads and answers at every save."""
+def test_inline_syncs_back_off_on_slow_disk(tmp_path: Path) -> None:
+    """A 10 ms disk would otherwise delay heartbeats, reads and responses on every save."""
 
     async def body(rig: Rig) -> None:
         rig.sync_s = SLOW_SECONDS
@@ -103,14 +103,14 @@ def test_a_slow_disk_is_tried_here_less_and_less_often(tmp_path: Path) -> None:
         assert rig.save() and rig.save()
         rig.sync_s = SLOW_SECONDS
         assert rig.save()
-        await rig.save_there()  # One hiccup of a quick disk costs one save in the thread.
+        await rig.save_there()  # One slow sync sends one save to the thread.
         assert rig.save()
 
     play(tmp_path, body)
 
 
-def test_nothing_is_written_here_while_the_thread_has_something_to_do(tmp_path: Path) -> None:
-    """Two writers of one file would mix their frames."""
+def test_no_inline_write_while_thread_is_busy(tmp_path: Path) -> None:
+    """Concurrent writers would interleave their frames."""
 
     async def body(rig: Rig) -> None:
         rig.writer.drop_prefix(0)
@@ -121,8 +121,8 @@ def test_nothing_is_written_here_while_the_thread_has_something_to_do(tmp_path: 
     play(tmp_path, body)
 
 
-def test_large_saves_and_those_beside_a_snapshot_go_to_the_thread(tmp_path: Path) -> None:
-    """Both are known to take longer than the loop may be held up."""
+def test_large_saves_and_saves_during_snapshot_use_thread(tmp_path: Path) -> None:
+    """Both would block the event loop for too long."""
 
     async def body(rig: Rig) -> None:
         await rig.save_there(LOOP_BYTES_MAX)
@@ -135,8 +135,8 @@ def test_large_saves_and_those_beside_a_snapshot_go_to_the_thread(tmp_path: Path
 
 
 @pytest.mark.parametrize("here", [True, False])
-def test_a_failed_sync_is_reported_and_never_called_done(tmp_path: Path, here: bool) -> None:
-    """A save that is called durable and is not loses an acknowledged write."""
+def test_failed_sync_is_reported_and_never_completes(tmp_path: Path, here: bool) -> None:
+    """Reporting a failed save as durable would lose an acknowledged write."""
 
     async def body(rig: Rig) -> None:
         rig.broken, rig.writer.writing_snapshot = True, not here

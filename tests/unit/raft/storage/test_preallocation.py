@@ -1,6 +1,6 @@
-"""The zeros behind the last record of a log: room for the next ones, and never taken for anything else.
+"""Tests for the preallocated zeros after the last log record.
 
-A process that is killed leaves them; one that ends cuts them off.
+A clean shutdown truncates them; a killed process leaves them in place.
 """
 
 import errno
@@ -21,7 +21,7 @@ NARROW = replace(SETTINGS, segment_bytes_max=4_096)
 
 
 def killed(disk: Disk, *saves: Save) -> bytes:
-    """What the log of a process holds that wrote these and was killed."""
+    """Return the log contents left by a process that wrote these saves and was killed."""
     store = disk.open(NARROW)
     for one in saves:
         store.write(one)
@@ -32,8 +32,8 @@ def killed(disk: Disk, *saves: Save) -> bytes:
     return content
 
 
-def test_records_after_the_first_change_no_size(disk: Disk) -> None:
-    """With every new size a file system syncs its own tables too, which takes as long again as the record."""
+def test_writes_into_preallocated_space_keep_file_size(disk: Disk) -> None:
+    """Growing the file forces a metadata sync, which doubles the cost of a write."""
     store = disk.open()
     sizes = []
     for index in range(2, 12):
@@ -46,8 +46,7 @@ def test_records_after_the_first_change_no_size(disk: Disk) -> None:
     assert [entry.index for entry in disk.reopen()[0]] == list(range(1, 12))
 
 
-def test_a_segment_is_never_longer_than_it_may_be_for_its_room(disk: Disk) -> None:
-    """The limit is what operators reckon with."""
+def test_preallocation_respects_segment_size_limit(disk: Disk) -> None:
     store = disk.open(NARROW)
     for index in range(2, 200):
         store.write(save(data(index)))
@@ -60,8 +59,8 @@ def test_a_segment_is_never_longer_than_it_may_be_for_its_room(disk: Disk) -> No
     assert [entry.index for entry in disk.reopen(NARROW)[0]] == list(range(1, 200))
 
 
-def test_what_a_killed_process_wrote_is_read_and_its_room_is_cut(disk: Disk) -> None:
-    """T30, with room: nothing of it is an error, and nothing that comes later lies behind it."""
+def test_reopen_after_kill_keeps_records_and_truncates_preallocation(disk: Disk) -> None:
+    """The zeros are not an error, and later records must not be written after them."""
     content = killed(disk, save(data(2)), save(data(3), term=2, vote=MEMBER))
     assert len(content) == NARROW.segment_bytes_max and content.endswith(bytes(1_000))
     store = disk.open(NARROW)
@@ -74,9 +73,9 @@ def test_what_a_killed_process_wrote_is_read_and_its_room_is_cut(disk: Disk) -> 
 
 
 @pytest.mark.parametrize("size", [10, 480, 1_100])
-def test_a_record_of_which_some_sectors_were_not_written_is_torn(disk: Disk, size: int) -> None:
-    """Each sector of an unsynced write may be on the disk or not; all before it was synced."""
-    for before in range(2, 9):  # So that its head lies anywhere in a sector, also across two.
+def test_record_with_unwritten_sectors_is_torn(disk: Disk, size: int) -> None:
+    """Any sector of an unsynced write may be missing from the disk. All earlier data was synced."""
+    for before in range(2, 9):  # Vary the frame head's position within and across sectors.
         begin = len(killed(disk, save(data(before, text=b"y" * 37))).rstrip(b"\0"))
         content = killed(disk, save(data(before + 1, text=b"x" * size)))
         end = len(content.rstrip(b"\0"))
@@ -91,15 +90,15 @@ def test_a_record_of_which_some_sectors_were_not_written_is_torn(disk: Disk, siz
             assert [entry.index for entry in disk.reopen(NARROW)[0]][-1] == before, (before, kept)
 
 
-def test_a_flipped_bit_before_the_room_is_damage_and_one_in_it_changes_nothing(disk: Disk) -> None:
-    """The last record that was synced must not be taken for one that was never whole because zeros follow it."""
+def test_bit_flip_is_corruption_in_records_but_harmless_in_preallocation(disk: Disk) -> None:
+    """The last synced record must not be mistaken for a torn one just because zeros follow it."""
     content = killed(disk, save(data(2)), save(data(3)), save(data(4)))
     end = len(content.rstrip(b"\0"))
     for offset in [*range(end), *range(end, end + 8), len(content) - 1]:
         damaged = bytearray(content)
         damaged[offset] ^= 4
         disk.put(disk.path(1), bytes(damaged))
-        if offset < end or offset < end // SECTOR * SECTOR + SECTOR:  # Nothing tells the rest of its sector from it.
+        if offset < end or offset < end // SECTOR * SECTOR + SECTOR:  # The last sector counts as part of the record.
             with pytest.raises(CorruptData) as error:
                 disk.open(NARROW)
             assert error.value.fields["offset"] <= offset
@@ -108,8 +107,8 @@ def test_a_flipped_bit_before_the_room_is_damage_and_one_in_it_changes_nothing(d
 
 
 @pytest.mark.parametrize("free", [0, 10, 200, 5_000])
-def test_a_disk_that_is_full_ends_the_log_where_no_room_is_left(free: int) -> None:
-    """What goes over room needs no space of the disk. What was synced is there again, and goes on with space."""
+def test_full_disk_fails_write_once_preallocation_is_used_up(free: int) -> None:
+    """Synced records survive, and writes resume once space is freed."""
     simulated, disk = crash_disk(1)
     disk.init()
     store = disk.open()
@@ -126,7 +125,7 @@ def test_a_disk_that_is_full_ends_the_log_where_no_room_is_left(free: int) -> No
     simulated.bytes_free = None
     store = disk.open()
     assert contents(store)[:11] == [contents(store)[0], data(2), *(data(n, text=b"x" * 7_000) for n in range(3, 12))]
-    assert store.log.last_index in (11, 12)  # It had space for the record, perhaps, and none for the room behind it.
+    assert store.log.last_index in (11, 12)  # The record may have fit without its preallocation.
     store.write(save(data(store.log.last_index + 1)))
     store.sync()
     store.close()
@@ -134,11 +133,13 @@ def test_a_disk_that_is_full_ends_the_log_where_no_room_is_left(free: int) -> No
 
 
 @pytest.mark.parametrize("part", [1, 5, 30])
-def test_a_record_that_stops_half_way_over_room_is_taken_back(
+def test_partial_write_into_preallocation_is_rolled_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    """A limit on the size of files stops a write at any byte: with zeros behind it in its sector that is no torn tail,
-    and a master whose disk was full once would be refused for ever as damaged."""
+    """A file size limit can stop a write at any byte.
+
+    Followed by zeros in the same sector, that does not look like a torn tail, so the log would be rejected as corrupt.
+    """
     disk = Disk(str(tmp_path / "master-1"), RealFiles())
     disk.init()
     store = disk.open()
@@ -161,9 +162,11 @@ def test_a_record_that_stops_half_way_over_room_is_taken_back(
     assert [entry.index for entry in disk.reopen()[0]] == [1, 2]
 
 
-def test_room_in_an_older_segment_is_none_of_its_records(disk: Disk) -> None:
-    """A crash between the segment of an installed snapshot and the end of the older ones leaves them as they were;
-    zeros in the place of records that were synced are found by the segment that follows."""
+def test_preallocation_in_older_segment_is_ignored(disk: Disk) -> None:
+    """A crash during snapshot installation leaves older segments untruncated.
+
+    If zeros have replaced synced records instead, the next segment's seed reveals it.
+    """
     disk.write(*(save(data(index)) for index in range(2, 30)), settings=SMALL)
     content = disk.bytes_of(disk.path(2))
     disk.put(disk.path(2), content + bytes(3 * FRAME_BYTES))

@@ -1,4 +1,4 @@
-"""Snapshots: the file, the store around them at every step of a crash, the log they shorten, and who is sent one."""
+"""Tests for snapshots: file format, crash safety, log compaction and transfer."""
 
 import asyncio
 from pathlib import Path
@@ -45,8 +45,8 @@ def reopen(disk: FaultyDisk) -> Store:
     return Store.open("/d", SETTINGS, FaultyFiles(disk))
 
 
-def test_any_changed_or_missing_byte_of_a_snapshot_is_seen() -> None:
-    """A damaged state would be applied on, and spread."""
+def test_any_changed_or_missing_snapshot_byte_is_detected() -> None:
+    """Otherwise corrupt state would be restored and spread to other members."""
     data = encode_head(SNAPSHOT) + SNAPSHOT.data
     assert decode_snapshot(data, "x") == SNAPSHOT
     for place in range(len(data)):
@@ -56,15 +56,15 @@ def test_any_changed_or_missing_byte_of_a_snapshot_is_seen() -> None:
             decode_snapshot(data[:place], "x")
 
 
-def test_a_large_snapshot_is_read_once_at_the_start(tmp_path: Path) -> None:
-    """A master with much state would be away for longer."""
+def test_large_snapshot_is_read_once_at_startup(tmp_path: Path) -> None:
+    """Reading it twice would prolong the restart."""
     large = Snapshot(12, 2, GROUP, bytes(KEPT_BYTES_MIN))
     write_snapshot(RealFiles(), str(tmp_path), large)
     found = newest_snapshot(RealFiles(), str(tmp_path))
     assert found is not None
     next(tmp_path.glob("*.snapshot")).write_bytes(b"")
     assert found.data() == large.data
-    with pytest.raises(CorruptData):  # It is not kept for those who come later.
+    with pytest.raises(CorruptData):  # The cached copy is released after the first use.
         found.data()
 
 
@@ -78,15 +78,15 @@ class Bytes:
         return self.data[offset : offset + length]
 
 
-def test_a_snapshot_arrives_in_pieces_and_damage_starts_it_again() -> None:
-    """A piece that is lost, doubled or changed must not end up in the state."""
+def test_chunked_snapshot_transfer_restarts_on_corruption() -> None:
+    """A lost, duplicated or corrupt chunk must not end up in the state."""
     source = Bytes(encode_head(SNAPSHOT) + SNAPSHOT.data)
     first = read_chunk(source, term=3, offset=0, bytes_max=30)
     incoming = IncomingSnapshot(first.index, first.snapshot_term, first.size)
     assert incoming.add(first) is None and len(incoming.data) == 30
-    assert incoming.add(first) is None and len(incoming.data) == 30  # Doubled.
+    assert incoming.add(first) is None and len(incoming.data) == 30  # Duplicate.
     late = read_chunk(source, term=3, offset=60, bytes_max=30)
-    assert incoming.add(late) is None and len(incoming.data) == 30  # One is missing.
+    assert incoming.add(late) is None and len(incoming.data) == 30  # Out of order.
     found = None
     while found is None:
         found = incoming.add(read_chunk(source, term=3, offset=len(incoming.data), bytes_max=30))
@@ -96,7 +96,7 @@ def test_a_snapshot_arrives_in_pieces_and_damage_starts_it_again() -> None:
     assert incoming.add(read_chunk(wrong, term=3, offset=0, bytes_max=1000)) is None and not incoming.data
 
 
-def test_a_log_remembers_the_term_before_its_first_entry() -> None:
+def test_log_keeps_term_before_first_entry() -> None:
     """The next append must still match there, or every follower would need a snapshot."""
     log = load_log([entry(index, 1 + index // 5) for index in range(1, 21)])
     log.compact(12)
@@ -111,8 +111,8 @@ def test_a_log_remembers_the_term_before_its_first_entry() -> None:
     assert (log.first_index, log.last_index, log.last_term, log.term_at(40)) == (41, 40, 7, 7)
 
 
-def test_entries_are_kept_before_a_snapshot_by_number_and_by_bytes() -> None:
-    """A master that starts again reads them all: ten thousand may be hundreds of megabytes."""
+def test_trailing_entries_are_limited_by_count_and_bytes() -> None:
+    """A restarting master reads them all, and 10,000 entries may be hundreds of megabytes."""
     log = load_log([Entry(index, 1, EntryKind.DATA, bytes(100)) for index in range(1, 21)])
     size = log.slice(1, 1, 1)[0].size
     log.compact(4)
@@ -128,8 +128,8 @@ def test_entries_are_kept_before_a_snapshot_by_number_and_by_bytes() -> None:
     assert log.index_before_last(41, entries_max=8, bytes_max=5 * size) == 40
 
 
-def test_a_crash_at_any_step_of_a_snapshot_leaves_a_log_that_opens() -> None:
-    """T37: whichever file operation is the last, nothing that was synced is gone."""
+def test_crash_at_any_step_of_snapshot_is_recoverable() -> None:
+    """No synced data is lost, whichever file operation is the last."""
     for lose_all in (False, True):
         for step in range(40):
             disk = FaultyDisk(Random(step), lose_all=lose_all)
@@ -161,8 +161,8 @@ def test_a_crash_at_any_step_of_a_snapshot_leaves_a_log_that_opens() -> None:
 
 
 @pytest.mark.parametrize("entries", [5, 20])
-def test_a_crash_at_any_step_of_an_install_leaves_the_old_or_the_new(entries: int) -> None:
-    """The follower has acknowledged neither, so both are right; a mixture is not."""
+def test_snapshot_install_is_atomic_under_crashes(entries: int) -> None:
+    """The installation is not acknowledged yet, so the old and the new state are both valid. A mix is not."""
     snapshot = Snapshot(14, 3, GROUP, b"new")
     for lose_all in (False, True):
         for step in range(60):
@@ -196,8 +196,8 @@ def test_a_crash_at_any_step_of_an_install_leaves_the_old_or_the_new(entries: in
             pytest.fail("the steps did not end")
 
 
-def test_a_gap_between_snapshot_and_log_is_refused() -> None:
-    """hashicorp/raft#85: starting from an older snapshot with a shortened log forgets what was committed."""
+def test_gap_between_snapshot_and_log_is_rejected() -> None:
+    """hashicorp/raft#85: starting from an older snapshot with a compacted log loses committed entries."""
     disk = FaultyDisk(Random(1))
     store = new_store(disk)
     store.save_snapshot(SNAPSHOT)
@@ -215,8 +215,7 @@ def test_a_gap_between_snapshot_and_log_is_refused() -> None:
         reopen(disk)
 
 
-def test_a_damaged_snapshot_does_no_harm_while_the_log_is_whole() -> None:
-    """The log says everything that the snapshot said."""
+def test_corrupt_snapshot_is_ignored_if_log_is_complete() -> None:
     disk = FaultyDisk(Random(1))
     new_store(disk).save_snapshot(SNAPSHOT)
     (name,) = (path for path in disk.names if path.endswith(".snapshot"))
@@ -225,8 +224,8 @@ def test_a_damaged_snapshot_does_no_harm_while_the_log_is_whole() -> None:
     assert found.snapshot is None and found.log.last_index == 20
 
 
-def test_drivers_snapshot_restart_and_send_their_state(tmp_path: Path) -> None:
-    """T22: a follower that missed more than the log keeps gets the state; a restart begins from it."""
+def test_drivers_take_restore_and_transfer_snapshots(tmp_path: Path) -> None:
+    """A follower that lags beyond the retained log receives a snapshot, and a restart resumes from it."""
     settings = RaftSettings(
         heartbeat_ms=20, election_ms=150, segment_bytes_max=400, snapshot_entries=20, trailing_entries=5,
         snapshot_piece_bytes=40,

@@ -1,6 +1,6 @@
-"""The durable log: what a crash may leave, what is damage, and that nothing synced is lost.
+"""Tests for the durable log: crash recovery, corruption detection and durability.
 
-Every test that can runs on the real file system and on the simulated disk: the fake passes the tests of the real thing.
+Where possible, tests run on both the real file system and the simulated disk, which also validates the simulation.
 """
 
 import os
@@ -28,11 +28,11 @@ def write_and_sync(store: Store, one: Save) -> None:
     store.sync()
 
 
-# --- what is kept ---
+# --- persistence ---
 
 
-def test_a_new_member_begins_with_the_members_committed(disk: Disk) -> None:
-    """The group's identity is the first entry: whoever lacks it cannot count a quorum."""
+def test_new_member_starts_with_committed_configuration(disk: Disk) -> None:
+    """A member cannot count a quorum without the first entry."""
     entries, state = disk.reopen()
     assert [entry.kind for entry in entries] == [EntryKind.CONFIG]
     assert state == HardState(1, None, 1)
@@ -40,16 +40,16 @@ def test_a_new_member_begins_with_the_members_committed(disk: Disk) -> None:
     assert (identity.cluster_id, identity.member, identity.slot) == ("c", MEMBER, 1)
 
 
-def test_everything_written_is_read_again(disk: Disk) -> None:
-    """Term, vote, commit and entries of one save are one record."""
+def test_saves_survive_reopen(disk: Disk) -> None:
+    """The term, vote, commit index and entries of a save form one record."""
     disk.write(save(data(2), data(3)), save(term=4, vote=MEMBER), save(data(4, 4), term=4, vote=MEMBER, commit=3))
     entries, state = disk.reopen()
     assert [entry.data for entry in entries[1:]] == [b"entry 2", b"entry 3", b"entry 4"]
     assert state == HardState(4, MEMBER, 3)
 
 
-def test_a_conflicting_suffix_is_overridden_and_its_ghosts_never_reappear(disk: Disk) -> None:
-    """T35: the old entries lie in the file, whole and with a valid checksum."""
+def test_overwritten_suffix_never_reappears(disk: Disk) -> None:
+    """The old entries remain in the file, intact and with valid checksums."""
     old = [data(index, 1, b"ghost") for index in range(2, 8)]
     disk.write(save(*old), save(data(3, 2)), save(data(4, 2)))
     for _ in range(2):
@@ -58,16 +58,16 @@ def test_a_conflicting_suffix_is_overridden_and_its_ghosts_never_reappear(disk: 
         assert b"ghost" not in [entry.data for entry in entries[2:]]
 
 
-def test_full_segments_are_followed_by_new_ones(disk: Disk) -> None:
-    """Old segments can only be deleted whole."""
+def test_full_segment_is_rotated(disk: Disk) -> None:
+    """Segments can only be deleted whole."""
     disk.write(*(save(data(index)) for index in range(2, 30)), settings=SMALL)
     assert len([name for name in disk.files.list(disk.directory) if name.endswith(".log")]) > 3
     entries, _ = disk.reopen(SMALL)
     assert [entry.index for entry in entries] == list(range(1, 30))
 
 
-def test_entries_are_read_from_any_segment_also_after_an_override(disk: Disk) -> None:
-    """A lagging follower needs what is no longer in memory, and never what was replaced."""
+def test_read_spans_segments_and_skips_overwritten_entries(disk: Disk) -> None:
+    """A lagging follower needs entries that are no longer cached."""
     saves = [save(data(index), data(index + 1)) for index in range(2, 30, 2)]
     disk.write(*saves, save(data(11, 2), data(12, 2)), save(data(13, 2)), settings=SMALL)
     for settings in (SMALL, replace(SMALL, cache_bytes_max=1)):
@@ -78,8 +78,8 @@ def test_entries_are_read_from_any_segment_also_after_an_override(disk: Disk) ->
         store.close()
 
 
-def test_a_prefix_is_dropped_in_whole_segments(disk: Disk) -> None:
-    """What some snapshot covers must go, and nothing else."""
+def test_drop_prefix_deletes_whole_segments(disk: Disk) -> None:
+    """Only entries that a snapshot covers may be deleted."""
     disk.write(*(save(data(index)) for index in range(2, 30)), settings=SMALL)
     store = disk.open(SMALL)
     before = disk.files.list(disk.directory)
@@ -98,8 +98,7 @@ def test_a_prefix_is_dropped_in_whole_segments(disk: Disk) -> None:
 # --- torn tails ---
 
 
-def test_a_tail_torn_at_any_byte_is_cut_and_everything_before_it_is_kept(disk: Disk) -> None:
-    """T30."""
+def test_tail_torn_at_any_byte_is_truncated(disk: Disk) -> None:
     disk.write(save(data(2)), save(data(3), term=2, vote=MEMBER))
     whole = disk.bytes_of(disk.path(1))
     disk.write(save(data(4, 2), data(5, 2), term=2, vote=MEMBER))
@@ -113,8 +112,8 @@ def test_a_tail_torn_at_any_byte_is_cut_and_everything_before_it_is_kept(disk: D
         assert [(entry.index, entry.term) for entry in disk.reopen()[0]][3:] == [(4, 3)]
 
 
-def test_a_tail_with_a_hole_is_torn(disk: Disk) -> None:
-    """The size may be durable before the data is: a sector of zeros was never written."""
+def test_tail_with_zeroed_sector_is_torn(disk: Disk) -> None:
+    """The file size may become durable before the data, leaving a sector of zeros."""
     disk.write(save(data(2)))
     whole = disk.bytes_of(disk.path(1))
     disk.write(save(data(3, 1, b"x" * 2_000)))
@@ -127,8 +126,8 @@ def test_a_tail_with_a_hole_is_torn(disk: Disk) -> None:
         assert [entry.index for entry in disk.reopen()[0]] == [1, 2]
 
 
-def test_a_flipped_bit_anywhere_is_damage_and_is_never_mended(disk: Disk) -> None:
-    """A member that forgets one synced entry without a word votes with a false memory; SQLite's -wal does that."""
+def test_any_bit_flip_is_reported_as_corruption(disk: Disk) -> None:
+    """Silently dropping a synced entry, as SQLite's WAL does, would let a member vote with an incomplete log."""
     disk.write(save(data(2)), save(data(3)), save(data(4)))
     whole = disk.bytes_of(disk.path(1))
     for offset in range(len(whole)):
@@ -141,8 +140,8 @@ def test_a_flipped_bit_anywhere_is_damage_and_is_never_mended(disk: Disk) -> Non
         assert disk.bytes_of(disk.path(1)) == bytes(damaged)
 
 
-def test_a_hole_before_a_whole_record_is_damage(disk: Disk) -> None:
-    """Only the last write can be torn: what follows proves that this one was durable."""
+def test_hole_before_valid_record_is_corruption(disk: Disk) -> None:
+    """Only the last write can be torn. A later record proves that this one was durable."""
     disk.write(save(data(2, 1, b"x" * 2_000)))
     disk.write(save(data(3)))
     content = bytearray(disk.bytes_of(disk.path(1)))
@@ -152,8 +151,8 @@ def test_a_hole_before_a_whole_record_is_damage(disk: Disk) -> None:
         disk.open()
 
 
-def test_a_torn_record_that_carries_another_members_log_is_torn(disk: Disk, tmp_path: Path) -> None:
-    """Users' data may hold anything; a frame inside a payload is no proof that this one was durable."""
+def test_torn_record_with_embedded_frames_is_torn(disk: Disk, tmp_path: Path) -> None:
+    """User data may contain anything, so a frame inside a payload does not prove that the record was durable."""
     other = Disk(str(tmp_path / "other"), disk.files)
     init_store(other.directory, cluster_id="c", member=MEMBERS[1].id, slot=2, members=MEMBERS, files=disk.files)
     disk.write(save(data(2)))
@@ -164,8 +163,8 @@ def test_a_torn_record_that_carries_another_members_log_is_torn(disk: Disk, tmp_
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_torn_record_in_an_older_segment_is_damage(disk: Disk, number: int) -> None:
-    """An older segment was synced before the next was begun."""
+def test_torn_record_in_older_segment_is_corruption(disk: Disk, number: int) -> None:
+    """A segment is synced before the next one is created."""
     disk.write(*(save(data(index)) for index in range(2, 30)), settings=SMALL)
     content = disk.bytes_of(disk.path(number))
     disk.put(disk.path(number), content[:-1])
@@ -173,11 +172,11 @@ def test_a_torn_record_in_an_older_segment_is_damage(disk: Disk, number: int) ->
         disk.open(SMALL)
 
 
-# --- damage of other kinds ---
+# --- other corruption ---
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_a_missing_segment_is_damage(disk: Disk, number: int) -> None:
+def test_missing_segment_is_corruption(disk: Disk, number: int) -> None:
     """Its entries were acknowledged."""
     disk.write(*(save(data(index)) for index in range(2, 40)), settings=SMALL)
     disk.files.unlink(disk.path(number))
@@ -185,8 +184,8 @@ def test_a_missing_segment_is_damage(disk: Disk, number: int) -> None:
         disk.open(SMALL)
 
 
-def test_a_segment_of_another_member_is_damage(disk: Disk, tmp_path: Path) -> None:
-    """A file copied from a neighbour has its votes."""
+def test_segment_from_another_member_is_corruption(disk: Disk, tmp_path: Path) -> None:
+    """A file copied from another member contains that member's votes."""
     other = Disk(str(tmp_path / "other"), disk.files)
     init_store(other.directory, cluster_id="c", member=MEMBERS[1].id, slot=2, members=MEMBERS, files=disk.files)
     disk.put(disk.path(1), other.bytes_of(other.path(1)))
@@ -207,38 +206,38 @@ def test_a_segment_of_another_member_is_damage(disk: Disk, tmp_path: Path) -> No
     ],
     ids=["gap", "gap inside", "committed", "commit beyond", "second vote", "term above", "term back"],
 )
-def test_records_that_no_correct_member_writes_are_damage(disk: Disk, wrong: Save) -> None:
-    """Whole and in order, and still not the log of one member."""
+def test_inconsistent_records_are_corruption(disk: Disk, wrong: Save) -> None:
+    """The checksums are valid, but no correct member could have written this sequence."""
     disk.write(save(data(2), data(3), term=3, vote=MEMBER))
     disk.write(wrong)
     with pytest.raises(CorruptData, match="cannot follow"):
         disk.open()
 
 
-def test_a_directory_without_its_memory_is_refused(disk: Disk) -> None:
-    """It would vote again with an empty one."""
+def test_directory_with_lost_state_is_rejected(disk: Disk) -> None:
+    """The member would vote again, having forgotten its earlier votes."""
     path = os.path.join(disk.directory, "member.json")
     identity = disk.bytes_of(path)
     disk.files.unlink(path)
-    with pytest.raises(CorruptData, match="vote again with an empty one"):
+    with pytest.raises(CorruptData, match="must not vote again"):
         disk.open()
     disk.put(path, identity)
     disk.files.unlink(disk.path(1))
-    with pytest.raises(CorruptData, match="vote again with an empty one"):
+    with pytest.raises(CorruptData, match="must not vote again"):
         disk.open()
     disk.put(path, b"{")
     with pytest.raises(CorruptData, match=r"member\.json is damaged"):
         disk.open()
 
 
-def test_a_member_is_made_once(disk: Disk) -> None:
-    """A second first entry would be another group with the same name."""
+def test_directory_cannot_be_initialized_twice(disk: Disk) -> None:
+    """A second initial entry would create a different group with the same name."""
     with pytest.raises(SpecError, match="already"):
         disk.init()
 
 
-def test_a_directory_is_held_by_one_process(disk: Disk) -> None:
-    """Two writers of one log are two members with one vote."""
+def test_directory_lock_is_exclusive(disk: Disk) -> None:
+    """Two writers of one log would be two members sharing one vote."""
     store = disk.open()
     with pytest.raises(SpecError, match="in use") as error:
         disk.open()
@@ -247,8 +246,8 @@ def test_a_directory_is_held_by_one_process(disk: Disk) -> None:
     disk.open().close()
 
 
-def test_a_newer_log_is_left_alone(disk: Disk) -> None:
-    """An older program would misread it, and might call it damaged."""
+def test_log_with_newer_version_is_left_unchanged(disk: Disk) -> None:
+    """An older release would misread it and might report corruption."""
     content = bytearray(disk.bytes_of(disk.path(1)))
     struct.pack_into("<H", content, 6, 2)
     struct.pack_into("<I", content, HEADER_BYTES - 4, zlib.crc32(bytes(content[: HEADER_BYTES - 4])))
@@ -257,12 +256,12 @@ def test_a_newer_log_is_left_alone(disk: Disk) -> None:
         disk.open()
 
 
-# --- crashes of the simulated disk ---
+# --- simulated crashes ---
 
 
 @pytest.mark.parametrize("lose_all", [True, False])
-def test_a_crash_between_any_two_steps_of_init_leaves_a_member_or_none(lose_all: bool) -> None:
-    """Half a member must not vote; `init_store` can be called again."""
+def test_init_is_atomic_under_crashes(lose_all: bool) -> None:
+    """A partially initialized member must not vote, and `init_store` must be safe to retry."""
     for steps in range(1, 20):
         for seed in range(5):
             simulated, disk = crash_disk(seed, lose_all=lose_all)
@@ -277,7 +276,7 @@ def test_a_crash_between_any_two_steps_of_init_leaves_a_member_or_none(lose_all:
 
 
 def _init_until(simulated: FaultyDisk, steps: int) -> bool:
-    """Initialise until the `steps`-th file operation; whether it was cut there."""
+    """Run `init_store`, crashing at file operation number `steps`. Return whether it crashed."""
 
     class Cut(Exception):
         pass
@@ -310,10 +309,10 @@ def _init_until(simulated: FaultyDisk, steps: int) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(120))
-def test_a_power_cut_at_any_time_loses_nothing_that_was_synced(seed: int) -> None:
-    """T30, T35 at random: overrides, segments, torn writes, holes, and the same again after each restart."""
+def test_power_loss_never_loses_synced_data(seed: int) -> None:
+    """Mix overwrites, rotation, torn writes and holes at random, over several restarts."""
     rng = Random(seed)
-    settings = SMALL if rng.random() < 0.5 else SETTINGS  # Without room behind the records, or with it.
+    settings = SMALL if rng.random() < 0.5 else SETTINGS  # Without or with preallocation.
     simulated, disk = crash_disk(seed)
     disk.init()
     model = disk.reopen()[0]
@@ -349,8 +348,8 @@ def model_after(model: list[Entry], one: Save) -> list[Entry]:
     return [*model[: one.entries[0].index - 1], *one.entries]
 
 
-def test_what_a_killed_process_left_is_synced_before_anything_is_said() -> None:
-    """Its successor reads the bytes from the cache; a power cut could still take them back after a promise."""
+def test_open_syncs_data_left_by_killed_process() -> None:
+    """It may exist only in the page cache, so a power loss could erase it after it was acknowledged."""
     simulated, disk = crash_disk(1, lose_all=True)
     disk.init()
     store = disk.open()
@@ -361,9 +360,11 @@ def test_what_a_killed_process_left_is_synced_before_anything_is_said() -> None:
     assert [entry.index for entry in disk.reopen()[0]] == [1, 2]
 
 
-def test_what_a_failed_sync_gave_up_is_written_again_before_anything_is_said() -> None:
-    """The kernel calls pages clean that it failed to write: a restarted member would read its last record from the
-    cache, acknowledge it, and lose it at a power cut, although every later sync succeeded."""
+def test_open_rewrites_record_dropped_by_failed_sync() -> None:
+    """The kernel marks pages clean even if writing them failed.
+
+    A restarted member would read its last record from the cache, acknowledge it, and lose it on power loss.
+    """
     simulated, disk = crash_disk(1, lose_all=True)
     disk.init()
     store = disk.open()
@@ -373,7 +374,7 @@ def test_what_a_failed_sync_gave_up_is_written_again_before_anything_is_said() -
     with pytest.raises(StorageFailed):
         store.sync()
     simulated.kill()
-    with pytest.raises(StorageFailed):  # The disk is not mended yet: what is rewritten is given up again.
+    with pytest.raises(StorageFailed):  # The disk is still failing, so the rewrite is dropped too.
         disk.open()
     simulated.fail_syncs = False
     simulated.kill()
@@ -382,8 +383,8 @@ def test_what_a_failed_sync_gave_up_is_written_again_before_anything_is_said() -
     assert [entry.index for entry in disk.reopen()[0]] == [1, 2, 3]
 
 
-def test_opening_again_and_again_changes_no_byte(disk: Disk) -> None:
-    """The last record is rewritten in place at every start: appended or cut, it would be lost or doubled."""
+def test_repeated_open_leaves_log_unchanged(disk: Disk) -> None:
+    """Every start rewrites the last record in place, which must neither lose nor duplicate it."""
     store = disk.open()
     for index in range(2, 6):
         write_and_sync(store, save(data(index)))
@@ -395,8 +396,8 @@ def test_opening_again_and_again_changes_no_byte(disk: Disk) -> None:
 
 
 @pytest.mark.parametrize("fault", ["sync", "space"])
-def test_a_failed_write_or_sync_is_final(fault: str) -> None:
-    """Rebello et al. 2020: the next sync may succeed although the data is gone."""
+def test_failed_write_or_sync_is_permanent(fault: str) -> None:
+    """Rebello et al. 2020: the next sync may succeed although the data is lost."""
     simulated, disk = crash_disk(1)
     disk.init()
     store = disk.open()
