@@ -364,9 +364,9 @@ def add(
         raise SpecError("--slot and --replace: found both, allowed: one of them")
     home, reach_s = directory or HOME, _reach_s(directory, reach_timeout)
     if replace is not None:
-        replace_master(home, replace, reach_s=reach_s, say=_log)
+        replace_master(home, replace, reach_s=reach_s, log=_log)
     else:
-        add_master(home, slot, reach_s=reach_s, say=_log)
+        add_master(home, slot, reach_s=reach_s, log=_log)
     _show(directory, reach_timeout, as_json=as_json)
 
 
@@ -392,7 +392,7 @@ def remove(
     """
     from jobrunner.cluster.members import remove_master
 
-    remove_master(directory or HOME, which, reach_s=_reach_s(directory, reach_timeout), say=_log)
+    remove_master(directory or HOME, which, reach_s=_reach_s(directory, reach_timeout), log=_log)
     _show(directory, reach_timeout, as_json=as_json)
 
 

@@ -1,12 +1,16 @@
-"""Starts and stops the processes of a cluster: masters and workers.
+"""Starting and stopping a cluster's masters and workers.
 
-    directory.py   the cluster directory: addresses, pids, token, settings
-    daemons.py     one master or worker in the foreground, as systemd and Kubernetes start it
-    local.py       `cluster up` and `cluster down`: the same daemons in the background of this machine
-    embedded.py    masters and workers for one `jobrunner run`, forked from the command
-    ray/           the same daemons on a Ray cluster
-    members.py     adds, replaces and removes masters while the cluster runs
-    recovery.py    backups, and a new group of masters after a disaster
+    directory.py      the cluster directory: addresses, pids, token, settings
+    addresses.py      bind and advertised addresses
+    certificates.py   TLS certificate generation
+    daemons.py        runs one master or worker in the foreground, as under systemd or Kubernetes
+    local.py          `cluster up` and `cluster down`: the same daemons in the background on this machine
+    job_cluster.py    base class for clusters that exist for a single job
+    embedded.py       masters and workers forked from one `jobrunner run`
+    run_directory.py  a run's temporary directory, and cleanup after killed runs
+    ray/              the same daemons on a Ray cluster
+    members.py        online membership changes
+    recovery.py       backup, restore and disaster recovery
 
-This package must not know what the processes say to each other.
+This package does not depend on the protocol between masters and workers.
 """

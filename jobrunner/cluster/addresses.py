@@ -1,14 +1,14 @@
-"""Chooses where a daemon listens, and which address it advertises to the others.
+"""Selection of a daemon's bind and advertised addresses.
 
-Without a bind address, a daemon listens on the address of its advertised host:
+Without a bind address, the advertised host determines where a daemon listens:
 
     an IP address, or localhost              that address
     a name with one address on this machine  that address
     a name with several, or a loopback one   all interfaces. Debian maps a machine's own name to 127.0.1.1, while other
-                                             machines resolve it to an address that this one cannot look up.
+                                             machines resolve it to an address that this one cannot check up.
     a name with none                         wait, because DNS may be late or out of date at boot
 
-Every host other than a literal loopback address needs TLS, so a cluster without TLS listens on loopback only.
+Any host other than a literal loopback address requires TLS, so a cluster without TLS listens only on loopback.
 """
 
 import errno
@@ -34,20 +34,20 @@ T = TypeVar("T")
 
 _RETRY_S = 0.5
 _REMIND_S = 10.0
-_WAIT_S_MAX = 600.0  # Then the daemon exits with status 3, after which supervisors restart it.
+_WAIT_S_MAX = 600.0  # After this, the daemon exits with status 3 and its supervisor restarts it.
 
 
 class BindAddress(msgspec.Struct, frozen=True):
-    """The address on which a daemon listens. Port 0 lets the system choose."""
+    """A daemon's listening address. Port 0 picks a free port."""
 
     host: str
     port: int
-    advertised_host: str = ""  # Of a worker. Empty: the address on which it listens.
-    advertised_port: int = 0  # Of a worker. 0: the port on which it listens.
+    advertised_host: str = ""  # Workers only. Empty to advertise the bind address.
+    advertised_port: int = 0  # Workers only. 0 to advertise the bound port.
 
 
 def master_address(master: Daemon, settings: Settings) -> BindAddress:
-    """Return where a master listens. Waits for DNS. Raises SpecError, Unavailable."""
+    """Return a master's bind address, waiting for DNS. Raises SpecError or Unavailable."""
     bind, bind_port = parse_host_port(settings.cluster.bind, "--bind (cluster.bind)")
     check_hosts([bind] if bind else [], settings)
     host, port = master.bound
@@ -55,7 +55,7 @@ def master_address(master: Daemon, settings: Settings) -> BindAddress:
 
 
 def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
-    """Return where a worker listens and what it advertises. Waits for DNS. Raises SpecError, Unavailable."""
+    """Return a worker's bind and advertised addresses, waiting for DNS. Raises SpecError or Unavailable."""
     section = settings.worker
     host, host_port = parse_host_port(section.host, "--host (worker.host)")
     bind, bind_port = parse_host_port(section.bind, "--bind (worker.bind)")
@@ -118,7 +118,7 @@ def _own_host(masters: Sequence[str]) -> str:
             local_master = master
         else:
             problems.append(f"there is no route to {master}")
-    if local_master:  # That master runs on this machine, so its name leads the others here.
+    if local_master:  # That master is on this machine, so its name also reaches this worker.
         return local_master
     raise Unavailable(f"cannot find the address of this worker without --host: {'; '.join(problems)}")
 
@@ -156,7 +156,7 @@ def _source_address(destination: str) -> str:
 
 
 def _wait_for(look_up: Callable[[], T]) -> T:
-    """Retry `look_up` while it raises Unavailable, and log the reason. SIGTERM ends the process with status 0."""
+    """Retry `look_up` while it raises Unavailable, logging the reason. SIGTERM exits with status 0."""
     deadline, remind_at = time.monotonic() + _WAIT_S_MAX, 0.0
     handler = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:

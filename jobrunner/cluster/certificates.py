@@ -1,10 +1,10 @@
-"""Makes the TLS certificates of a cluster: `jobrunner cluster certificates DIR`.
+"""TLS certificate generation for `jobrunner cluster certificates DIR`.
 
-    DIR/ca.pem  cert.pem  key.pem     for every machine of the cluster and of its clients
-    DIR/ca.key                        signs further certificates: keep it elsewhere
+    DIR/ca.pem  cert.pem  key.pem     for every cluster and client machine
+    DIR/ca.key                        signs new certificates; store it separately
 
-All processes of a cluster share one certificate, which the cluster's own authority has signed. A process belongs to the
-cluster if it has key.pem and the cluster's token.
+All of a cluster's processes share one certificate, signed by the cluster's own CA. Any process with key.pem and the
+cluster token is part of the cluster.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -15,11 +15,11 @@ from jobrunner.errors import SpecError
 from jobrunner.rpc.tls import Certificates
 
 DAYS = 3650
-SERVER_NAME = "jobrunner"  # Our processes check only the authority. Other programs, such as Prometheus, want a name.
+SERVER_NAME = "jobrunner"  # jobrunner verifies only the CA, but clients such as Prometheus require a name.
 
 
 def make_certificates(directory: Path) -> Certificates:
-    """Write the four files. Raises SpecError if one exists, or if the library `cryptography` is not installed."""
+    """Write the four files. Raises SpecError if any exists or `cryptography` is not installed."""
     try:
         from cryptography import x509
         from cryptography.hazmat.primitives import hashes, serialization
@@ -29,7 +29,7 @@ def make_certificates(directory: Path) -> Certificates:
     paths = {name: directory / name for name in ("ca.pem", "ca.key", "cert.pem", "key.pem")}
     for path in paths.values():
         if path.exists():
-            raise SpecError(f"{path} is there already: choose another directory, or delete it first")
+            raise SpecError(f"{path} already exists: choose another directory, or delete it first")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     now = datetime.now(UTC)
 
@@ -40,7 +40,7 @@ def make_certificates(directory: Path) -> Certificates:
             .issuer_name(_name(issuer))
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - timedelta(days=1))  # The clocks of other machines may be behind.
+            .not_valid_before(now - timedelta(days=1))  # Allow for clock skew.
             .not_valid_after(now + timedelta(days=DAYS))
             .add_extension(x509.BasicConstraints(ca=name == issuer, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)

@@ -1,4 +1,4 @@
-"""Runs one master or one worker in the foreground until SIGTERM, as systemd, Kubernetes and `cluster up` start it."""
+"""Foreground entry points for one master or worker, as started by systemd, Kubernetes or `cluster up`."""
 
 import contextlib
 import fcntl
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LOCK_S = 10.0  # Several daemons of one directory may start at the same time.
+_LOCK_S = 10.0  # Several daemons may start from one directory concurrently.
 SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop delays the thread that writes the log.
 
 
@@ -54,7 +54,7 @@ def start_logging() -> None:
 
 
 def run_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end, on uvloop if that is installed."""
+    """Run a coroutine to completion, on uvloop if it is installed."""
     import asyncio
 
     from jobrunner.event_loop import new_event_loop
@@ -66,7 +66,7 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
 def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, handle_sigint: bool) -> int:
     """Run master `slot` of a cluster directory in this process, and return its exit status.
 
-    Raises JobrunnerError if the master cannot start or go on.
+    Raises JobrunnerError if the master cannot start or continue.
     """
     with gc_paused():
         import_aiohttp()
@@ -75,14 +75,14 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
 
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.freeze()  # Garbage collections skip the imported modules. Otherwise they would pause the master for longer.
+    gc.freeze()  # Exclude imported modules from garbage collection to keep pauses short.
     directory.recall_member(slot)
     config = _master_config(directory, slot)
     serving = serve_master(config, None, address.host, address.port, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
     try:
         status = run_loop(run_in_own_directory(serving, file, config.member))
-        if status:  # A deleted directory may be the reason, which this names.
+        if status:  # Report a deleted directory if that was the cause.
             check_own_directory(str(file), config.member)
         return status
     except CorruptData:
@@ -94,7 +94,7 @@ def _master_config(directory: ClusterDir, slot: int) -> "MasterConfig":
     from jobrunner.master.config import MasterConfig
 
     settings = directory.settings()
-    pages_address(settings.web)  # Raises SpecError, before anything has started.
+    pages_address(settings.web)  # Validate before anything starts; raises SpecError.
     return MasterConfig(
         directory.cluster_id,
         directory.token,
@@ -117,9 +117,10 @@ def serve_worker_of(
     *,
     handle_sigint: bool,
 ) -> int:
-    """Run worker `number` of a cluster directory in this process, with a fork server that was started before.
+    """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
-    Returns the exit status. START_AGAIN: the worker's directory was deleted (but not the cluster's), or was a copy.
+    Return the exit status, which is START_AGAIN if the worker's directory was a copy or was deleted while the cluster
+    directory remains.
     """
     with gc_paused():
         import_aiohttp()
@@ -128,7 +129,7 @@ def serve_worker_of(
         from jobrunner.worker.directory import IDENTITY_FILE, AgentConfig
         from jobrunner.worker.resources import worker_capacity
 
-    raise_descriptor_limit()  # Only for this process. User code runs in forks of the fork server, with the old limit.
+    raise_descriptor_limit()  # Affects only this process: user code inherits the old limit from the fork server.
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
     slots, file = directory.worker_slots(settings), directory.file
@@ -165,9 +166,9 @@ def serve_worker_of(
 
 
 def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
-    """Return True if somebody deleted the daemon's directory with `file` in it, but not the cluster's directory.
+    """Return True if the daemon's directory containing `file` was deleted but the cluster directory remains.
 
-    The daemon's log was deleted too, so write the rest to a new log at the same path.
+    The daemon's log was deleted with it, so redirect further output to a new log at the same path.
     """
     if file.exists() or not (cluster.path / CLUSTER_FILE).exists():
         return False
@@ -183,7 +184,7 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
 
 
 def run_master(config: Path, slot: int, *, init: bool, join: bool, bind: str | None = None) -> int:
-    """Do what `jobrunner master --config DIR/cluster.toml --id N [--init | --join] [--bind ADDRESS]` does."""
+    """Implement `jobrunner master --config DIR/cluster.toml --id N [--init | --join] [--bind ADDRESS]`."""
     start_logging()
     path = config.parent
     if init and not (path / CLUSTER_FILE).exists():
@@ -201,11 +202,11 @@ def run_master(config: Path, slot: int, *, init: bool, join: bool, bind: str | N
 
 
 def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bool:
-    """Make the member directory of a master that a person or a supervisor starts, if it is missing.
+    """Create the member directory, if missing, for a master started by hand or by a service manager.
 
-    A master that has lost its disk must not vote as its old self, because it has forgotten its votes. So ask the other
-    masters. If they are all new too, this is a first member of a new group. Otherwise it joins as a new member.
-    Returns False if the process was told to end before the others answered.
+    A master that lost its disk has forgotten its votes and must not vote under its old identity, so query the other
+    masters. If they are all new too, bootstrap a new group; otherwise join as a new member. Return False if the process
+    was requested to stop before they responded.
     """
     with locked(path, wait_s=_LOCK_S):
         directory = ClusterDir.read(path)
@@ -237,9 +238,9 @@ def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bo
 
 
 def _is_unused(directory: ClusterDir, slot: int) -> bool:
-    """Return True for the member directory of a restored or recovered cluster in which no master has run yet.
+    """Return True if no master has yet run in this member directory of a restored or recovered cluster.
 
-    Such a directory proves nothing: if a machine loses its disk, people copy it there a second time.
+    Such a directory does not prove that the master is new: an operator may have copied it again after a disk loss.
     """
     with gc_paused():
         from jobrunner.master.config import raft_settings
@@ -249,9 +250,9 @@ def _is_unused(directory: ClusterDir, slot: int) -> bool:
 
 
 def run_worker(config: Path, number: int | None, options: Mapping[str, str | int | None]) -> int:
-    """Do what `jobrunner worker --config DIR/cluster.toml [--id N] [--host HOST] ...` does.
+    """Implement `jobrunner worker --config DIR/cluster.toml [--id N] [--host HOST] ...`.
 
-    `number` None: that of a directory which no worker uses. `options`: settings of [worker] from the command line.
+    If `number` is None, pick an unused worker directory. `options` are command-line overrides for [worker].
     """
     directory = ClusterDir.read(config.parent)
     if number is not None and number < 0:
@@ -264,7 +265,7 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
     fork_server = start_fork_server()
-    chosen = _claim_number(directory, number)  # After the fork, so that no child holds the claim.
+    chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
     if status == START_AGAIN:
         _restart_worker(directory, config, chosen, options)
@@ -272,10 +273,10 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
 
 
 def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping[str, str | int | None]) -> Settings:
-    """Return the cluster's settings, with [worker] as this machine's command line and environment override it."""
+    """Return the cluster's settings with command-line and environment overrides applied to [worker]."""
     settings, environ = directory.settings(), dict(os.environ)
     if number is not None and number < len(directory.file.workers):
-        # `cluster up` has chosen this worker's address, and has written its environment into cluster.toml.
+        # `cluster up` chose this worker's address and already wrote its environment overrides to cluster.toml.
         host, port = directory.file.workers[number].bound
         settings, environ = override_section(settings, "worker", {"host": host, "port": port}, {}), {}
     return override_section(settings, "worker", options, environ)
@@ -284,7 +285,7 @@ def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping
 def _restart_worker(
     directory: ClusterDir, config: Path, number: int | None, options: Mapping[str, str | int | None]
 ) -> None:
-    """Replace this process by a new one for the same worker, with the cluster's PYTHONHASHSEED."""
+    """Re-exec this worker with the cluster's PYTHONHASHSEED."""
     argv = [sys.executable, "-m", "jobrunner", "worker", "--config", str(config)]
     for name, value in {"id": number, **options}.items():
         argv += [f"--{name}", str(value)] if value is not None else []
@@ -292,21 +293,21 @@ def _restart_worker(
 
 
 def _claim_number(directory: ClusterDir, wanted: int | None) -> int:
-    """Return the number of a worker's directory, which no other worker gets until this process ends.
+    """Lock a worker directory for the life of this process and return its number.
 
-    Unless a number is `wanted`, a directory with map output comes first, so that the output is reused or deleted.
+    Unless a number is `wanted`, prefer directories with map output, so that the output is reused or deleted.
     """
     if wanted is not None:
-        _claim(directory, wanted)  # If it is in use, the agent says so.
+        _claim(directory, wanted)  # The agent reports it if the directory is in use.
         return wanted
-    first = len(directory.file.workers)  # The lower numbers belong to `cluster up`.
+    first = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
     names = {path.parent.parent.name.removeprefix("worker-") for path in directory.path.glob("worker-*/blocks/*")}
     with_output = sorted(int(name) for name in names if name.isdecimal() and int(name) >= first)
     return next(number for number in itertools.chain(with_output, itertools.count(first)) if _claim(directory, number))
 
 
 def _claim(directory: ClusterDir, number: int) -> bool:
-    """Lock worker-`number` and return True, unless another worker or another cluster has it. Raises SpecError."""
+    """Lock worker-`number`. Return False if another worker or cluster owns it. Raises SpecError."""
     from jobrunner.worker.directory import is_available
 
     path = directory.path / f"worker-{number}"
@@ -324,7 +325,7 @@ def _claim(directory: ClusterDir, number: int) -> bool:
 
 
 def run_logged(run: Callable[[], int]) -> int:
-    """Run a daemon and return its exit status. If an error ends it, the error is the last line of its log."""
+    """Run a daemon and return its exit status, logging any fatal error as the last line."""
     try:
         return run()
     except JobrunnerError as error:

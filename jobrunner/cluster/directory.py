@@ -1,9 +1,9 @@
-"""The cluster directory: the files by which commands and daemons find a cluster.
+"""The cluster directory: the files that commands and daemons use to find a cluster.
 
 DIR/cluster.toml  settings                      DIR/token            the cluster's secret (0600)
 DIR/cluster.json  addresses, pids: ClusterFile  DIR/master-N/        a master's log, snapshots and identity
-DIR/lock          held while DIR is changed     DIR/worker-N/        a worker's map output and attempts
-                                                DIR/master-N.old-M/  directories of masters that were replaced
+DIR/lock          held while DIR is modified    DIR/worker-N/        a worker's map output and attempts
+                                                DIR/master-N.old-M/  directories of replaced masters
 """
 
 import fcntl
@@ -34,38 +34,38 @@ from jobrunner.spec.settings_file import dump_toml, read_settings
 from jobrunner.system import process_alive, process_started
 
 CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml"
-# Systems give higher ports to outgoing connections. With these, a stopped daemon finds its port free again.
+# Below the ephemeral port range, so a restarted daemon finds its port still free.
 _PORTS = range(20_000, 32_000)
 _LOCK_POLL_S = 0.02
 
 
 class Daemon(msgspec.Struct):
-    """A master or worker in cluster.json, with the process that was started last."""
+    """A master's or worker's entry in cluster.json, including its most recently started process."""
 
     id: int
-    address: str  # host:port where others reach it.
+    address: str  # Advertised host:port.
     argv: list[str]
-    member: str = ""  # A master's uuid. A worker's uuid is in its own directory.
-    pid: int = 0  # 0: it was never started.
-    started: int = 0  # Clock ticks from boot to the start. Pid and ticks together name one process.
-    start_time: str = ""  # The same for people.
-    founded: bool = False  # The master's directory was made. If it is missing now, the master must not vote again.
-    joins: bool = False  # The master was added to a running group: it begins without a log and gets that of the others.
-    listen: str = ""  # host:port that a master binds, if others reach it elsewhere, as behind a NAT.
+    member: str = ""  # A master's UUID. A worker's UUID is stored in its own directory.
+    pid: int = 0  # 0 if never started.
+    started: int = 0  # Start time in clock ticks since boot. With the pid, it identifies the process.
+    start_time: str = ""  # The start time in human-readable form.
+    founded: bool = False  # The master's directory was created. If it is now missing, the master must not vote.
+    joins: bool = False  # The master was added to a running group, so it starts with an empty log.
+    listen: str = ""  # The host:port that a master binds, if it differs from `address` (for example behind NAT).
 
     @property
     def home(self) -> Path:
-        """The cluster directory in which the daemon was started last."""
+        """The cluster directory from which the daemon was last started."""
         return Path(self.argv[self.argv.index("--config") + 1]).parent
 
     def move_to(self, directory: Path) -> None:
-        """Let the daemon start in `directory` with this Python. People move directories, and upgrade Python."""
+        """Point the command line at `directory` and this interpreter, since either may have moved."""
         self.argv[0] = sys.executable
         self.argv[self.argv.index("--config") + 1] = str(directory.absolute() / SETTINGS_FILE)
 
     @property
     def bound(self) -> tuple[str, int]:
-        """Host and port that the daemon binds."""
+        """The host and port that the daemon binds."""
         return split_address(self.listen or self.address)
 
     @property
@@ -83,20 +83,20 @@ class RayClusterRef(msgspec.Struct):
 
     address: str  # host:port of Ray's GCS.
     namespace: str
-    head_pid: int = 0  # The Ray head that was started for this cluster. 0: Ray ran before.
-    head_started: int = 0  # Clock ticks from boot to its start.
-    bundles: list[int] = []  # The placement group's bundle of each master.
+    head_pid: int = 0  # The Ray head started for this cluster, or 0 if Ray was already running.
+    head_started: int = 0  # The head's start time in clock ticks since boot.
+    bundles: list[int] = []  # Each master's bundle in the placement group.
 
 
 class ClusterFile(msgspec.Struct):
     """The content of cluster.json."""
 
     cluster_id: str
-    hash_seed: int  # PYTHONHASHSEED of all workers: a task that runs again must give the same output.
+    hash_seed: int  # PYTHONHASHSEED for all workers, so that a retried task produces the same output.
     masters: list[Daemon]
     workers: list[Daemon]
-    slots: int  # Of each worker, unless `worker.slots` is set. 0: each worker counts its own machine's CPUs.
-    ray: RayClusterRef | None = None  # None: the cluster runs without Ray.
+    slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
+    ray: RayClusterRef | None = None  # None if the cluster does not run on Ray.
 
 
 class ClusterDir(msgspec.Struct, frozen=True):
@@ -132,10 +132,10 @@ class ClusterDir(msgspec.Struct, frozen=True):
     def check_original(self) -> None:
         """Raise SpecError if this is a copy of a cluster directory that still exists.
 
-        The daemons write to the original, so the masters' logs in the copy are old.
+        The daemons write to the original, so the masters' logs in the copy are stale.
         """
         for daemon in (*self.file.masters, *self.file.workers):
-            if not daemon.pid:  # It was not started from here.
+            if not daemon.pid:  # Never started from this directory.
                 continue
             home = daemon.home
             if not (home / CLUSTER_FILE).exists() or home.samefile(self.path):
@@ -150,8 +150,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return read_settings(self.path / SETTINGS_FILE)
 
     def worker_slots(self, settings: Settings) -> int:
-        """Return the slots of a worker that runs on this machine with `settings`."""
-        if self.file.ray is not None and self.file.slots:  # Ray has reserved so many CPUs.
+        """Return the slot count for a worker on this machine with `settings`."""
+        if self.file.ray is not None and self.file.slots:  # Ray has reserved this many CPUs.
             return self.file.slots
         return default_slots(settings, workers=len(self.file.workers), slots=settings.worker.slots or self.file.slots)
 
@@ -162,7 +162,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return {MemberId(daemon.member): (daemon.id, daemon.address) for daemon in self.file.masters}
 
     def master(self, slot: int) -> Daemon:
-        """Return the master with this number. Raises SpecError if there is none."""
+        """Return the master with this id. Raises SpecError if there is none."""
         for daemon in self.file.masters:
             if daemon.id == slot:
                 return daemon
@@ -170,14 +170,14 @@ class ClusterDir(msgspec.Struct, frozen=True):
         raise SpecError(f"master: found {slot}, allowed: {slots} (masters of this cluster)")
 
     def has_member(self, slot: int) -> bool:
-        """Return True if master `slot` has its identity and log here."""
+        """Return True if this directory contains the identity and log of master `slot`."""
         return (self.path / f"master-{slot}" / MEMBER_FILE).exists()
 
     def recall_member(self, slot: int) -> bool:
-        """Correct the uuid of master `slot` in `file`, so that it is that of the directory here.
+        """Update the UUID of master `slot` in `file` to match its local member directory.
 
-        They differ if another member has replaced a lost one, and somebody then put back the first cluster.json.
-        Returns False if the directory was made here and is missing. Raises SpecError if it is of another cluster.
+        They differ if a lost member was replaced and the original cluster.json was later restored. Return False if the
+        member directory was created here but is missing. Raises SpecError if it belongs to another cluster.
         """
         daemon, directory = self.master(slot), self.path / f"master-{slot}"
         if not self.has_member(slot):
@@ -193,50 +193,50 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return True
 
     def first_members(self) -> tuple[Member, ...]:
-        """Return the masters with which the group begins."""
+        """Return the group's initial members."""
         return tuple(Member(MemberId(m.member), m.id, m.address) for m in self.file.masters if not m.joins)
 
     def init_master(self, slot: int) -> None:
-        """Make the directory of one master if it does not exist. Call `write` after it, so that cluster.json says so.
+        """Create a master's directory if it does not exist. Call `write` afterwards to record this in cluster.json.
 
-        Raises CorruptData if the directory was made before and is missing.
+        Raises CorruptData if the directory was created earlier and is now missing.
         """
         self.settle()
         daemon, directory = self.master(slot), self.path / f"master-{slot}"
         if not self.has_member(slot):
             if daemon.founded:
-                remedy = f"put a new one in its place: jobrunner masters add --replace {slot} --dir {self.path}"
+                remedy = f"replace it: jobrunner masters add --replace {slot} --dir {self.path}"
                 if len(self.file.masters) == 1:
                     remedy = "it was the only one: restore a backup (jobrunner masters restore) to a new directory"
                 raise CorruptData(
-                    f"{directory} is not what it was: it has no {MEMBER_FILE}. Without its log this master may not "
+                    f"{directory} is incomplete: it has no {MEMBER_FILE}. Without its log this master may not "
                     f"vote again; {remedy}"
                 )
             self.make_member(slot, directory)
         daemon.founded = True
 
     def make_member(self, slot: int, directory: Path, begin: Snapshot | None = None) -> None:
-        """Write identity and empty log of master `slot` to `directory`. `begin`: the state of a restored cluster."""
+        """Write the identity and an empty log for master `slot`. `begin` is a restored cluster's initial snapshot."""
         daemon = self.master(slot)
         init_store(
             str(directory), cluster_id=self.cluster_id, member=MemberId(daemon.member), slot=slot,
             members=() if daemon.joins else self.first_members(), snapshot=begin,
         )  # fmt: skip
 
-    # To replace the masters' directories in one step, a command first makes the new ones under temporary names. Then it
-    # replaces cluster.json, which decides. `settle` does the rest. If the command is killed, the next one does it.
+    # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing
+    # cluster.json is the commit point, and `settle` renames them. If the command is killed, the next one finishes.
 
     def staged(self, slot: int) -> Path:
-        """Return the temporary name of a master's new directory."""
+        """Return the staging path for a master's new directory."""
         return self.path / f".master-{slot}.{self.master(slot).member}"
 
     def drop_staged(self) -> None:
-        """Delete new directories of a command that was killed before it replaced cluster.json."""
+        """Delete directories staged by a command that was killed before it replaced cluster.json."""
         for path in self.path.glob(".master-*.*"):
             shutil.rmtree(path)
 
     def settle(self) -> None:
-        """Rename new directories to their final names. The old directories are kept under other names."""
+        """Rename staged directories into place, keeping the old ones under other names."""
         for daemon in self.file.masters:
             staged, final = self.staged(daemon.id), self.path / f"master-{daemon.id}"
             if staged.is_dir():
@@ -245,7 +245,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
 
 def set_aside(directory: Path) -> Path | None:
-    """Rename a master's directory, so that nobody starts it again. Return the new name, or None if it was empty."""
+    """Rename a master's directory so that it cannot be restarted. Return the new path, or None if it was empty."""
     if not directory.exists():
         return None
     with suppress(OSError):
@@ -269,11 +269,11 @@ def create_cluster_dir(
     addresses: Sequence[str] = (),
     begin: Callable[[ClusterDir], None] = lambda made: None,
 ) -> ClusterDir:
-    """Make the files of a new cluster in `path`, which may hold only its certificates. Start nothing. Raises SpecError.
+    """Create a new cluster's files in `path`, without starting anything. Raises SpecError.
 
-    `addresses`: host:port of each master. Without them, free ports on `cluster.host`. `begin`: called before
-    cluster.json is written. If it fails, the directory is no cluster directory. `slots`: of each worker, in place of
-    `worker.slots`. With 0, each worker decides when it starts.
+    `path` may already contain the cluster's certificates. `addresses` is each master's host:port, by default free ports
+    on `cluster.host`. `begin` is called before cluster.json is written, so no cluster exists if it fails. `slots`
+    overrides `worker.slots`; if it is 0, each worker decides at startup.
     """
     own = ["lock", SETTINGS_FILE, TOKEN_FILE]
     if (certificates := Path(settings.cluster.tls_ca).parent).parent == path.absolute():
@@ -317,7 +317,7 @@ def add_worker(directory: ClusterDir, *, port: int) -> Daemon:
 
 
 def add_master_entry(directory: ClusterDir, slot: int) -> Daemon:
-    """Add a master that will join the running group to `file`. Write nothing yet."""
+    """Add an entry for a joining master to `file`, without writing it."""
     host = directory.file.masters[0].address.rpartition(":")[0]
     address = f"{host}:{free_ports(host, 1)[0]}"
     daemon = Daemon(slot, address, _argv("master", directory.path, slot), member=uuid.uuid4().hex, joins=True)
@@ -327,9 +327,9 @@ def add_master_entry(directory: ClusterDir, slot: int) -> Daemon:
 
 
 def prepare_joining(directory: ClusterDir, slot: int) -> None:
-    """Make what is missing of a master that will join the group: its entry in cluster.json and its directory.
+    """Create a joining master's cluster.json entry and directory, if missing.
 
-    If only its directory is missing, the master gets a new uuid.
+    If only the directory is missing, the master gets a new UUID.
     """
     daemon = next((one for one in directory.file.masters if one.id == slot), None)
     if daemon is None:
@@ -340,13 +340,13 @@ def prepare_joining(directory: ClusterDir, slot: int) -> None:
 
 
 def renew_master(directory: ClusterDir, daemon: Daemon) -> None:
-    """Replace a lost master in cluster.json by a new member with the same number and address. Keep the old directory.
+    """Replace a lost master in cluster.json with a new member that has the same id and address.
 
-    Raises SpecError if the old master's process is alive.
+    The old directory is kept. Raises SpecError if the old master's process is alive.
     """
     if daemon.alive:
         raise SpecError(
-            f"master {daemon.id} does not answer, but its process lives: end it first (kill -9 {daemon.pid})"
+            f"master {daemon.id} is not responding, but its process is alive: kill it first (kill -9 {daemon.pid})"
         )
     daemon.member, daemon.joins, daemon.founded, daemon.pid = uuid.uuid4().hex, True, False, 0
     directory.write()
@@ -354,7 +354,7 @@ def renew_master(directory: ClusterDir, daemon: Daemon) -> None:
 
 
 def make_directory(directory: ClusterDir, daemon: Daemon) -> None:
-    """Make a master's directory. cluster.json names the member before, and says after it that the directory exists."""
+    """Create a master's directory, recording the member in cluster.json before and the creation after."""
     directory.write()
     directory.init_master(daemon.id)
     directory.write()
@@ -366,22 +366,22 @@ def _argv(role: str, path: Path, number: int) -> list[str]:
 
 
 def check_hosts(hosts: Iterable[str], settings: Settings) -> None:
-    """Raise SpecError for a host that other machines can reach, unless TLS is configured."""
+    """Raise SpecError for any non-loopback host unless TLS is configured."""
     for host in hosts:
         if not is_loopback(host) and certificates_of(settings.cluster) is None:
             raise SpecError(
                 f"{host} is not loopback, which needs TLS: set cluster.tls_ca, cluster.tls_cert and cluster.tls_key "
-                "(`jobrunner cluster certificates DIR` makes them)"
+                "(`jobrunner cluster certificates DIR` creates them)"
             )
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Replace a file that only its owner may read. After a power cut, the old one may be there."""
+    """Atomically replace a file, readable only by its owner. A power failure may restore the old contents."""
     write_atomically(str(path), data, sync_name=False)
 
 
 def free_ports(host: str, count: int) -> list[int]:
-    """Return ports on which nobody listens now. Raises SpecError if there are not enough."""
+    """Return currently unused ports. Raises SpecError if there are not enough."""
     ports: list[int] = []
     host = canonical_host(host)
     for port in random.SystemRandom().sample(_PORTS, min(len(_PORTS), 200 + 20 * count)):
@@ -395,15 +395,15 @@ def free_ports(host: str, count: int) -> list[int]:
                 continue
             ports.append(port)
     if len(ports) < count:
-        raise SpecError(f"no {count} free ports on {host} between {_PORTS.start} and {_PORTS.stop}")
+        raise SpecError(f"cannot find {count} free ports on {host} between {_PORTS.start} and {_PORTS.stop}")
     return ports
 
 
 @contextmanager
 def locked(path: Path, *, wait_s: float = 0.0) -> Iterator[None]:
-    """Lock the directory, so that no other command changes it.
+    """Lock the directory against changes by other commands.
 
-    Raises SpecError if another command still has the lock after `wait_s`, or if the directory cannot be written.
+    Raises SpecError if the lock is still held after `wait_s` or the directory is not writable.
     """
     deadline = time.monotonic() + wait_s
     try:

@@ -1,17 +1,17 @@
-"""The embedded cluster: masters and workers for one `jobrunner run`, forked from the command and gone with it.
+"""The embedded cluster: masters and workers that are forked from one `jobrunner run` and exit with it.
 
-    command ─fork─► fork server: imports Arrow meanwhile
-        │ imports all that masters, workers and clients need
+    command ─fork─► fork server: imports Arrow in the meantime
+        │ imports everything that masters, workers and clients need
         ├─fork─► supervisor: waits
         │ start(directory) ───────────────►  ├─fork─► master 0..n
         │                                    ├─fork─► worker 0..n   (the first one uses that fork server)
-        └ stop or death (closes the socket) ► ends all of them, then itself
+        └ stop or death (closes the socket) ► terminates them all, then exits
 
-The command forks before it has an event loop or a thread. The forks share the imported modules, so they start fast. The
-supervisor starts a process that died again, with its old identity and port.
+The command forks before it has an event loop or threads. The children share the imported modules and so start quickly.
+The supervisor restarts a dead process with the same identity and port.
 
-All processes stay in the command's process group, so that Ctrl-Z stops them together and `fg` continues them. Ctrl-C,
-SIGHUP and `timeout` signal all of them too, but only the command reacts: it needs the masters to kill its job cleanly.
+All processes stay in the command's process group, so Ctrl-Z suspends them together and `fg` resumes them. Ctrl-C,
+SIGHUP and `timeout` also reach all of them, but only the command reacts: it needs the masters to kill its job cleanly.
 """
 
 import contextlib
@@ -53,27 +53,27 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_STOP_S = 3.0  # From SIGTERM to SIGKILL.
-_LOOK_S = 1.0  # How often to check that the cluster's directory still exists.
+_STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
+_CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
 _RESTARTS_MAX = 100
-_FALSE_STARTS_MAX = 5  # In a row: then the process is in a crash loop.
-_FALSE_START_S = 10.0  # A process that exits this soon after its start made a false start.
+_FALSE_STARTS_MAX = 5  # This many consecutive false starts are a crash loop.
+_FALSE_START_S = 10.0  # An exit within this time of starting is a false start.
 _RESTART_PAUSE_S = 0.2
-_FINAL_STATUSES = (2, 5, 6, 7)  # After another start, the process would exit with the same status.
+_FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat.
 
 
 class EmbeddedCluster(JobCluster):
     """A running cluster whose processes were forked from this one."""
 
     def __init__(self, directory: "ClusterDir", supervisor: socket.socket, pids: tuple[int, int], held: int) -> None:
-        """`held`: the file descriptor of `run_directory.hold`, which `stop` closes."""
+        """Take ownership of `held`, the descriptor from `run_directory.hold`, which `stop` closes."""
         super().__init__(directory)
         self._supervisor = supervisor
         self._pids = pids
         self._held = held
 
     def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
-        """Record the job, in case this run is killed, and begin to delete the directories of runs that were."""
+        """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
         record_job(self.directory, job, output, is_unique=is_unique)
         threading.Thread(target=_delete_killed_runs, name="killed-runs", daemon=True).start()
 
@@ -81,7 +81,7 @@ class EmbeddedCluster(JobCluster):
         super().keep()
         mark_kept(self.directory)
 
-    def on_crash_loop(self, tell: Callable[[str], None]) -> None:
+    def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         def listen() -> None:
             name = b""
             while not name:
@@ -94,15 +94,15 @@ class EmbeddedCluster(JobCluster):
                 except OSError:
                     return
                 if self.is_deleted and not self._stopped:
-                    tell(f"{self.directory} was deleted")
+                    callback(f"{self.directory} was deleted")
                     return
-            tell(f"{name.decode()} does not start: see {self.directory / name.decode() / 'worker.log'}")
+            callback(f"{name.decode()} does not start: see {self.directory / name.decode() / 'worker.log'}")
 
-        self._supervisor.settimeout(_LOOK_S)
+        self._supervisor.settimeout(_CHECK_S)
         threading.Thread(target=listen, name="crash-loop", daemon=True).start()
 
     def stop(self) -> None:
-        """End all processes, and delete the directory unless `keep` was called. Safe to repeat."""
+        """Terminate all processes, and delete the directory unless `keep` was called. Idempotent."""
         if self._stopped:
             return
         self._stopped = True
@@ -114,16 +114,16 @@ class EmbeddedCluster(JobCluster):
 
 
 class EmbeddedLauncher:
-    """A supervisor that waits until it is told to start a cluster or to end."""
+    """A handle to a pre-forked supervisor that is waiting to start a cluster."""
 
     def __init__(self, supervisor: socket.socket, pids: tuple[int, int]) -> None:
         self._supervisor = supervisor
-        self._pids = pids  # Of the supervisor and the fork server. Both are children of this process.
+        self._pids = pids  # The supervisor and the fork server, both children of this process.
 
     def start(self, settings: Settings, *, masters: int, workers: int, slots: int) -> EmbeddedCluster:
-        """Make a cluster directory and start its processes. After an error, none of them is left.
+        """Create a cluster directory and start its processes.
 
-        Raises JobrunnerError.
+        Raises JobrunnerError, leaving no process running.
         """
         from jobrunner.cluster.directory import create_cluster_dir
 
@@ -147,7 +147,7 @@ class EmbeddedLauncher:
         return EmbeddedCluster(directory, self._supervisor, self._pids, held)
 
     def discard(self) -> None:
-        """End both processes: there is nothing to run."""
+        """Terminate the supervisor and the fork server without starting a cluster."""
         for pid in self._pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -155,16 +155,16 @@ class EmbeddedLauncher:
 
 
 def _delete_killed_runs() -> None:
-    """Delete what earlier runs left, while the job runs. The next run deletes what is left at the end of this one."""
+    """Delete killed runs' directories while the job runs. If this run exits first, the next one continues."""
     for path in killed_runs():
         if delete_killed_run(path, keep_record=True):
             logger.info("deleted %s, which a killed run had left", path)
 
 
 def prefork_embedded() -> EmbeddedLauncher:
-    """Fork the fork server and the supervisor. Call this before the process has an event loop or a thread.
+    """Fork the fork server and the supervisor. Call this before the process has an event loop or threads.
 
-    In between, import all that the cluster's processes and the client need, so that the forks share the modules.
+    Modules needed by the daemons and the client are imported between the two forks, so that the children share them.
     """
     from jobrunner.gc_pause import gc_paused
     from jobrunner.runtime.loading.importing import refuse_during_import
@@ -193,9 +193,9 @@ def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle") ->
 
 
 def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
-    """Close the socket, which ends the supervisor, and wait for both processes.
+    """Close the socket to stop the supervisor, and wait for it and the fork server.
 
-    The fork server ends when its worker does. If it does not, kill it.
+    The fork server exits with its worker, and is killed if it does not.
     """
     with contextlib.suppress(OSError):
         supervisor.shutdown(socket.SHUT_RDWR)  # Wakes the thread of `on_crash_loop`.
@@ -212,7 +212,7 @@ def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
 
 @contextlib.contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Ignore signals such as Ctrl-C, so that they cannot end the command before all processes are stopped."""
+    """Ignore signals such as Ctrl-C so that they cannot interrupt the shutdown."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -232,13 +232,13 @@ class _Child(msgspec.Struct):
     restarts: int = 0
     started: float = 0.0
     false_starts: int = 0
-    is_crash_looping: bool = False  # Then it is not started again.
-    due: float = 0.0  # When to start it again; 0: not at all.
-    pid: int = 0  # 0: it does not run.
+    is_crash_looping: bool = False  # If so, it is not restarted.
+    due: float = 0.0  # Time of the next restart, or 0 for none.
+    pid: int = 0  # 0 if not running.
 
 
 class _Supervisor:
-    """The parent of the cluster's processes. Without an event loop and threads, it may fork at any time."""
+    """The parent of the cluster's processes. It has no event loop or threads, so it can fork at any time."""
 
     def __init__(self, command: socket.socket, fork_server: "ForkServerHandle") -> None:
         self._command = command
@@ -249,7 +249,7 @@ class _Supervisor:
 
     def run(self) -> int:
         for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-            signal.signal(number, signal.SIG_IGN)  # Only the end of the command ends the supervisor.
+            signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
         signal.signal(signal.SIGCHLD, lambda *_: None)
         for wakeable in (self._wake, self._waker):
             wakeable.setblocking(False)
@@ -269,7 +269,7 @@ class _Supervisor:
         from jobrunner.cluster.directory import ClusterDir
 
         self._path = path
-        hold(path)  # The forks inherit the lock: the directory is in use as long as one of them lives.
+        hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
         directory = ClusterDir.read(path)
         directory.settings()  # Parsed once for all children.
         for daemon in directory.file.masters:
@@ -294,7 +294,7 @@ class _Supervisor:
             run_child(life)
         child.pid, child.started = pid, time.monotonic()
         if child.name == "worker-0" and self._fork_server is not None:
-            self._fork_server.close()  # The worker has it now. If the worker is started again, it makes a new one.
+            self._fork_server.close()  # The worker owns it now, and starts a new one after a restart.
             self._fork_server = None
 
     def _master(self, directory: "ClusterDir", slot: int) -> int:
@@ -325,7 +325,7 @@ class _Supervisor:
     # --- supervision -------------------------------------------------------------------------------------------------
 
     def _supervise(self) -> None:
-        """Start processes that died again, until the command closes its end of the socket or dies."""
+        """Restart dead processes until the command closes its socket or dies."""
         while True:
             due = [child.due for child in self._children if not child.pid and child.due]
             timeout_s = max(0.0, min(due) - time.monotonic()) if due else None
@@ -341,7 +341,7 @@ class _Supervisor:
                     self._fork(child)
 
     def _collect_dead(self) -> None:
-        """Read the exit statuses of children that died, and decide when to start them again."""
+        """Reap dead children and schedule their restarts."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -363,15 +363,15 @@ class _Supervisor:
                         child.due = time.monotonic() + _RESTART_PAUSE_S
 
     def _report_crash_loop(self, last: _Child) -> None:
-        """Tell the command the name of the last child if no worker is left."""
+        """Send the name of the last failed child to the command if all workers are in a crash loop."""
         if all(child.is_crash_looping for child in self._children if child.name.startswith("worker")):
             with contextlib.suppress(OSError):  # The command is gone.
                 self._command.sendall(last.name.encode())
 
     def _end_all(self) -> None:
-        """End the workers by SIGTERM, so that they end their slots, and the masters by SIGKILL.
+        """Stop workers with SIGTERM, so that they terminate their slots, and masters with SIGKILL.
 
-        A master has all that it acknowledged on disk, and there is nobody left to hand over to.
+        Masters have persisted everything they acknowledged, and there is no successor to transfer leadership to.
         """
         for child in self._children:
             if child.pid:
@@ -389,7 +389,7 @@ class _Supervisor:
 
 
 def _import_for_all() -> None:
-    """Import what both the fork server and the other processes need. None of it imports numpy or Arrow."""
+    """Import the modules shared by the fork server and the other processes. None imports numpy or Arrow."""
     import jobrunner.commit.committer
     import jobrunner.functions.reducers
     import jobrunner.planner.code_bundle
@@ -398,7 +398,7 @@ def _import_for_all() -> None:
 
 
 def _import_for_children() -> None:
-    """Import all that every master and worker needs, so that the forks share it."""
+    """Import the modules that masters and workers need, so that the children share them."""
     import encodings.idna  # noqa: F401 - the first connection of each process would import it
     import gc
 
@@ -412,7 +412,7 @@ def _import_for_children() -> None:
     from jobrunner.spec.settings_file import parse_settings
 
     message_decoder()
-    parse_settings("", "")  # The first call studies the types of all settings.
+    parse_settings("", "")  # The first call inspects the types of all settings.
 
     with contextlib.suppress(ImportError):
         import uvloop  # noqa: F401
@@ -420,7 +420,7 @@ def _import_for_children() -> None:
 
 
 def _become_daemon(path: Path, name: str, close: list[socket.socket]) -> None:
-    """Write stdout and stderr to the daemon's own log, and reset the signals. SIGINT and SIGHUP stay ignored."""
+    """Redirect stdout and stderr to the daemon's log, and reset signal handlers. SIGINT and SIGHUP stay ignored."""
     signal.set_wakeup_fd(-1)
     for number in (signal.SIGTERM, signal.SIGCHLD):
         signal.signal(number, signal.SIG_DFL)

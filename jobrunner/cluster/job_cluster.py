@@ -1,4 +1,4 @@
-"""JobCluster: a cluster that is started for one job and ends with it, on this machine or on Ray."""
+"""The base class for clusters that are started for a single job, locally or on Ray."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class JobCluster(ABC):
-    """A running cluster. The end of the `with` stops it and deletes its files, unless `keep` was called."""
+    """A running job cluster. Leaving the `with` block stops it and deletes its files, unless `keep` was called."""
 
     def __init__(self, cluster: "ClusterDir") -> None:
         self._cluster = cluster
@@ -21,7 +21,7 @@ class JobCluster(ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """Stop all processes of the cluster. Safe to repeat."""
+        """Stop all of the cluster's processes. Idempotent."""
 
     def __enter__(self) -> Self:
         return self
@@ -35,7 +35,7 @@ class JobCluster(ABC):
 
     @property
     def is_deleted(self) -> bool:
-        """True if somebody has deleted the directory that the masters and workers use."""
+        """True if the cluster directory has been deleted."""
         from jobrunner.cluster.directory import CLUSTER_FILE
 
         return not (self.directory / CLUSTER_FILE).exists()
@@ -54,16 +54,16 @@ class JobCluster(ABC):
 
     @property
     def settings(self) -> Settings:
-        """The cluster's settings, with the paths of its TLS certificates if it has any."""
+        """The cluster's settings, including the paths of any TLS certificates."""
         return self._cluster.settings()
 
     @abstractmethod
-    def on_crash_loop(self, tell: Callable[[str], None]) -> None:
-        """Call `tell` with the reason, in another thread, if the job can never end.
+    def on_crash_loop(self, callback: Callable[[str], None]) -> None:
+        """Call `callback` with the reason, from another thread, if the job can never finish.
 
-        That is so if every worker ends again after each start, or if the directory was deleted.
+        This happens if all workers are in a crash loop or the directory was deleted.
         """
 
     def keep(self) -> None:
-        """Keep the directory with its logs when the cluster stops, so that somebody can look for the reason."""
+        """Keep the directory and its logs for debugging after the cluster stops."""
         self._kept = True

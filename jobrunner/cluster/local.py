@@ -1,7 +1,7 @@
-"""`cluster up` and `cluster down`: daemons of this machine that go on after the command has ended.
+"""`cluster up` and `cluster down`: local daemons that outlive the command.
 
-Nothing supervises these daemons. `cluster up`, run again on the same directory, starts those that do not run, each
-with its old identity and port.
+These daemons are unsupervised. Rerunning `cluster up` on the same directory restarts any that are not running, with the
+same identity and port.
 """
 
 import asyncio
@@ -36,16 +36,16 @@ from jobrunner.spec.settings import Settings
 from jobrunner.system import process_started
 
 _POLL_S = 0.05
-_DOWN_S = 10.0  # From SIGTERM to SIGKILL.
+_DOWN_S = 10.0  # Grace period between SIGTERM and SIGKILL.
 
 
 def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int | None) -> ClusterDir:
-    """Start a cluster, or those of its daemons that do not run. Return when the cluster accepts jobs.
+    """Start a cluster, or its missing daemons, and return once it accepts jobs.
 
-    An existing cluster keeps its masters, settings and slots. It gets more workers if `workers` is larger.
-    Raises SpecError (the directory, a port) or Unavailable (no master leads in time), each with the reason from the
-    logs. Then the daemons that this call started are stopped. If only workers, or a minority of the masters, do not
-    start, the others go on and the error says so.
+    An existing cluster keeps its masters, settings and slots, but gains workers if `workers` is larger. Raises
+    SpecError (bad directory or port) or Unavailable (no leader in time) with the reason from the logs, after stopping
+    the daemons that this call started. If only workers or a minority of masters fail to start, the others keep running
+    and the error notes this.
     """
     refuse_during_import()
     directory = directory.absolute()
@@ -53,7 +53,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
             cluster.check_original()
-            mark_kept(directory)  # It may be that of a killed run, whose job now goes on.
+            mark_kept(directory)  # It may belong to a killed run whose job now resumes.
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
@@ -74,7 +74,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         for other in others:
             first.add_note(str(other))
         first.add_note(
-            "the other daemons run, and the cluster accepts jobs; to start what is missing: "
+            "the other daemons are running, and the cluster accepts jobs; to start what is missing: "
             f"jobrunner cluster up --dir {directory}"
         )
         raise first
@@ -82,26 +82,26 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
 
 
 def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | None, slots: int | None) -> list[str]:
-    """Describe, one a line, the options and settings that an existing cluster does not follow.
+    """Return one line for each option or setting that an existing cluster ignores.
 
-    `workers` None: the user did not ask for a number.
+    `workers` is None if the user did not specify it.
     """
     file, current = cluster.file, cluster.settings()
     masters = settings.cluster.masters if settings.cluster.masters != current.cluster.masters else None
     counts = [("masters", masters, len(file.masters)), ("workers", workers, len(file.workers))]
     counts.append(("slots of each worker", slots or settings.worker.slots or None, cluster.worker_slots(current)))
-    lines = [f"{name}: stays {value}, not {asked}" for name, asked, value in counts if asked not in (None, value)]
-    current_values, asked_values = msgspec.to_builtins(current), msgspec.to_builtins(settings)
+    lines = [f"{name}: stays {value}, not {given}" for name, given, value in counts if given not in (None, value)]
+    current_values, requested_values = msgspec.to_builtins(current), msgspec.to_builtins(settings)
     for section, keys in current_values.items():
         for key, value in keys.items():
-            asked = asked_values[section][key]
-            if asked != value and (section, key) not in _COUNTS:
-                lines.append(f"{section}.{key}: stays {value}, not {asked}; to change it, edit {SETTINGS_FILE} between "
+            given = requested_values[section][key]
+            if given != value and (section, key) not in _COUNTS:
+                lines.append(f"{section}.{key}: stays {value}, not {given}; to change it, edit {SETTINGS_FILE} between "
                              "`cluster down` and `cluster up`")  # fmt: skip
     return lines
 
 
-_COUNTS = {("cluster", "masters"), ("cluster", "workers"), ("worker", "slots")}  # cluster.json has these numbers.
+_COUNTS = {("cluster", "masters"), ("cluster", "workers"), ("worker", "slots")}  # Stored in cluster.json.
 
 
 def _add_workers(cluster: ClusterDir, workers: int) -> None:
@@ -117,20 +117,20 @@ def _add_workers(cluster: ClusterDir, workers: int) -> None:
 
 
 def start_missing(cluster: ClusterDir) -> list[Daemon]:
-    """Start and return the daemons that do not run."""
+    """Start and return the daemons that are not running."""
     missing = [("master", daemon) for daemon in cluster.file.masters if not daemon.alive]
     missing += [("worker", daemon) for daemon in cluster.file.workers if not daemon.alive]
     start_daemons(cluster, missing)
     return [daemon for _, daemon in missing]
 
 
-# A daemon begins as a shell that waits for a line and then becomes the daemon. The command writes this line after the
-# pid is in cluster.json. If the command is killed before, the shell ends. So no daemon runs that cluster.json lacks.
+# A daemon starts as a shell that waits for a line on stdin and then execs. The command writes that line once the pid is
+# in cluster.json; if the command dies first, the shell exits. No daemon can therefore run unrecorded.
 _ONCE_RECORDED = 'read -r line && exec "$@" </dev/null'
 
 
 def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) -> None:
-    """Start pairs of role and daemon in the background. cluster.json has their pids before they run."""
+    """Start (role, daemon) pairs in the background, recording their pids in cluster.json before they run."""
     try:
         for role, daemon in daemons:
             _prepare_daemon(cluster, role, daemon)
@@ -138,15 +138,15 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
         for _, daemon in daemons:
             process = _CHILDREN[daemon.pid]
             assert process.stdin is not None
-            with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # `_start_problems` finds one that ended.
+            with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # `_start_problems` reports exits.
                 pipe.write(b"\n")
-    except BaseException:  # Ctrl-C too.
+    except BaseException:  # Including Ctrl-C.
         stop_daemons([daemon for _, daemon in daemons])
         raise
 
 
 def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
-    """Start the shell that will become the daemon."""
+    """Start the shell that will exec the daemon."""
     daemon.move_to(cluster.path)
     home = cluster.path / f"{role}-{daemon.id}"
     home.mkdir(mode=0o700, exist_ok=True)
@@ -166,18 +166,18 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     _CHILDREN[process.pid] = process
 
 
-# Daemons that this process started, by pid. Only their parent can read their exit status.
+# Daemons started by this process, by pid. Only the parent can read their exit status.
 _CHILDREN: dict[int, "subprocess.Popen[bytes]"] = {}
 
 
 def _exit_status(daemon: Daemon) -> int | None:
-    """Return the exit status of a daemon that this process started and that has ended, else None."""
+    """Return the exit status of a daemon started by this process, or None if it is running or not a child."""
     process = _CHILDREN.get(daemon.pid)
     return process.poll() if process is not None else None
 
 
 def _just_died(cluster: ClusterDir) -> bool:
-    """Return True if a daemon of an earlier start was ending when `start_missing` took it for alive."""
+    """Return True if a previously started daemon has exited since `start_missing` saw it alive."""
     daemons = [*cluster.file.masters, *cluster.file.workers]
     return any(not daemon.alive and daemon.pid not in _CHILDREN for daemon in daemons)
 
@@ -186,17 +186,17 @@ def _just_died(cluster: ClusterDir) -> bool:
 
 
 def wait_accepting(cluster: ClusterDir, *, workers: int = 0) -> list[JobrunnerError]:
-    """Wait until a master leads, all daemons of the directory have joined, and at least `workers` workers are live.
+    """Wait until there is a leader, all daemons have joined, and at least `workers` workers are live.
 
-    Returns an error for each daemon that ended, or did not join in time, although the cluster accepts jobs.
-    Raises an error if no master leads in time, or if no majority of the masters is left.
+    Return an error for each daemon that exited or did not join in time while the cluster still accepts jobs. Raise if
+    no leader is elected in time or a majority of the masters has exited.
     """
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     return asyncio.run(_wait_accepting(cluster, timeout_s, workers))
 
 
 def masters_of(cluster: ClusterDir) -> MasterClient:
-    """Return a client of the cluster's masters. The caller closes it."""
+    """Return a client for the cluster's masters, which the caller must close."""
     return MasterClient(
         tuple(cluster.addresses),
         cluster_id=cluster.cluster_id,
@@ -210,7 +210,7 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
 async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
-    missing: list[str] | None = None  # None: no master leads.
+    missing: list[str] | None = None  # None while there is no leader.
     try:
         while time.monotonic() < deadline:
             _start_problems(cluster)
@@ -224,7 +224,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
             assert isinstance(info, ClusterInfo)
             missing = _missing(cluster, info, workers)
             if not missing:
-                return _start_problems(cluster)  # Again: a daemon may have ended while the masters answered.
+                return _start_problems(cluster)  # A daemon may have exited during the request.
             await asyncio.sleep(_POLL_S)
     finally:
         await masters.close()
@@ -235,11 +235,11 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
 
 
 def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
-    """Name the daemons that run but have not joined the cluster yet."""
+    """Describe the daemons that are running but have not yet joined."""
     live = {(worker.id, worker.pid) for worker in info.workers if worker.state == "live"}
     joined = live | {(worker.id, worker.pid) for worker in info.workers if worker.state in ("draining", "avoided")}
     down = {master.member for master in info.masters if master.role == "down"}
-    # A master that an earlier command started may be down for longer: this command does not wait for it.
+    # Do not wait for masters started by an earlier command: they may be down for a long time.
     late = [("master", one) for one in cluster.file.masters if one.member in down and one.pid in _CHILDREN]
     late += [("worker", one) for one in cluster.file.workers if (one.id, one.pid) not in joined]
     missing = [
@@ -253,7 +253,7 @@ def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
 
 
 def _start_problems(cluster: ClusterDir) -> list[JobrunnerError]:
-    """Return an error for each daemon that ended while starting. Raise it if no majority of the masters is left."""
+    """Return an error for each daemon that exited during startup. Raise if no majority of masters remains."""
     masters = [error for one in cluster.file.masters if (error := start_error(cluster, "master", one))]
     if masters and 2 * len(masters) >= len(cluster.file.masters):
         raise masters[0]
@@ -261,13 +261,15 @@ def _start_problems(cluster: ClusterDir) -> list[JobrunnerError]:
 
 
 def start_error(cluster: ClusterDir, role: str, daemon: Daemon) -> JobrunnerError | None:
-    """Return why a daemon ended that this process started: its last words, with its exit status. None if it runs."""
+    """Return an error with the exit status and last log message of a child daemon, or None if it is running."""
     status = _exit_status(daemon)
     if status is None:
         return None
-    text = f"{role} {daemon.id} ended while starting (status {status}): {_last_words(_log_of(cluster, role, daemon))}"
+    text = (
+        f"{role} {daemon.id} exited during startup (status {status}): {_last_message(_log_of(cluster, role, daemon))}"
+    )
     if role == "master" and status == CorruptData.exit_status and "masters add --replace" not in text:
-        text += f"; to put a new one in its place: jobrunner masters add --replace {daemon.id} --dir {cluster.path}"
+        text += f"; to replace it: jobrunner masters add --replace {daemon.id} --dir {cluster.path}"
     for kind in (SpecError, CorruptData, StorageFailed, LogTooNew):
         if kind.exit_status == status:
             return kind(text)
@@ -278,7 +280,7 @@ def _log_of(cluster: ClusterDir, role: str, daemon: Daemon) -> Path:
     return cluster.path / f"{role}-{daemon.id}" / f"{role}.log"
 
 
-def _last_words(log: Path) -> str:
+def _last_message(log: Path) -> str:
     try:
         lines = log.read_text(errors="replace").strip().splitlines()
     except OSError:
@@ -293,7 +295,7 @@ def _last_words(log: Path) -> str:
 
 
 def cluster_down(directory: Path) -> list[str]:
-    """Stop all daemons of the directory, workers first. Return a line for each that ran. Raises SpecError."""
+    """Stop all daemons, workers first, and return a line for each one stopped. Raises SpecError."""
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)
     cluster.check_original()
@@ -307,7 +309,7 @@ def cluster_down(directory: Path) -> list[str]:
 
 
 def stop_daemons(daemons: list[Daemon]) -> None:
-    """End daemons by SIGTERM, and those that still run after a while by SIGKILL."""
+    """Stop daemons with SIGTERM, and with SIGKILL after a grace period."""
     for daemon in daemons:
         _signal(daemon, signal.SIGTERM)
         _signal(daemon, signal.SIGCONT)
@@ -330,5 +332,5 @@ def _wait_gone(daemons: list[Daemon], at_deadline: Callable[[Daemon], None]) -> 
 
 
 def _alive(daemon: Daemon) -> bool:
-    _exit_status(daemon)  # Collects a child that has ended, which is a zombie until then.
+    _exit_status(daemon)  # Reap the child if it has exited; a zombie would still look alive.
     return daemon.alive

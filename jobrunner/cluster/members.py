@@ -1,11 +1,11 @@
-"""Adds, replaces and removes masters while the cluster runs.
+"""Online membership changes: adding, replacing and removing masters.
 
-    add        new directory ─► process ─► learner: gets the log ─► voter
-    replace    the same under the number of a lost master ─► the lost one is removed from the group
-    remove     out of the group ─► its process ends ─► its directory is renamed
+    add        new directory ─► process ─► learner catches up ─► voter
+    replace    add under the lost master's id ─► remove the lost member from the group
+    remove     remove from the group ─► stop its process ─► rename its directory
 
-Each function first looks at what is already done, and does the rest. So a command that was killed, or lost an answer,
-can be run again. cluster.json has the uuid of a new master before its process starts.
+Each function skips the steps that are already done, so a command can be rerun after being killed or losing a response.
+A new master's UUID is written to cluster.json before its process starts.
 """
 
 import asyncio
@@ -32,10 +32,10 @@ from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
 from jobrunner.rpc.client import MasterClient
 
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 
-_LOOK_S = 1.0  # How often to check that the process of a new master is alive.
-_END_S = 3.0  # In this time a removed master learns of its removal and ends.
+_CHECK_S = 1.0  # Interval for checking that a new master's process is alive.
+_END_S = 3.0  # Time for a removed master to learn of its removal and exit.
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -45,14 +45,14 @@ class Group(msgspec.Struct, frozen=True):
     reach_s: float
 
     async def members(self) -> list[MasterMember]:
-        return await self.ask(GetMasters())
+        return await self.call(GetMasters())
 
-    async def ask(self, message: msgspec.Struct, deadline_s: float | None = None) -> list[MasterMember]:
-        answer = await self.masters.call(message, deadline_s=self.reach_s if deadline_s is None else deadline_s)
-        assert isinstance(answer, MasterList), answer
-        return answer.masters
+    async def call(self, message: msgspec.Struct, deadline_s: float | None = None) -> list[MasterMember]:
+        response = await self.masters.call(message, deadline_s=self.reach_s if deadline_s is None else deadline_s)
+        assert isinstance(response, MasterList), response
+        return response.masters
 
-    async def answers(self, member: str) -> bool:
+    async def is_reachable(self, member: str) -> bool:
         """Return True if the leader is in contact with this member."""
         info = await self.masters.call(GetCluster(), deadline_s=self.reach_s)
         assert isinstance(info, ClusterInfo), info
@@ -68,11 +68,11 @@ async def group_of(cluster: ClusterDir, reach_s: float) -> AsyncIterator[Group]:
         await masters.close()
 
 
-def add_master(directory: Path, slot: int | None, *, reach_s: float, say: Say) -> Daemon:
-    """Add one master to the group, and return when it votes.
+def add_master(directory: Path, slot: int | None, *, reach_s: float, log: Log) -> Daemon:
+    """Add a master to the group and return once it is a voter.
 
-    `slot` None: go on with a master that an interrupted command has begun to add, else use the lowest free number.
-    Raises SpecError, MemberRefused, or Unavailable if the group does not answer or the master does not catch up.
+    If `slot` is None, resume an interrupted addition, or else use the lowest unused id. Raises SpecError,
+    MemberRefused, or Unavailable if the group is unreachable or the master does not catch up.
     """
 
     async def work(cluster: ClusterDir) -> Daemon:
@@ -81,16 +81,16 @@ def add_master(directory: Path, slot: int | None, *, reach_s: float, say: Say) -
             voting = {member.member for member in members if member.votes}
             daemon = _master_to_add(cluster, members, voting, slot)
             if daemon.member not in voting:
-                await _join(cluster, group, daemon, say)
-            say(f"master {daemon.id} (member {daemon.member}) votes")
+                await _join(cluster, group, daemon, log)
+            log(f"master {daemon.id} (member {daemon.member}) votes")
             return daemon
 
     with locked(directory):
         return asyncio.run(work(_read_original(directory)))
 
 
-def replace_master(directory: Path, slot: int, *, reach_s: float, say: Say) -> Daemon:
-    """Replace the lost master `slot` by a new member with a new directory. Return when the lost one is removed.
+def replace_master(directory: Path, slot: int, *, reach_s: float, log: Log) -> Daemon:
+    """Replace the lost master `slot` with a new member and directory. Return once the old member is removed.
 
     Raises SpecError if there is no such master or its process is alive, Unavailable, or MemberRefused.
     """
@@ -101,37 +101,37 @@ def replace_master(directory: Path, slot: int, *, reach_s: float, say: Say) -> D
             daemon = _daemon_of(cluster, slot, members)
             lost = [member for member in members if member.member != daemon.member]
             if any(member.votes and member.member == daemon.member for member in members) and not lost:
-                if await group.answers(daemon.member):
-                    say(f"master {slot} (member {daemon.member}) runs and votes: there is nothing to replace")
+                if await group.is_reachable(daemon.member):
+                    log(f"master {slot} (member {daemon.member}) is a running voter: there is nothing to replace")
                     return daemon
                 lost = members
                 renew_master(cluster, daemon)
             for member in lost:
-                if not member.votes:  # An earlier command began to add it.
-                    await group.ask(RemoveMaster(member.member))
+                if not member.votes:  # Left over from an interrupted command.
+                    await group.call(RemoveMaster(member.member))
             if not any(member.votes and member.member == daemon.member for member in members):
-                await _join(cluster, group, daemon, say)
-                say(f"master {slot} (member {daemon.member}) votes")
+                await _join(cluster, group, daemon, log)
+                log(f"master {slot} (member {daemon.member}) votes")
             for member in lost:
-                await group.ask(RemoveMaster(member.member))
-                say(f"the old member {member.member} is removed")
+                await group.call(RemoveMaster(member.member))
+                log(f"the old member {member.member} is removed")
             return daemon
 
     with locked(directory):
         return asyncio.run(work(_read_original(directory)))
 
 
-def remove_master(directory: Path, which: str, *, reach_s: float, say: Say) -> None:
-    """Remove a master, named by number or uuid, from the group. Then end its process and rename its directory.
+def remove_master(directory: Path, which: str, *, reach_s: float, log: Log) -> None:
+    """Remove a master, given by id or UUID, from the group. Then stop its process and rename its directory.
 
-    Raises SpecError, Unavailable, or MemberRefused if it is the last voter or too few others answer.
+    Raises SpecError, Unavailable, or MemberRefused if it is the last voter or too few others are reachable.
     """
 
     async def leave(cluster: ClusterDir) -> tuple[str, int]:
         async with group_of(cluster, reach_s) as group:
             member, slot = _find_member(cluster, await group.members(), which)
-            await group.ask(RemoveMaster(member))
-            say(f"master {slot} (member {member}) is removed")
+            await group.call(RemoveMaster(member))
+            log(f"master {slot} (member {member}) is removed")
             return member, slot
 
     with locked(directory):
@@ -142,7 +142,7 @@ def remove_master(directory: Path, which: str, *, reach_s: float, say: Say) -> N
             stop_daemons([daemon])
             aside = set_aside(cluster.path / f"master-{slot}")
             if aside is not None:
-                say(f"its directory is kept as {aside}")
+                log(f"its directory is kept as {aside}")
             cluster.file.masters.remove(daemon)
         cluster.write()
 
@@ -157,18 +157,18 @@ def _read_original(directory: Path) -> ClusterDir:
 
 
 def new_member(cluster: ClusterDir, slot: int, address: str) -> Daemon:
-    """Make entry and directory of a new member that replaces the lost master `slot`, at another address."""
+    """Create the entry and directory for a new member that replaces the lost master `slot` at a new address."""
     daemon = cluster.master(slot)
     daemon.member, daemon.address, daemon.joins, daemon.founded = uuid.uuid4().hex, address, True, False
     make_directory(cluster, daemon)
     return daemon
 
 
-def replace_lost_master(cluster: ClusterDir, slot: int, *, reach_s: float, say: Say) -> None:
-    """Add the new master `slot` to the group, wait until it votes, and remove the lost one that had this number.
+def replace_lost_master(cluster: ClusterDir, slot: int, *, reach_s: float, log: Log) -> None:
+    """Add the new master `slot`, wait until it is a voter, and remove the lost member with the same id.
 
-    Somebody else keeps the new master's process running. Safe to repeat.
-    Raises MemberRefused, or Unavailable if the group does not answer or the master does not catch up.
+    The caller keeps the new master's process running. Idempotent. Raises MemberRefused, or Unavailable if the group is
+    unreachable or the master does not catch up.
     """
 
     async def work() -> None:
@@ -176,18 +176,18 @@ def replace_lost_master(cluster: ClusterDir, slot: int, *, reach_s: float, say: 
             daemon = cluster.master(slot)
             members = await group.members()
             if not any(member.votes and member.member == daemon.member for member in members):
-                await group.ask(AddMaster(daemon.id, daemon.member, daemon.address))
-                await _promote(cluster, group, daemon, say)
+                await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
+                await _promote(cluster, group, daemon, log)
             for member in members:
                 if member.id == slot and member.member != daemon.member:
-                    await group.ask(RemoveMaster(member.member))
-                    say(f"master {slot}: the old member {member.member} is removed")
+                    await group.call(RemoveMaster(member.member))
+                    log(f"master {slot}: the old member {member.member} is removed")
 
     asyncio.run(work())
 
 
-def group_answers(cluster: ClusterDir, *, reach_s: float) -> None:
-    """Return when a master leads with a quorum. Raises Unavailable or MemberRefused."""
+def wait_for_quorum(cluster: ClusterDir, *, reach_s: float) -> None:
+    """Wait for a leader with a quorum. Raises Unavailable or MemberRefused."""
 
     async def work() -> None:
         async with group_of(cluster, reach_s) as group:
@@ -196,28 +196,30 @@ def group_answers(cluster: ClusterDir, *, reach_s: float) -> None:
     asyncio.run(work())
 
 
-async def _join(cluster: ClusterDir, group: Group, daemon: Daemon, say: Say) -> None:
-    """Make a master a learner, start its process if it does not run, and make it a voter."""
-    await group.ask(AddMaster(daemon.id, daemon.member, daemon.address))
-    if not daemon.alive and not await group.answers(daemon.member):
+async def _join(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> None:
+    """Add a master as a learner, start its process if necessary, and promote it to voter."""
+    await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
+    if not daemon.alive and not await group.is_reachable(daemon.member):
         make_directory(cluster, daemon)
         start_daemons(cluster, [("master", daemon)])
-    await _promote(cluster, group, daemon, say)
+    await _promote(cluster, group, daemon, log)
 
 
-async def _promote(cluster: ClusterDir, group: Group, daemon: Daemon, say: Say) -> None:
-    """Wait until a learner has caught up, and make it a voter."""
-    say(f"master {daemon.id} (member {daemon.member}) gets the log")
+async def _promote(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> None:
+    """Wait for a learner to catch up, and promote it to voter."""
+    log(f"master {daemon.id} (member {daemon.member}) is catching up")
     deadline = time.monotonic() + cluster.settings().cluster.join_timeout_ms / 1000
     while True:
         try:
-            await group.ask(PromoteMaster(daemon.member), deadline_s=_LOOK_S)
+            await group.call(PromoteMaster(daemon.member), deadline_s=_CHECK_S)
             return
         except Unavailable as error:
             if ended := start_error(cluster, "master", daemon):
                 raise ended from None
             if time.monotonic() > deadline:
-                raise Unavailable(f"master {daemon.id} has not caught up in time, and is a learner: {error}") from None
+                raise Unavailable(
+                    f"master {daemon.id} did not catch up in time and is still a learner: {error}"
+                ) from None
 
 
 def _wait_ended(daemon: Daemon) -> None:
@@ -249,7 +251,7 @@ def _free_slot(cluster: ClusterDir, members: list[MasterMember]) -> int:
 
 
 def _daemon_of(cluster: ClusterDir, slot: int, members: list[MasterMember]) -> Daemon:
-    """Return the entry of master `slot`, or a new one if only the group knows this master."""
+    """Return the entry for master `slot`, creating one if the master is in the group but not in cluster.json."""
     for daemon in cluster.file.masters:
         if daemon.id == slot:
             return daemon
@@ -260,7 +262,7 @@ def _daemon_of(cluster: ClusterDir, slot: int, members: list[MasterMember]) -> D
 
 
 def _find_member(cluster: ClusterDir, members: list[MasterMember], which: str) -> tuple[str, int]:
-    """Return uuid and number of a master, also of one that only cluster.json still has."""
+    """Return a master's UUID and id, even if it remains only in cluster.json."""
     known = {member.member: member.id for member in members}
     known.update({daemon.member: daemon.id for daemon in cluster.file.masters if daemon.id not in known.values()})
     matches = [(member, slot) for member, slot in known.items() if which in (member, str(slot))]

@@ -1,11 +1,11 @@
-"""Makes a new group of masters from the state of an old one: from a backup, or from what a disaster has left.
+"""Creation of a new master group from a backup or from the logs that survived a disaster.
 
     restore_cluster          Backup ─► a new cluster directory
     Recovery.backup          the best log of a stopped cluster ─► Backup
     Recovery.make_new_group  the best log ─► new masters in the same directory
 
-A new group has a new cluster id and new members. If a master of the old group wakes up, all others refuse it. The new
-masters begin with the same snapshot, so any majority of them can start.
+A new group has a new cluster id and new members, so it rejects any old master that comes back. All new masters start
+from the same snapshot, so any majority of them can form the group.
 """
 
 import asyncio
@@ -39,16 +39,16 @@ class SurvivingMaster(msgspec.Struct, frozen=True):
 
     slot: int
     path: Path
-    log: LogSummary | None  # None: it cannot be read.
-    problem: str = ""  # Why no new group may begin with this log. "": it may.
+    log: LogSummary | None  # None if unreadable.
+    problem: str = ""  # Why this log cannot seed a new group; empty if it can.
 
 
 class _Replayed:
-    """The masters' state after all entries of one log."""
+    """The state obtained by replaying one master's log."""
 
     def __init__(self) -> None:
         self.state = MasterState()
-        self.at_ms = 0  # Time of the newest entry.
+        self.at_ms = 0  # Timestamp of the newest entry.
 
     def restore(self, data: bytes) -> None:
         self.state = decode_state(data)
@@ -60,13 +60,12 @@ class _Replayed:
 
 
 class Recovery:
-    """Finds the best log in the directories of a stopped cluster. Only `make_new_group` changes anything.
+    """The selection of the best log in a stopped cluster. Only `make_new_group` modifies anything.
 
-    A log is not used if its master was told to stop because its state differed from that of the others. The reason may
-    be faulty memory, which may have changed entries before they got their checksums. The length of such a log still
-    counts in `has_quorum`.
+    A log is not used if its master was stopped by the corruption check: faulty memory may have changed entries before
+    they were checksummed. Its length still counts towards `has_quorum`.
 
-    Raises SpecError if a daemon of the cluster runs, here or elsewhere, and CorruptData if no log can be used.
+    Raises SpecError if any of the cluster's daemons is running, here or elsewhere, and CorruptData if no log is usable.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -92,27 +91,28 @@ class Recovery:
 
     @property
     def has_quorum(self) -> bool:
-        """True if nothing that was acknowledged can be missing: a majority is left and would elect the best log."""
+        """True if no acknowledged write can be missing: a majority survives and would elect the best log."""
         left = self._voters_left()
         return 2 * len(left) > len(self.best_log.voters) and all(one.order <= self.best_log.order for one in left)
 
     def _voters_left(self) -> list[LogSummary]:
-        """Return the logs of voters that are left.
+        """Return the logs of the surviving voters.
 
-        Unused directories do not count: each machine of a restored cluster has one of every master, and runs only one.
+        Unused directories do not count: each machine of a restored cluster has every master's directory but runs only
+        one.
         """
         logs = [one.log for one in self.masters if one.log is not None and one.log.took_part]
         return [log for log in logs if log.identity.member in self.best_log.voters]
 
     def losses(self) -> str:
-        """Say in a sentence or two what may be lost."""
+        """Describe what may be lost."""
         log, count, left = self.best_log, len(self.best_log.voters), len(self._voters_left())
         if self.has_quorum:
             return f"{left} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
         return (
             f"{left} of {count} masters are left. The log of master {self.best.slot} ends at entry "
-            f"{log.last_index} of epoch {log.last_term}. If the others agreed on later entries, these are lost, "
-            "although clients may have been told that they were done: submitted jobs, ended tasks and jobs, locks, and "
+            f"{log.last_index} of epoch {log.last_term}. Any later entries that the others committed are lost, "
+            "even if they were acknowledged to clients: submitted jobs, ended tasks and jobs, locks, and "
             "keys of the key-value store"
         )
 
@@ -128,9 +128,9 @@ class Recovery:
         return Backup(about, encode_state(replayed.state))
 
     def make_new_group(self, now_ms: int) -> None:
-        """Make a new group with as many masters from the best log, in the same directory and at the same addresses.
+        """Create a group of the same size from the best log, in the same directory and at the same addresses.
 
-        The old directories are kept as master-N.old-M. If the command is killed meanwhile, run it again.
+        The old directories are kept as master-N.old-M. Safe to rerun if interrupted.
         """
         replayed, log, cluster = self._replay(), self.best_log, self.cluster
         _check_clock(now_ms, replayed.at_ms)
@@ -163,9 +163,9 @@ def restore_cluster(
     now_ms: int,
     addresses: Sequence[str] = (),
 ) -> ClusterDir:
-    """Make a new cluster in `directory` with the state of the backup. Start nothing.
+    """Create a cluster in `directory` from a backup, without starting it.
 
-    `file`: the backup's name, for messages. `directory` must be empty or not exist. `addresses`: see
+    `file` is the backup's name for error messages. `directory` must be empty or absent. For `addresses`, see
     `create_cluster_dir`. Raises SpecError, CorruptData or LogTooNew.
     """
     about, state = backup.about, state_of(backup, file)
@@ -206,7 +206,7 @@ def _examine(cluster: ClusterDir, slot: int) -> SurvivingMaster:
     path = cluster.path / f"master-{slot}"
     stops: list[StopMaster] = []
 
-    def look(data: bytes) -> None:
+    def check(data: bytes) -> None:
         try:
             command = decode_entry(data).command
         except LogTooNew:
@@ -217,7 +217,7 @@ def _examine(cluster: ClusterDir, slot: int) -> SurvivingMaster:
             stops.append(command)
 
     try:
-        log = inspect_log(str(path), raft_settings(cluster.settings()), look)
+        log = inspect_log(str(path), raft_settings(cluster.settings()), check)
         member = MemberId(cluster.master(slot).member)
         if log.identity.member != member:
             raise CorruptData(f"{path} belongs to member {log.identity.member}, not {member}")
@@ -225,7 +225,7 @@ def _examine(cluster: ClusterDir, slot: int) -> SurvivingMaster:
             raise CorruptData(f"{path} is empty: this master was to join the group, and had not received the log yet")
     except JobrunnerError as error:
         if isinstance(error, SpecError):
-            raise  # A process uses the directory.
+            raise  # The directory is in use by another process.
         return SurvivingMaster(slot, path, None, str(error))
     for stop in stops:
         if stop.member == member:
@@ -245,12 +245,12 @@ def _check_stopped(cluster: ClusterDir) -> None:
 
 
 def _check_silent(cluster: ClusterDir) -> None:
-    """Raise SpecError if a master answers. Two groups with the same state would run the same jobs."""
+    """Raise SpecError if any master responds: two groups with the same state would run the same jobs."""
     from jobrunner.master.group.bootstrap import ask
     from jobrunner.rpc.dialing import new_session
     from jobrunner.rpc.tls import certificates_of
 
-    async def look() -> list[MemberId]:
+    async def check() -> list[MemberId]:
         http = new_session(cluster.token, certificates_of(cluster.settings().cluster))
         try:
             masters = {MemberId(daemon.member): daemon.address for daemon in cluster.file.masters}
@@ -258,7 +258,7 @@ def _check_silent(cluster: ClusterDir) -> None:
         finally:
             await http.close()
 
-    running = asyncio.run(look())
+    running = asyncio.run(check())
     for daemon in cluster.file.masters:
         if daemon.member in running:
             raise SpecError(
@@ -268,9 +268,9 @@ def _check_silent(cluster: ClusterDir) -> None:
 
 
 def _check_clock(now_ms: int, before_ms: int) -> None:
-    """Raise SpecError if this machine's clock is behind: new fencing tokens are made from the time, and must grow."""
+    """Raise SpecError if the local clock is behind: new fencing tokens derive from the time and must increase."""
     if now_ms < before_ms:
         raise SpecError(
             f"the clock of this machine is {(before_ms - now_ms) / 1000:.0f} s behind the time of the saved state: "
-            "correct it, because new fencing tokens are made from the time"
+            "correct it, because new fencing tokens are derived from the time"
         )

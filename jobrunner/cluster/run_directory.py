@@ -1,10 +1,10 @@
-"""The temporary directory of one `jobrunner run`. If the run is killed, the next run deletes the directory.
+"""The temporary directory of one `jobrunner run`. If the run is killed, the next run deletes it.
 
-Every process of a run holds a lock on the directory as long as it lives. The file `temporary` says that nobody needs
-the directory after that. A run that fails deletes this file, so that its directory is kept.
+Every process of a run holds a lock on the directory for its lifetime. The `temporary` file marks the directory as
+disposable once the lock is free. A failed run deletes that file to keep its directory.
 
-The file also names the run's job and output. The job's only masters were in this directory, so the free lock proves
-that the job is dead and that its staged files can be deleted.
+The file also records the run's job and output. The job's only masters lived in this directory, so a free lock proves
+that the job is dead and its staged files can be deleted.
 """
 
 import contextlib
@@ -29,22 +29,22 @@ from jobrunner.system import process_alive
 
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"
-_ENDING_S, _POLL_S = 10.0, 0.05  # The processes of a killed run outlive the command for a moment.
-_KEPT_S = 30 * 86_400  # How long the record of a job on a store waits for another run to its output.
+_ENDING_S, _POLL_S = 10.0, 0.05  # A killed run's processes briefly outlive the command.
+_KEPT_S = 30 * 86_400  # Retention of an object store job's record, awaiting another run to the same output.
 
 
 class RunJob(msgspec.Struct, frozen=True):
-    """The job of a run. `output` is canonical. `is_unique`: the id was drawn at random, so no other job has it."""
+    """A run's job. `output` is canonical. `is_unique` means the id was randomly generated, so no other job has it."""
 
     job: JobId
     output: str
     is_unique: bool
     host: HostInfo
-    pid: int  # Of the command.
+    pid: int  # The command's pid.
 
 
 def hold(path: Path) -> int:
-    """Lock the directory for this process and its forks. Return the file descriptor, which the caller closes."""
+    """Lock the directory for this process and its children. Return the descriptor, which the caller must close."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     with contextlib.suppress(OSError):  # On a file system without locks, no directory is ever deleted.
         fcntl.flock(descriptor, fcntl.LOCK_SH)
@@ -52,21 +52,21 @@ def hold(path: Path) -> int:
 
 
 def mark_temporary(path: Path) -> None:
-    """Allow later runs to delete the directory when no process holds it."""
+    """Allow later runs to delete the directory once no process holds it."""
     (path / TEMPORARY).touch(mode=0o600)
 
 
 def record_job(path: Path, job: JobId, output: str, *, is_unique: bool) -> None:
-    """Name the job of a temporary directory, before it is submitted."""
+    """Record a temporary directory's job before it is submitted."""
     data = msgspec.json.encode(RunJob(job, output, is_unique, this_host(), os.getpid()))
-    with contextlib.suppress(OSError):  # Without the record, the next run only names the job's files.
+    with contextlib.suppress(OSError):  # Without the record, the next run only reports the job's files.
         write_atomically(str(path / TEMPORARY), data, sync_file=False, sync_name=False)
 
 
 def job_of_run(path: Path) -> RunJob | None:
-    """Return what `record_job` wrote, or None."""
+    """Return the record written by `record_job`, or None."""
     try:
-        if path.lstat().st_uid != os.getuid():  # Anybody can write to the temporary directory.
+        if path.lstat().st_uid != os.getuid():  # The temporary directory is world-writable.
             return None
         return msgspec.json.decode((path / TEMPORARY).read_bytes(), type=RunJob)
     except (OSError, msgspec.MsgspecError):
@@ -74,18 +74,18 @@ def job_of_run(path: Path) -> RunJob | None:
 
 
 def forget_job(path: Path) -> None:
-    """Delete the record of a killed run's job, whose staged files have been dealt with."""
+    """Clear the record of a killed run's job once its staged files have been handled."""
     with contextlib.suppress(OSError):
         os.truncate(path / TEMPORARY, 0)
 
 
 def mark_kept(path: Path) -> None:
-    """Forbid later runs to delete the directory."""
+    """Prevent later runs from deleting the directory."""
     (path / TEMPORARY).unlink(missing_ok=True)
 
 
 def killed_runs() -> list[Path]:
-    """Return the directories of this user's runs that were killed."""
+    """Return the directories of this user's killed runs."""
     killed = []
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{PREFIX}*")):
         with _locked_if_killed(path) as is_killed:
@@ -95,7 +95,7 @@ def killed_runs() -> list[Path]:
 
 
 def killed_runs_of(output: str) -> Iterator[tuple[Path, RunJob]]:
-    """Yield the directories and jobs of killed runs to an output. Wait for runs whose processes are just ending."""
+    """Yield the directory and job of each killed run that wrote to `output`, waiting for any still exiting."""
     deadline = time.monotonic() + _ENDING_S
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{PREFIX}*")):
         while (job := job_of_run(path)) is not None and job.output == output:
@@ -108,15 +108,15 @@ def killed_runs_of(output: str) -> Iterator[tuple[Path, RunJob]]:
 
 
 def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
-    """Delete one of `killed_runs`, unless it is in use again, and what its job has staged beside a local output.
+    """Delete one of `killed_runs`, and its job's staged files for a local output, unless it is in use again.
 
-    `keep_record`: keep the record of a job on a store, which only a run with that store's credentials can use.
-    Returns False if anything of the directory is left.
+    `keep_record` keeps the record of an object store job, which only a run with that store's credentials can clean up.
+    Return False if any part of the directory remains.
     """
     with _locked_if_killed(path) as is_killed, contextlib.suppress(FileNotFoundError):
         if is_killed:
             for entry in path.iterdir():
-                if entry.name != TEMPORARY:  # Deleted last: if this is interrupted, the next run deletes the rest.
+                if entry.name != TEMPORARY:  # Deleted last, so that the next run can finish an interrupted cleanup.
                     _delete(entry)
             job = job_of_run(path)
             if job is not None and is_local(job.output):
@@ -131,7 +131,7 @@ def _discard_staged(job: RunJob) -> None:
     from jobrunner.commit.recovery import open_location
 
     if job.is_unique:
-        with contextlib.suppress(JobrunnerError, OSError):  # Then the next run to the output names the files.
+        with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output will report the files.
             open_location(job.output).discard(job.job)
 
 
@@ -145,7 +145,7 @@ def _delete(path: Path) -> None:
 
 @contextlib.contextmanager
 def _locked_if_killed(path: Path) -> Iterator[bool]:
-    """Yield True if this is the directory of a killed run. Meanwhile nobody else deletes it."""
+    """Yield True if this is a killed run's directory, locking it against concurrent deletion."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError:  # It belongs to another user, or is gone.
@@ -158,7 +158,7 @@ def _locked_if_killed(path: Path) -> Iterator[bool]:
 
 
 def _is_of_another_machine(path: Path) -> bool:
-    """On a shared file system, a lock may be visible only on the machine that holds it."""
+    """Return whether the run was on another machine, whose locks may not be visible on a shared file system."""
     job, here = job_of_run(path), this_host()
     if job is None or (here.boot_id and job.host.boot_id == here.boot_id):
         return False
@@ -171,5 +171,5 @@ def _is_killed(descriptor: int) -> bool:
             return False
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return stat.S_ISREG(os.stat(TEMPORARY, dir_fd=descriptor, follow_symlinks=False).st_mode)
-    except OSError:  # A process holds the directory, or it has no file `temporary`.
+    except OSError:  # The directory is locked or has no `temporary` file.
         return False

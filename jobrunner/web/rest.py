@@ -100,7 +100,7 @@ async def get_targets(source: Source, params: NoParameters, caller: Caller) -> T
 # --- shared definitions ----------------------------------------------------------------------------------------------
 
 _STEP = 25  # Rows built per step before yielding to the master's other work.
-ResponseT = TypeVar("Answer", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 Limit = Annotated[int, msgspec.Meta(ge=1, le=1000, description="Maximum number of results. Use `next` to fetch more.")]
 Fresh = Annotated[
     bool,

@@ -1,17 +1,17 @@
-"""Runs the daemons of a cluster on Ray: `cluster up --ray` and `run --ray`.
+"""Running a cluster's daemons on Ray: `cluster up --ray` and `run --ray`.
 
-    launch.py ──► placement.py ──► DaemonActor master-0, master-1, master-2    on a node each, if there are enough
-                              ├──► DaemonActor worker-0, worker-1 ...          spread over the nodes
+    launch.py ──► placement.py ──► DaemonActor master-0, master-1, master-2    one per node, if there are enough
+                              ├──► DaemonActor worker-0, worker-1 ...          spread across the nodes
                               └──► Autoscaler                                  adds and removes workers
 
-    launch.py      up, down and status              head.py          finds, starts and ends Ray itself
-    daemon.py      keeps one daemon running         daemon.py    the cluster's files on a node
-    autoscaler.py  follows autoscaling_policy.py    job_cluster.py   a cluster for one job
+    launch.py      up, down, status; job clusters     head.py                finds, starts and stops Ray itself
+    placement.py   actors and the placement group     daemon.py              supervises one daemon on its node
+    autoscaler.py  the autoscaler actor               autoscaling_policy.py  its scaling rules
 
-Ray places the daemons and starts them again. The masters and workers talk to each other without Ray, so jobs go on if
-Ray's head dies. Then only replacements have to wait. The operator's cluster directory has the same files as one without
-Ray, so all other commands work.
+Ray places and restarts the daemons. Masters and workers communicate without Ray, so if Ray's head dies, jobs continue
+and only replacements are delayed. The operator's cluster directory has the same files as without Ray, so all other
+commands work unchanged.
 
-A master's log is on the disk of one node. If the node is lost, the master never starts with an empty log. A new member
-replaces it, which needs a quorum of the others.
+A master's log is stored on one node's disk. If that node is lost, the master is never restarted with an empty log; a
+new member replaces it, which requires a quorum of the others.
 """

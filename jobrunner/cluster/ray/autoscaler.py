@@ -1,12 +1,12 @@
-"""The actor that adds, moves and removes workers of a cluster on Ray. autoscaling_policy.py has the rules.
+"""The actor that adds, moves and removes workers on Ray, following autoscaling_policy.py.
 
-    queue and workers ──► plan_workers ──► start, drain and end workers
-                                      └──► request_resources: ask Ray for more nodes
-    nodes that Ray will remove ──► plan_moves ──► workers end there and start on other nodes
-                              └──► better_leader ──► a master on another node leads
+    queue and workers ──► plan_workers ──► start, drain and stop workers
+                                      └──► request_resources: request more nodes from Ray
+    draining nodes ──► plan_moves ──► restart workers on other nodes
+                  └──► better_leader ──► transfer leadership to another node
 
-The autoscaler has no state of its own, so Ray may start it again on any node. Without it, jobs go on and the workers
-stay as they are.
+The autoscaler has no persistent state, so Ray can restart it on any node. While it is down, jobs continue on the
+existing workers.
 """
 
 import asyncio
@@ -60,15 +60,15 @@ from jobrunner.protocol.cluster import DrainWorker
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-AUTOSCALER = "-scaler-0"  # The end of the actor's name.
-REASON = "not needed, or its node is to go"  # Marks the workers that the autoscaler drains. It leaves others alone.
+AUTOSCALER = "-scaler-0"  # Suffix of the actor's name.
+REASON = "not needed, or its node is to go"  # Marks the autoscaler's own drains, so that it leaves others alone.
 _REACH_S = 30.0
-_ASK_S = 5.0  # For answers of actors.
+_CALL_TIMEOUT_S = 5.0  # Timeout for actor calls.
 _PAUSE_S = 1.0
 
 
 class Autoscaler:
-    """The class of the actor that `autoscaler_actor` makes."""
+    """The actor class instantiated by `autoscaler_actor`."""
 
     def __init__(self, spec: bytes) -> None:
         ray: Any = importlib.import_module("ray")
@@ -76,8 +76,8 @@ class Autoscaler:
         self._home = home_of(self._spec.root, ray.get_runtime_context().get_node_id(), self._spec.cluster_id)
         self._stopping = threading.Event()
         self._idle_since: dict[int, float] = {}
-        self._started: set[int] = set()  # Workers that this process has told to start.
-        self._requested: list[dict[str, float]] = []  # Resources that Ray was asked for.
+        self._started: set[int] = set()  # Workers that this process has started.
+        self._requested: list[dict[str, float]] = []  # Resources last requested from Ray.
         self._thread = threading.Thread(target=self._run, name="scale", daemon=True)
         self._thread.start()
 
@@ -100,9 +100,9 @@ class Autoscaler:
             try:
                 asyncio.run(self._scale(cluster))
             except JobrunnerError as error:
-                logger.warning("the masters are not reached, workers stay as they are: %s", error)
-            except Exception:  # Ray raises various errors while its head is down. Try again.
-                logger.warning("workers stay as they are", exc_info=True)
+                logger.warning("cannot reach the masters; not scaling: %s", error)
+            except Exception:  # Ray raises various errors while its head is down, so retry.
+                logger.warning("scaling failed; retrying", exc_info=True)
             self._stopping.wait(_PAUSE_S)
 
     async def _scale(self, cluster: ClusterDir) -> None:
@@ -115,9 +115,9 @@ class Autoscaler:
                 await asyncio.to_thread(self._stopping.wait, section.scale_ms / 1000)
 
     async def _reconcile(self, cluster: ClusterDir, group: Group, leaving: dict[str, float]) -> None:
-        """Compare the workers that exist with those that are needed, and act on the difference.
+        """Reconcile the existing workers with the desired ones.
 
-        `leaving`: nodes that Ray will remove, with the seconds until then.
+        `leaving` maps draining nodes to the seconds until Ray removes them.
         """
         section = cluster.settings().ray
         info = await group.masters.call(GetCluster(), deadline_s=_REACH_S)
@@ -160,25 +160,25 @@ class Autoscaler:
     async def _carry_out(self, cluster: ClusterDir, group: Group, plan: Plan, actors: dict[int, Any]) -> None:
         for number in plan.start:
             actors[number] = await asyncio.to_thread(daemon_actor, cluster, "worker", number)
-            logger.info("worker %d is added", number)
+            logger.info("added worker %d", number)
         for number in [number for number in actors if number not in self._started and number not in plan.stop]:
-            actors[number].start.remote(read_files(self._home))  # Not awaited: there may be no node for it yet.
+            actors[number].start.remote(read_files(self._home))  # Not awaited: it may not be placed yet.
             self._started.add(number)
         for number, on in [*((n, True) for n in plan.drain), *((n, False) for n in plan.resume)]:
-            with contextlib.suppress(Refused):  # The worker ended a moment ago.
+            with contextlib.suppress(Refused):  # The worker has just exited.
                 await group.masters.call(DrainWorker(number, on, REASON), deadline_s=_REACH_S)
                 logger.info("worker %d %s", number, "drains" if on else "is needed again")
         for number in plan.move:
             await asyncio.to_thread(_end, actors[number], restart=True)
-            logger.info("worker %d leaves its node", number)
+            logger.info("moving worker %d off its node", number)
         for number in plan.stop:
             await asyncio.to_thread(_end, actors[number])
             self._started.discard(number)
             self._idle_since.pop(number, None)
-            logger.info("worker %d is given back", number)
+            logger.info("removed worker %d", number)
 
     def _request_nodes(self, bundles: list[dict[str, float]]) -> None:
-        """Ask Ray's own autoscaler for nodes with room for these bundles. []: no more nodes are needed."""
+        """Request capacity for these bundles from Ray's autoscaler. An empty list cancels the request."""
         if bundles != self._requested:
             sdk: Any = importlib.import_module("ray.autoscaler.sdk")
             sdk.request_resources(bundles=bundles)
@@ -186,9 +186,9 @@ class Autoscaler:
 
 
 def open_tasks(job: JobStatus) -> int:
-    """Return the number of slots that tasks could have now: those of the job's current stage.
+    """Return the number of slots that the pending tasks of the job's current stage could use.
 
-    On Ray, a slot is one processor.
+    On Ray, a slot is one CPU.
     """
     if job.state not in (JobState.QUEUED, JobState.RUNNING):
         return 0
@@ -208,15 +208,15 @@ async def _jobs(group: Group) -> list[JobStatus]:
 
 
 def _of_role(by_name: dict[str, T], role: str) -> dict[int, T]:
-    """Select the items of masters or of workers, and return them by number instead of by name."""
+    """Filter items by role, and key them by daemon number instead of actor name."""
     return {int(name.rpartition("-")[2]): value for name, value in by_name.items() if f"-{role}-" in name}
 
 
 def _on_leaving_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dict[str, float]:
-    """Return the names of the actors on nodes that Ray will remove, with the seconds until then."""
+    """Return the actors on draining nodes by name, with the seconds until each node is removed."""
     ray = import_ray()
     calls = {name: actor.status.remote() for name, actor in actors.items() if not name.endswith(AUTOSCALER)}
-    ready, _ = ray.wait(list(calls.values()), num_returns=len(calls), timeout=_ASK_S) if calls else ([], [])
+    ready, _ = ray.wait(list(calls.values()), num_returns=len(calls), timeout=_CALL_TIMEOUT_S) if calls else ([], [])
     seconds: dict[str, float] = {}
     for name, call in calls.items():
         if call in ready:
@@ -227,17 +227,17 @@ def _on_leaving_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dict
 
 
 async def _lead_elsewhere(group: Group, info: ClusterInfo, going: Collection[int]) -> None:
-    """If the leader's node will be removed, let a master on another node lead."""
+    """Transfer leadership to another node if the leader's node is draining."""
     followers = [master.id for master in info.masters if master.role == "follower"]
     better = better_leader(info.leader, followers, going)
     if better is not None:
-        with contextlib.suppress(Refused, Unavailable):  # The next `_reconcile` tries again.
+        with contextlib.suppress(Refused, Unavailable):  # The next `_reconcile` retries.
             await group.masters.call(TransferLeadership(better), deadline_s=_REACH_S)
-            logger.info("master %d leads instead of %s, whose node is to go", better, info.leader)
+            logger.info("transferred leadership to master %d from %s, whose node is draining", better, info.leader)
 
 
 def _end(actor: Any, *, restart: bool = False) -> None:
-    """End a worker's daemon and its actor. `restart`: Ray starts the actor again on another node."""
+    """Stop a worker's daemon and kill its actor. With `restart`, Ray restarts the actor on another node."""
     ray = import_ray()
     with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
         ray.get(actor.stop.remote(), timeout=_REACH_S)
@@ -245,7 +245,7 @@ def _end(actor: Any, *, restart: bool = False) -> None:
 
 
 def autoscaler_actor(cluster: ClusterDir) -> Any:
-    """Return the actor of the cluster's autoscaler. Make it if there is none."""
+    """Return the cluster's autoscaler actor, creating it if necessary."""
     root = cluster.settings().ray.directory
     spec = DaemonSpec(cluster.cluster_id, "scaler", 0, root, master_names(cluster), ray_ref(cluster).namespace)
     options = common_options(cluster, spec.name_of()) | {"num_cpus": 0}

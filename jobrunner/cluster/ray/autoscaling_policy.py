@@ -1,8 +1,8 @@
-"""Decides how many workers a cluster on Ray has, and which of them end. Pure functions, no I/O.
+"""The pure scaling policy for Ray: how many workers to run, and which ones to stop.
 
-the queue grows          ──► resume draining workers ──► start more, up to `most`
-a worker is idle         ──► drain ──► nobody needs its map output ──► stop
-its node will be removed ──► drain ──► the same, or little time is left ──► stop; if their number is fixed: move
+the queue grows      ──► resume draining workers ──► start more, up to `most`
+a worker is idle     ──► drain ──► its map output is no longer needed ──► stop
+its node is draining ──► drain ──► as above, or the deadline is near ──► stop (move, if the count is fixed)
 """
 
 import math
@@ -14,42 +14,42 @@ import msgspec
 class Limits(msgspec.Struct, frozen=True):
     least: int
     most: int
-    slots: int  # Of each worker.
-    idle_s: float  # A worker that is idle for this time is removed.
-    leave_s: float = 0.0  # This long before its node is removed, a worker stops even if attempts run there.
+    slots: int  # Per worker.
+    idle_s: float  # A worker is removed after being idle this long.
+    leave_s: float = 0.0  # Stop a worker this long before its node is removed, even if attempts are running.
 
 
 class Worker(msgspec.Struct, frozen=True):
-    """A worker for which there is an actor."""
+    """A worker that has an actor."""
 
     number: int
-    live: bool = False  # The masters know it. False: it is starting, or waits for a node.
-    running: int = 0  # Attempts.
-    needed: int = 0  # Map outputs there that reduce tasks still need. Known only while it drains.
-    draining: bool = False  # Only if the autoscaler asked for it.
-    idle_s: float = 0.0  # How long it has had nothing to do, or no node.
+    live: bool = False  # Registered with the masters. False while starting or waiting for a node.
+    running: int = 0  # Running attempts.
+    needed: int = 0  # Map outputs that reduce tasks still need. Known only while draining.
+    draining: bool = False  # True only for drains requested by the autoscaler.
+    idle_s: float = 0.0  # Time spent idle or without a node.
     node_goes: bool = False
-    left_s: float = math.inf  # Until its node is removed, if Ray said when.
+    left_s: float = math.inf  # Time until its node is removed, if Ray gave a deadline.
 
     def may_stop(self, leave_s: float) -> bool:
-        """Return True if nobody needs the worker any more, or if its node is removed very soon."""
+        """Return True if the worker is no longer needed or its node is about to be removed."""
         done = self.draining and not self.running and not self.needed
         return self.live and (done or (self.node_goes and self.left_s <= leave_s))
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The number of workers that are needed, and which workers to start, resume, drain, stop and move."""
+    """The desired number of workers, and which ones to start, resume, drain, stop and move."""
 
     wanted: int
     start: list[int] = msgspec.field(default_factory=list)
     resume: list[int] = msgspec.field(default_factory=list)
     drain: list[int] = msgspec.field(default_factory=list)
     stop: list[int] = msgspec.field(default_factory=list)
-    move: list[int] = msgspec.field(default_factory=list)  # These end, and Ray starts them again on other nodes.
+    move: list[int] = msgspec.field(default_factory=list)  # Stopped, then restarted by Ray on other nodes.
 
 
 def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Plan:
-    """Plan for a cluster whose number of workers follows its work. `queued`: tasks that only wait for slots."""
+    """Plan for an autoscaled cluster. `queued` is the number of tasks waiting only for slots."""
     running = sum(worker.running for worker in workers)
     tasks = running + queued
     wanted = min(limits.most, max(limits.least, -(-tasks // limits.slots)))
@@ -72,7 +72,7 @@ def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Pl
 
 
 def plan_moves(workers: Collection[Worker], leave_s: float) -> Plan:
-    """Plan for a cluster with a fixed number of workers: they only leave nodes that will be removed."""
+    """Plan for a fixed-size cluster, whose workers only move off draining nodes."""
     plan = Plan(len(workers))
     plan.drain.extend(w.number for w in workers if w.node_goes and w.live and not w.draining)
     plan.move.extend(w.number for w in workers if w.node_goes and w.may_stop(leave_s))
@@ -80,9 +80,9 @@ def plan_moves(workers: Collection[Worker], leave_s: float) -> Plan:
 
 
 def better_leader(leader: int | None, followers: Collection[int], going: Collection[int]) -> int | None:
-    """Return the master that should lead because the leader's node will be removed. None: no change.
+    """Return the master that should take over from a leader on a draining node, or None for no change.
 
-    The masters on such nodes go on voting until then. They are replaced only when they are lost.
+    Masters on draining nodes remain voters, and are replaced only once they are lost.
     """
     staying = sorted(set(followers) - set(going))
     return staying[0] if leader in going and staying else None

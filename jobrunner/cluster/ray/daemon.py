@@ -1,15 +1,15 @@
-"""DaemonActor: a Ray actor that keeps one master or worker running on its node.
+"""The Ray actor that supervises one master or worker, and the copying of cluster files to its node.
 
     Ray ──places, restarts──► DaemonActor ──starts, watches──► jobrunner master | worker
 
-The daemon is a child process, because it must fork before it has threads. It ends with the actor.
+The daemon is a child process because it must fork before it has threads. It exits with the actor.
 
-If Ray starts an actor again and the daemon's directory is on the new node, the daemon goes on with its old identity. If
-not, the actor gets the cluster's files from other actors. Then a worker starts with an empty directory, and a master
-joins as a new member that replaces the lost one.
+If Ray restarts an actor on a node that has the daemon's directory, the daemon keeps its identity. Otherwise the actor
+fetches the cluster's files from other actors: a worker starts with an empty directory, and a master joins as a new
+member that replaces the lost one.
 
-At the start of a new cluster, `make_first_master` makes the directories of all masters. No master runs until
-cluster.json says that all these directories exist, and `start` brings this file.
+For a new cluster, `make_first_master` creates each master's directory. No master runs until `start` delivers a
+cluster.json recording that all of them exist.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ from jobrunner.cluster.directory import (
     set_aside,
     write_private,
 )
-from jobrunner.cluster.members import group_answers, new_member, replace_lost_master
+from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
 from jobrunner.host import is_loopback
 from jobrunner.raft.storage.store import MEMBER_FILE
@@ -51,17 +51,15 @@ from jobrunner.spec.settings_file import dump_toml, read_settings
 from jobrunner.system import parent_death_hook
 
 # --- node files ------------------------------------------------------------------------------------------------------
-# Copies the cluster's files to the nodes of Ray, where the daemons need them.
-#
-# cluster.toml  cluster.json  token       ca.pem  cert.pem  key.pem (with TLS)       all of mode 0600
+# Each node gets cluster.toml, cluster.json and token, plus ca.pem, cert.pem and key.pem with TLS, all mode 0600.
 
 FILES = (SETTINGS_FILE, TOKEN_FILE, CLUSTER_FILE)
-LOCK_S = 30.0  # How long to wait while another actor changes the node's directory.
-_CERTIFICATES = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem"}  # By setting.
+LOCK_S = 30.0  # How long to wait for another actor's lock on the node's directory.
+_CERTIFICATES = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem"}  # Setting -> file name.
 
 
 def files_to_send(cluster: ClusterDir) -> dict[str, bytes]:
-    """Return the files of the operator's directory, with the certificates that its settings name. Raises SpecError."""
+    """Return the operator's cluster files and the configured certificates. Raises SpecError."""
     files = {name: (cluster.path / name).read_bytes() for name in FILES}
     section = cluster.settings().cluster
     if certificates_of(section) is not None:
@@ -75,7 +73,7 @@ def files_to_send(cluster: ClusterDir) -> dict[str, bytes]:
 
 
 def read_files(home: Path) -> dict[str, bytes]:
-    """Return the files that a node has, or an empty dict if some are missing."""
+    """Return a node's cluster files, or an empty dict if any are missing."""
     if not all((home / name).exists() for name in FILES):
         return {}
     present = [*FILES, *(name for name in _CERTIFICATES.values() if (home / name).exists())]
@@ -87,15 +85,15 @@ def cluster_file(files: dict[str, bytes]) -> ClusterFile:
 
 
 def is_founded(files: dict[str, bytes]) -> bool:
-    """Return True if the directories of all masters were made, so that daemons may run with these files."""
+    """Return True if all masters' directories have been created, so that daemons may run with these files."""
     return bool(files) and all(daemon.founded or daemon.joins for daemon in cluster_file(files).masters)
 
 
 def write_files(home: Path, files: dict[str, bytes], *, overwrite: bool = False) -> None:
-    """Write the files to a node's directory, unless it has files of a founded cluster. `overwrite`: write them anyway.
+    """Write the files to a node's directory. A founded cluster's files are replaced only with `overwrite`.
 
-    The actors of a node share the directory, and another actor may have changed its files. The settings get the paths
-    of the certificates on this node. cluster.json is written last, because it makes the directory a cluster directory.
+    A node's actors share the directory, so another actor may have modified the files. Certificate paths in the settings
+    are rewritten for this node. cluster.json is written last because it marks a cluster directory.
     """
     with locked(home, wait_s=LOCK_S):
         if not overwrite and is_founded(read_files(home)):
@@ -115,23 +113,23 @@ def with_certificates_in(settings: Settings, directory: Path) -> Settings:
 
 logger = logging.getLogger(__name__)
 
-# After these statuses the daemon is not started again: it would end in the same way.
+# Exit statuses that a restart would only repeat.
 FINAL_STATUSES = frozenset({CorruptData.exit_status, StorageFailed.exit_status, LogTooNew.exit_status})
-_PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0  # Before a daemon that ended is started again.
-_STOP_S = 15.0  # From SIGTERM to SIGKILL.
-_ASK_S = 5.0  # For an answer of another actor.
-_LOOK_S = 1.0  # How often to look for the cluster's files.
-_REACH_S = 30.0  # For an answer of the masters.
+_PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0  # Initial and maximum restart backoff.
+_STOP_S = 15.0  # Grace period between SIGTERM and SIGKILL.
+_CALL_TIMEOUT_S = 5.0  # Timeout for calls to other actors.
+_CHECK_S = 1.0  # Interval for polling for the cluster's files.
+_REACH_S = 30.0  # Timeout for reaching the masters.
 
 
 class DaemonSpec(msgspec.Struct, frozen=True):
-    """Describes the daemon of an actor. Ray gives it to the actor at every start."""
+    """The daemon that an actor runs. Ray passes this to the actor on every start."""
 
     cluster_id: str
-    role: str  # master, worker
+    role: str  # "master" or "worker"
     number: int
-    root: str  # Directory on the node. It may contain {node}, which becomes the node's id.
-    siblings: list[str]  # Names of the masters' actors, which can send the cluster's files.
+    root: str  # Directory on the node. {node} is replaced with the node id.
+    siblings: list[str]  # Names of the master actors, which can supply the cluster's files.
     namespace: str
 
     def name_of(self) -> str:
@@ -144,15 +142,15 @@ class DaemonStatus(msgspec.Struct, frozen=True):
     node: str
     host: str
     actor_pid: int
-    pid: int  # 0: it does not run.
+    pid: int  # 0 if not running.
     starts: int
-    status: int | None  # Its last exit status.
-    member: str = ""  # A master's uuid. It changes if the master's node is lost.
-    address: str = ""  # A master's address, which changes too.
+    status: int | None  # Last exit status.
+    member: str = ""  # A master's UUID, which changes if its node is lost.
+    address: str = ""  # A master's address, which changes with its UUID.
 
 
 def home_of(root: str, node: str, cluster_id: str) -> Path:
-    """Return the cluster's directory on a node. Raises ValueError, KeyError or IndexError if `root` is no pattern."""
+    """Return the cluster's directory on a node. Raises ValueError, KeyError or IndexError for an invalid `root`."""
     return Path(root.format(node=node)) / cluster_id
 
 
@@ -161,14 +159,14 @@ def actor_name(cluster_id: str, role: str, number: int) -> str:
 
 
 def files_of_others(spec: DaemonSpec) -> dict[str, bytes]:
-    """Return the cluster's files from the first master's actor that answers, or an empty dict."""
+    """Return the cluster's files from the first master actor that has them, or an empty dict."""
     ray: Any = importlib.import_module("ray")
     for name in spec.siblings:
         if name == spec.name_of():
             continue
         try:
             actor = ray.get_actor(name, namespace=spec.namespace)
-            files: dict[str, bytes] = ray.get(actor.files.remote(), timeout=_ASK_S)
+            files: dict[str, bytes] = ray.get(actor.files.remote(), timeout=_CALL_TIMEOUT_S)
         except (ValueError, ray.exceptions.RayError, TimeoutError):
             continue
         if files:
@@ -177,7 +175,7 @@ def files_of_others(spec: DaemonSpec) -> dict[str, bytes]:
 
 
 class DaemonActor:
-    """The class of the actors that placement.py makes. Every method is safe to repeat."""
+    """The actor class instantiated by placement.py. All methods are idempotent."""
 
     def __init__(self, spec: bytes) -> None:
         ray: Any = importlib.import_module("ray")
@@ -194,32 +192,32 @@ class DaemonActor:
         self._making_directory = threading.Lock()
         if self._has_directory():
             self._wanted.set()
-        # The system kills the daemon when the thread that started it ends. So this thread lives as long as the actor.
+        # The kernel kills the daemon when its parent thread exits, so this thread must live as long as the actor.
         threading.Thread(target=self._supervise, name="supervise", daemon=True).start()
 
     # --- called by the launcher and by other actors ------------------------------------------------------------------
 
     def reserve(self, host: str) -> tuple[str, str, int]:
-        """Return the node's id, its host name and a free port. `host` "": the address by which Ray knows the node."""
+        """Return the node id, host and a free port. An empty `host` selects the node's address in Ray."""
         host = host or self._host
         return self._node, host, free_ports(host, 1)[0]
 
     def make_first_master(self, files: dict[str, bytes]) -> None:
-        """Write the files of a new cluster and the master's directory. After `start`, do nothing."""
+        """Write a new cluster's files and create the master's directory. Does nothing after `start`."""
         with self._making_directory:
             if not self._wanted.is_set():
-                shutil.rmtree(self._own, ignore_errors=True)  # An earlier `cluster up` may have failed half-way.
+                shutil.rmtree(self._own, ignore_errors=True)  # An earlier `cluster up` may have failed midway.
                 write_files(self._home, files, overwrite=True)
                 ClusterDir.read(self._home).init_master(self._spec.number)
 
     def start(self, files: dict[str, bytes]) -> None:
-        """Keep the daemon running from now on. If its directory is not on this node, it starts as a new one."""
+        """Keep the daemon running. If its directory is not on this node, start it with a new identity."""
         if not self._has_directory() and not self._accept_first_master(files):
             self._start_new(files)
         self._wanted.set()
 
     def files(self) -> dict[str, bytes]:
-        """Return the cluster's files on this node, or an empty dict if there are none of a founded cluster."""
+        """Return the cluster's files on this node, or an empty dict unless the cluster is founded."""
         files = read_files(self._home)
         return files if is_founded(files) else {}
 
@@ -233,7 +231,7 @@ class DaemonActor:
         )  # fmt: skip
 
     def stop(self) -> None:
-        """End the daemon by SIGTERM, and later by SIGKILL. This actor does not start it again."""
+        """Stop the daemon with SIGTERM, then SIGKILL after a grace period, and do not restart it."""
         self._stopping.set()
         self._wanted.set()
         process = self._process
@@ -248,7 +246,7 @@ class DaemonActor:
             process.wait()
 
     def remove(self) -> None:
-        """Delete the cluster's directory on this node. Call it after all daemons have stopped."""
+        """Delete the cluster's directory on this node. Call this only after all daemons have stopped."""
         shutil.rmtree(self._home, ignore_errors=True)
 
     # --- the daemon --------------------------------------------------------------------------------------------------
@@ -261,7 +259,7 @@ class DaemonActor:
         return bool(self.files()) and (self._spec.role == "worker" or (self._own / MEMBER_FILE).exists())
 
     def _accept_first_master(self, files: dict[str, bytes]) -> bool:
-        """Return True, and write `files`, if `make_first_master` made the directory of the master in these files."""
+        """Write `files` and return True if their entry for this master matches what `make_first_master` created."""
         with self._making_directory:
             if self._spec.role != "master" or not (self._own / MEMBER_FILE).exists():
                 return False
@@ -278,12 +276,12 @@ class DaemonActor:
         return ClusterDir.read(self._home).master(self._spec.number)
 
     def _supervise(self) -> None:
-        """Start the daemon, wait for its end and start it again, until the actor ends."""
+        """Run the daemon and restart it when it exits, until the actor stops."""
         while not self._wanted.is_set():
-            # Ray has started the actor again after its node was lost. Nobody will call `start`.
+            # After Ray restarts the actor on a new node, `start` is not called again.
             if self._was_restarted() and (files := files_of_others(self._spec)):
                 self.start(files)
-            self._wanted.wait(_LOOK_S)
+            self._wanted.wait(_CHECK_S)
         if self._spec.role == "master":
             self._replace_lost_master()
         pause_s = _PAUSE_S
@@ -304,13 +302,13 @@ class DaemonActor:
             self._stopping.wait(pause_s)
 
     def _start_new(self, files: dict[str, bytes]) -> None:
-        """Write the cluster's files, and for a master also the directory of a new member. Workers make their own."""
+        """Write the cluster's files and, for a master, create a new member directory. Workers create their own."""
         with self._making_directory:
             if self._has_directory():
                 return
             write_files(self._home, files)
             if self._spec.role == "master":
-                set_aside(self._own)  # There may be the directory of a member that never ran.
+                set_aside(self._own)  # A directory may remain from a member that never ran.
                 with locked(self._home, wait_s=LOCK_S):
                     cluster = ClusterDir.read(self._home)
                     host = cluster.master(self._spec.number).bound[0]
@@ -319,9 +317,9 @@ class DaemonActor:
                 logger.warning("the directory of master %d is lost: it joins as member %s", daemon.id, daemon.member)
 
     def _recover_files(self) -> bool:
-        """Start as on a new node, after somebody deleted the cluster's directory on this one.
+        """Start as if on a new node after the cluster's directory was deleted from this one.
 
-        Returns False if no other node has the cluster's files.
+        Return False if no other node has the cluster's files.
         """
         files = files_of_others(self._spec)
         if not files:
@@ -338,17 +336,19 @@ class DaemonActor:
         return True
 
     def _replace_damaged(self) -> bool:
-        """Replace a master whose directory is damaged, or which was removed from the group, by a new member.
+        """Replace a master that has a corrupt directory, or was removed from the group, with a new member.
 
-        Do so once, and only if the other masters have a quorum. Without one, the directory may be needed to recover the
-        cluster. It is kept under another name. Returns False if nothing was done.
+        This is done only once, and only if the other masters have a quorum; otherwise the directory may be needed for
+        recovery. The directory is kept under another name. Return False if nothing was done.
         """
         if self._spec.role != "master" or self._was_replaced or self._stopping.is_set():
             return False
         try:
-            group_answers(ClusterDir.read(self._home), reach_s=_REACH_S)
+            wait_for_quorum(ClusterDir.read(self._home), reach_s=_REACH_S)
         except JobrunnerError as error:
-            logger.warning("master %d is not replaced, because the others do not answer: %s", self._spec.number, error)
+            logger.warning(
+                "master %d is not replaced, because the others are unreachable: %s", self._spec.number, error
+            )
             return False
         with self._making_directory:
             aside = set_aside(self._own)
@@ -359,7 +359,7 @@ class DaemonActor:
         return True
 
     def _replace_lost_master(self) -> None:
-        """In a thread, let a master that joined become a voter, and remove the lost one. Try until that is done."""
+        """Start a thread that promotes a joining master and removes the lost member, retrying until it succeeds."""
         threading.Thread(target=self._vote_and_remove_lost, name="replace-lost-master", daemon=True).start()
 
     def _vote_and_remove_lost(self) -> None:
@@ -367,7 +367,7 @@ class DaemonActor:
         while cluster.master(self._spec.number).joins and not self._stopping.is_set():
             try:
                 replace_lost_master(
-                    cluster, self._spec.number, reach_s=_REACH_S, say=lambda line: logger.info("%s", line)
+                    cluster, self._spec.number, reach_s=_REACH_S, log=lambda line: logger.info("%s", line)
                 )
                 return
             except JobrunnerError as error:
@@ -388,7 +388,7 @@ class DaemonActor:
         if self._spec.role == "worker":
             masters = [daemon.bound[0] for daemon in file.masters]
             argv += ["--host", "127.0.0.1" if all(map(is_loopback, masters)) else self._host]
-        path = os.pathsep.join(entry for entry in sys.path if entry)  # With the entries of Ray's runtime environment.
+        path = os.pathsep.join(entry for entry in sys.path if entry)  # Includes Ray's runtime environment.
         env = {**os.environ, "PYTHONHASHSEED": str(file.hash_seed), "PYTHONPATH": path}
         self._log_path().parent.mkdir(mode=0o700, exist_ok=True)
         with self._log_path().open("ab") as log:

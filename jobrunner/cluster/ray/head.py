@@ -1,4 +1,4 @@
-"""Finds a running Ray, or starts one for a cluster and ends it with the cluster."""
+"""Connecting to a running Ray, or starting and stopping a Ray head for a cluster."""
 
 import importlib
 import logging
@@ -18,17 +18,17 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.spec.settings import Settings
 from jobrunner.system import process_alive, process_started
 
-_HEAD_S = 120.0  # For a new Ray head to start, on a busy machine.
+_HEAD_S = 120.0  # Startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
-_REACH_S = 3.0  # To connect to Ray's GCS.
-_SPEAK_S = 10.0  # For the first bytes from it.
+_REACH_S = 3.0  # Connect timeout for Ray's GCS.
+_HANDSHAKE_S = 10.0  # Timeout for the GCS's first response.
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
 _SETTINGS_FRAME = 4
 
 
 def import_ray() -> Any:
-    """Return the module `ray`. Raises SpecError if Ray is not installed."""
+    """Import and return `ray`. Raises SpecError if it is not installed."""
     try:
         import ray
     except ImportError:
@@ -37,39 +37,39 @@ def import_ray() -> Any:
 
 
 def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
-    """Connect this process to the Ray at `address`.
+    """Connect this process to Ray at `address`.
 
-    If nobody answers, raise Unavailable or, without `must`, return False.
+    If Ray is unreachable, raise Unavailable, or return False if `must` is false.
     """
     ray = import_ray()
     if ray.is_initialized():
         return True
-    if not answers(address):  # Ray's own client would try for minutes.
+    if not is_reachable(address):  # Ray's client would retry for minutes.
         if not must:
             return False
-        raise Unavailable(f"no Ray cluster answers at {address}: is its head up, and is this the port of its GCS?")
+        raise Unavailable(f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?")
     _enable_token(address)
     try:
         ray.init(address=address, namespace=settings.ray.namespace, logging_level=logging.ERROR, log_to_driver=False)
     except (ConnectionError, RuntimeError, ValueError) as error:
         if not must:
             return False
-        raise Unavailable(f"no Ray cluster answers at {address}: {first_line(error)}") from None
+        raise Unavailable(f"cannot reach a Ray cluster at {address}: {first_line(error)}") from None
     return True
 
 
 def _enable_token(address: str) -> None:
-    """Let Ray's client send this user's authentication token to a Ray on this machine.
+    """Make Ray's client send this user's authentication token to a local Ray.
 
-    In some versions, `ray start` demands the token if there is one, but the client sends it only if it has found the
-    address by itself.
+    In some versions, `ray start` requires the token if one exists, but the client sends it only if it discovered the
+    address itself.
     """
     try:
         socket.create_server((address.rpartition(":")[0], 0)).close()
         setup: Any = importlib.import_module("ray._private.authentication.authentication_token_setup")
-    except (OSError, ImportError):  # Ray is on another machine, where RAY_AUTH_MODE decides, or has no tokens.
+    except (OSError, ImportError):  # Ray is remote, so RAY_AUTH_MODE applies, or it has no token support.
         return
-    enable = getattr(setup, "_enable_token_auth", None)  # Missing in versions where only RAY_AUTH_MODE decides.
+    enable = getattr(setup, "_enable_token_auth", None)  # Absent in versions that use only RAY_AUTH_MODE.
     loader = getattr(setup, "AuthenticationTokenLoader", None)
     if enable and loader and "RAY_AUTH_MODE" not in os.environ and loader.instance().has_token(ignore_auth_mode=True):
         enable()
@@ -77,9 +77,9 @@ def _enable_token(address: str) -> None:
 
 @contextmanager
 def client_of_ray() -> Iterator[None]:
-    """Disconnect from Ray at the end, unless the process was connected before.
+    """Disconnect from Ray on exit, unless the process was already connected.
 
-    Send what Ray prints to stderr: stdout is for the command's result.
+    Ray's output is redirected to stderr, because stdout is reserved for the command's result.
     """
     ray = import_ray()
     before = ray.is_initialized()
@@ -92,7 +92,7 @@ def client_of_ray() -> Iterator[None]:
 
 
 def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) -> tuple[str, int]:
-    """Connect to a running Ray or to a new one. Return its address, and the pid of a new head (else 0)."""
+    """Connect to a running Ray or start one. Return its address and the new head's pid, or 0."""
     running = address or _address_here()
     if address or (running and connect(running, settings, must=False)):
         connect(running, settings)
@@ -101,14 +101,14 @@ def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) 
 
 
 def _address_here() -> str:
-    """Return the address of this machine's Ray, which may have ended, or "" if none was started."""
+    """Return the address of the local Ray, which may have exited, or "" if none was started."""
     import_ray()
-    utils = importlib.import_module("ray._private.utils")  # No public function reads the address of `ray start`.
+    utils = importlib.import_module("ray._private.utils")  # Ray has no public API for this address.
     return os.environ.get("RAY_ADDRESS", "") or utils.read_ray_address(None) or ""
 
 
 def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, int]:
-    """Start Ray on this machine with room for `cpus`. It goes on after this command has ended."""
+    """Start a local Ray head with `cpus` CPUs. It outlives this command."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     port = free_ports("127.0.0.1", 1)[0]
     log = directory / "ray.log"
@@ -130,10 +130,10 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     raise Unavailable(f"Ray did not start within {_HEAD_S:g} s: see {log}")
 
 
-def answers(address: str) -> bool:
-    """Return True if a server at `address` speaks gRPC, as Ray's GCS does. Raises SpecError if this is no address.
+def is_reachable(address: str) -> bool:
+    """Return True if the server at `address` speaks gRPC, like Ray's GCS. Raises SpecError for a bad address.
 
-    Ray's own client waits for ever if the GCS hangs, or if another server listens there.
+    Ray's client would block indefinitely on a hung GCS or an unrelated server.
     """
     host, _, port = address.removeprefix("ray://").rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536 or address.startswith("ray://"):
@@ -142,7 +142,7 @@ def answers(address: str) -> bool:
         with socket.create_connection((host, int(port)), _REACH_S) as connection:
             if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
                 return True
-            connection.settimeout(_SPEAK_S)
+            connection.settimeout(_HANDSHAKE_S)
             connection.sendall(_HELLO)
             head = connection.recv(9, socket.MSG_WAITALL)
     except OSError:
@@ -151,10 +151,10 @@ def answers(address: str) -> bool:
 
 
 def end_head(pid: int, started: int) -> bool:
-    """End the Ray head with this pid and start time. Return False if it did not run."""
+    """Stop the Ray head with this pid and start time. Return False if it was not running."""
     if not process_alive(pid) or (started and process_started(pid) != started):
         return False
-    os.kill(pid, signal.SIGTERM)  # It first ends its own processes, which takes a while.
+    os.kill(pid, signal.SIGTERM)  # It stops its own children first, which takes a while.
     deadline = time.monotonic() + _STOP_S
     while process_alive(pid):
         if time.monotonic() > deadline:

@@ -1,7 +1,7 @@
-"""`cluster up --ray`, `cluster down` and `cluster status` for a cluster on Ray.
+"""`cluster up --ray`, `cluster down`, `cluster status` and `run --ray` for clusters on Ray.
 
-`up`, run again, starts what is missing. Ray may have moved masters to other nodes. So each command first asks the
-actors for the masters' addresses and corrects the operator's cluster.json.
+Rerunning `up` starts whatever is missing. Because Ray may have moved masters to other nodes, each command first queries
+the actors for the masters' addresses and updates the operator's cluster.json.
 """
 
 import contextlib
@@ -37,13 +37,13 @@ from jobrunner.cluster.ray.head import client_of_ray, connect, end_head, find_or
 from jobrunner.cluster.ray.placement import (
     actors_of,
     alive_nodes,
-    answers_of,
     check_section,
     daemon_actor,
     draining_nodes,
     group_name,
     masters_group,
     ray_ref,
+    results_of,
 )
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.host import is_loopback
@@ -52,13 +52,13 @@ from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system import process_started
 
-_ANSWER_S = 10.0  # For the status of an actor.
+_CALL_TIMEOUT_S = 10.0  # Timeout for an actor's status.
 _STOP_S = 20.0
 TLS_DIRECTORY = "tls"
 
 
 class Actor(msgspec.Struct, frozen=True):
-    """An actor of the cluster. `status` None: it has no node at this moment."""
+    """One of the cluster's actors. `status` is None while it is not placed on a node."""
 
     name: str
     status: DaemonStatus | None
@@ -70,19 +70,19 @@ class RayStatus(msgspec.Struct, frozen=True):
     address: str
     namespace: str
     reachable: bool
-    quorum_survives_node_loss: bool | None = None  # For any single node. None: unknown, as some masters have no node.
+    quorum_survives_node_loss: bool | None = None  # Any single node. None if some masters are not placed.
     actors: list[Actor] = msgspec.field(default_factory=list)
     draining: dict[str, float] = msgspec.field(
         default_factory=dict
-    )  # Nodes that Ray will remove: seconds left, or inf.
+    )  # Seconds until each draining node is removed, or inf.
 
 
 def ray_up(
     directory: Path, address: str, settings: Settings, *, workers: int, slots: int
 ) -> tuple[ClusterDir, list[str]]:
-    """Start a cluster on Ray, or what is missing of it. Return when it accepts jobs, with warnings for the operator.
+    """Start a cluster on Ray, or its missing parts. Once it accepts jobs, return it with any warnings.
 
-    `address`: host:port of a running Ray. "": this machine's Ray or, if none runs, a new one that `ray_down` stops. An
+    `address` is the host:port of a running Ray. If empty, use the local Ray or start one, which `ray_down` stops. An
     existing cluster keeps its settings and slots. Raises SpecError or Unavailable.
     """
     directory = directory.absolute()
@@ -101,7 +101,7 @@ def ray_up(
         section = cluster.settings().ray
         first = min(workers, section.workers_max) if section.workers_max else workers
         _place_workers(cluster, max(first, section.workers_min))
-        if section.workers_max or not ray_ref(cluster).head_pid:  # A Ray that we started has one node, which stays.
+        if section.workers_max or not ray_ref(cluster).head_pid:  # A Ray that we started has one permanent node.
             autoscaler_actor(cluster)
         for problem in wait_accepting(cluster, workers=max(first, section.workers_min)):
             raise problem
@@ -111,7 +111,7 @@ def ray_up(
 def ray_down(directory: Path, *, remove: bool = False) -> list[str]:
     """Stop all daemons, and Ray if it was started for this cluster. Return a line for each.
 
-    `remove`: also delete the daemons' files on the nodes. Raises SpecError or Unavailable.
+    With `remove`, also delete the daemons' files from the nodes. Raises SpecError or Unavailable.
     """
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)
@@ -128,16 +128,16 @@ def ray_down(directory: Path, *, remove: bool = False) -> list[str]:
 
 
 def ray_status(cluster: ClusterDir) -> RayStatus:
-    """Return the state of the cluster's actors and nodes. Correct the masters' addresses in cluster.json.
+    """Return the state of the cluster's actors and nodes, and update the masters' addresses in cluster.json.
 
-    This needs no running master.
+    This works without a running master.
     """
     ref = ray_ref(cluster)
     with client_of_ray():
         if not connect(ref.address, cluster.settings(), must=False):
             return RayStatus(ref.address, ref.namespace, reachable=False)
         statuses = _statuses(cluster)
-        with contextlib.suppress(OSError):  # This user may have no right to write.
+        with contextlib.suppress(OSError):  # The directory may be read-only for this user.
             _update_masters(cluster, statuses)
         masters = [status for name, status in statuses.items() if "-master-" in name]
         nodes = [status.node for status in masters if status is not None]
@@ -149,12 +149,12 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
 
 
 def survives_node_loss(nodes: list[str]) -> bool:
-    """Return True if a majority of the masters is left after the loss of any one of their nodes."""
+    """Return True if a majority of the masters survives the loss of any single node."""
     return all(2 * (len(nodes) - nodes.count(node)) > len(nodes) for node in nodes)
 
 
 def _reconnect(cluster: ClusterDir, address: str) -> None:
-    """Connect to the Ray of an existing cluster. If Ray was started for this cluster and has ended, start it again."""
+    """Connect to an existing cluster's Ray, restarting it if it was started for this cluster and has exited."""
     ref, settings = ray_ref(cluster), cluster.settings()
     if address and address != ref.address:
         ref.address, ref.head_pid, ref.head_started = address, 0, 0  # The same nodes have a new head.
@@ -174,7 +174,7 @@ def _cpus(settings: Settings, *, workers: int, slots: int) -> int:
 
 
 def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: int) -> ClusterDir:
-    """Make the operator's cluster directory. It names no masters yet."""
+    """Create the operator's cluster directory, with no masters yet."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not is_loopback(host_of(settings)) and certificates_of(settings.cluster) is None:
         shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)  # An earlier `cluster up` may have been killed.
@@ -189,7 +189,7 @@ def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots:
 
 
 def host_of(settings: Settings) -> str:
-    """Return the host that daemons bind: 127.0.0.1, or "" for the address by which Ray knows their node."""
+    """Return the host that daemons bind: 127.0.0.1, or "" for their node's address in Ray."""
     if settings.ray.bind != "auto":
         return "127.0.0.1" if settings.ray.bind == "loopback" else ""
     return "127.0.0.1" if len({node["NodeManagerAddress"] for node in alive_nodes()}) == 1 else ""
@@ -213,25 +213,25 @@ def _place_masters(cluster: ClusterDir) -> list[str]:
     files = files_to_send(cluster)
     waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
     if 2 * len(waiting) >= len(actors):
-        raise Unavailable(f"{len(waiting)} of {len(actors)} masters have no node: bring nodes back, and run it again")
+        raise Unavailable(f"{len(waiting)} of {len(actors)} masters have no node: restore the nodes and retry")
     return [*warnings, *(f"master {number} has no node now: Ray places it when there is one" for number in waiting)]
 
 
 def _make_first_masters(cluster: ClusterDir, actors: list[Any]) -> None:
-    """Choose the masters' addresses, and make a directory for each of them on its node.
+    """Choose the masters' addresses and create each one's directory on its node.
 
-    If this fails, the next `cluster up` does all of it again, because an actor may have moved. No master runs before.
+    On failure, the next `cluster up` starts over, because an actor may have moved. No master runs until this succeeds.
     """
     host = host_of(cluster.settings())
-    reserved = answers_of([actor.reserve.remote(host) for actor in actors])
+    reserved = results_of([actor.reserve.remote(host) for actor in actors])
     cluster.file.masters = [
         Daemon(number, f"{bound}:{port}", [], member=uuid.uuid4().hex)
         for number, (_, bound, port) in enumerate(reserved)
     ]
     cluster.write()
     files = files_to_send(cluster)
-    answers_of([actor.make_first_master.remote(files) for actor in actors])
-    for daemon in cluster.file.masters:  # From now on, these directories are never made again.
+    results_of([actor.make_first_master.remote(files) for actor in actors])
+    for daemon in cluster.file.masters:  # From here on, these directories are never recreated.
         daemon.founded = True
     cluster.write()
 
@@ -242,19 +242,19 @@ def _place_workers(cluster: ClusterDir, workers: int) -> None:
     waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
     if waiting:
         raise Unavailable(
-            f"Ray has no room for {len(waiting)} of {workers} workers with {cluster.file.slots} processors each after "
-            f"{_start_s(cluster):g} s: fewer or smaller ones (--workers, --slots), or more nodes; run it again then"
+            f"Ray has no capacity for {len(waiting)} of {workers} workers with {cluster.file.slots} CPUs each after "
+            f"{_start_s(cluster):g} s: use fewer or smaller workers (--workers, --slots) or add nodes, then retry"
         )
 
 
 def _not_started(calls: list[Any], cluster: ClusterDir) -> list[int]:
-    """Return the numbers of the actors that have no node after `cluster.start_timeout_ms`.
+    """Return the numbers of the actors still not placed after `cluster.start_timeout_ms`.
 
     Raises Unavailable if an actor fails.
     """
     ray = import_ray()
     ready = ray.wait(calls, num_returns=len(calls), timeout=_start_s(cluster))[0] if calls else []
-    answers_of(ready)
+    results_of(ready)
     return [number for number, call in enumerate(calls) if call not in ready]
 
 
@@ -263,12 +263,12 @@ def _start_s(cluster: ClusterDir) -> float:
 
 
 def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
-    """Return the status of each actor by its name. None: the actor has no node at this moment."""
+    """Return each actor's status by name, with None for actors that are not placed."""
     ray = import_ray()
     actors = {name: actor for name, actor in actors_of(cluster).items() if not name.endswith(AUTOSCALER)}
     calls = {name: actor.status.remote() for name, actor in actors.items()}
     if calls:
-        ray.wait(list(calls.values()), num_returns=len(calls), timeout=_ANSWER_S)
+        ray.wait(list(calls.values()), num_returns=len(calls), timeout=_CALL_TIMEOUT_S)
     statuses: dict[str, DaemonStatus | None] = {}
     for name, call in calls.items():
         statuses[name] = None
@@ -278,7 +278,7 @@ def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
 
 
 def _update_masters(cluster: ClusterDir, statuses: dict[str, DaemonStatus | None]) -> None:
-    """Write uuids and addresses of masters that were replaced to cluster.json."""
+    """Record the UUIDs and addresses of replaced masters in cluster.json."""
     changed = False
     for daemon in cluster.file.masters:
         own = [s for name, s in statuses.items() if s is not None and name.endswith(f"-master-{daemon.id}")]
@@ -290,7 +290,7 @@ def _update_masters(cluster: ClusterDir, statuses: dict[str, DaemonStatus | None
 
 
 def _stop_actors(cluster: ClusterDir, *, remove: bool) -> list[str]:
-    """Stop the autoscaler, which would start workers again, then the workers, then the masters."""
+    """Stop the autoscaler first, since it would restart workers, then the workers, then the masters."""
     ray = import_ray()
     from ray.util import get_placement_group, remove_placement_group
 
@@ -307,7 +307,7 @@ def _stop_actors(cluster: ClusterDir, *, remove: bool) -> list[str]:
 
 
 def _wait(calls: list[Any]) -> None:
-    """Wait for the actors' answers. Actors that do not answer in time are killed next."""
+    """Wait for actor calls to finish, up to a timeout. The caller kills the actors afterwards."""
     if calls:
         import_ray().wait(calls, num_returns=len(calls), timeout=_STOP_S)
 
@@ -318,34 +318,34 @@ def _wait(calls: list[Any]) -> None:
 class RayJobCluster(JobCluster):
     """A running cluster on Ray."""
 
-    def __init__(self, cluster: ClusterDir, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: ClusterDir, log: Callable[[str], None]) -> None:
         super().__init__(cluster)
-        self._say = say
+        self._log = log
 
-    def on_crash_loop(self, tell: Callable[[str], None]) -> None:
-        """Never call `tell`: Ray may start a worker on another node if it does not start on this one."""
+    def on_crash_loop(self, callback: Callable[[str], None]) -> None:
+        """Never invoke `callback`: Ray may move a worker that fails to start to another node."""
 
     def stop(self) -> None:
-        """End the cluster, and delete its files here and on the nodes unless `keep` was called. Safe to repeat.
+        """Stop the cluster, and delete its local and remote files unless `keep` was called. Idempotent.
 
-        If that fails, print a warning with the command that stops the rest.
+        On failure, print a warning with the command that stops the remaining daemons.
         """
         if not self._stopped:
             self._stopped = True
-            _end(self.directory, self._say, remove=not self._kept)
+            _end(self.directory, self._log, remove=not self._kept)
 
 
 class RayLauncher:
-    """Starts a cluster on Ray."""
+    """A launcher for job clusters on Ray."""
 
-    def __init__(self, address: str, say: Callable[[str], None]) -> None:
-        """`address`: host:port of a running Ray. "": the Ray of this machine, or a new one. `say` gets warnings."""
-        self._address, self._say = address, say
+    def __init__(self, address: str, log: Callable[[str], None]) -> None:
+        """Use Ray at `address` (host:port), or the local or a new Ray if it is empty. `log` receives warnings."""
+        self._address, self._log = address, log
 
     def start(self, settings: Settings, *, masters: int, workers: int, slots: int) -> RayJobCluster:
-        """Start the cluster and return when it accepts jobs. After an error, nothing runs.
+        """Start the cluster and return once it accepts jobs.
 
-        Raises SpecError or Unavailable.
+        Raises SpecError or Unavailable, leaving nothing running.
         """
         settings = msgspec.structs.replace(
             settings, cluster=msgspec.structs.replace(settings.cluster, masters=masters, workers=workers)
@@ -355,27 +355,27 @@ class RayLauncher:
             cluster, warnings = ray_up(directory, self._address, settings, workers=workers, slots=slots)
         except JobrunnerError as error:
             written = any(path.name != "lock" for path in directory.iterdir())
-            _end(directory, self._say, remove=isinstance(error, SpecError) or not written)
+            _end(directory, self._log, remove=isinstance(error, SpecError) or not written)
             if directory.exists():
                 error.add_note(f"the files written until then are kept in {directory}")
             raise
         except BaseException:
-            _end(directory, self._say, remove=True)
+            _end(directory, self._log, remove=True)
             raise
         for line in warnings:
-            self._say(f"warning: {line}")
-        return RayJobCluster(cluster, self._say)
+            self._log(f"warning: {line}")
+        return RayJobCluster(cluster, self._log)
 
     def discard(self) -> None:
         """Do nothing, because nothing was started."""
 
 
-def _end(directory: Path, say: Callable[[str], None], *, remove: bool) -> None:
+def _end(directory: Path, log: Callable[[str], None], *, remove: bool) -> None:
     try:
         if (directory / CLUSTER_FILE).exists():
             ray_down(directory, remove=remove)
     except JobrunnerError as error:
-        say(f"warning: {error}; `jobrunner cluster down --dir {directory}` stops what is left")
+        log(f"warning: {error}; `jobrunner cluster down --dir {directory}` stops what is left")
         return
     if remove:
         shutil.rmtree(directory, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Places daemons on the nodes of Ray: makes the actors, and the placement group of the masters."""
+"""Placement of daemons on Ray nodes: actor creation and the masters' placement group."""
 
 import contextlib
 import importlib
@@ -17,9 +17,9 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.spec.settings import RaySection
 
-_ANSWER_S = 60.0  # For an answer of an actor that has a node.
-_LOOK_S = 1.0  # How often to check for lost nodes while a placement group waits for room.
-_DROP_S = 20.0  # For the actors of a removed placement group to end.
+_CALL_TIMEOUT_S = 60.0  # Timeout for calls to a placed actor.
+_CHECK_S = 1.0  # Interval for checking for lost nodes while a placement group is pending.
+_DROP_S = 20.0  # Time for the actors of a removed placement group to exit.
 _POLL_S = 0.05
 NODE_LABEL = "ray.io/node-id"
 
@@ -27,19 +27,19 @@ NODE_LABEL = "ray.io/node-id"
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
     """Return the Ray cluster that runs the daemons. Raises SpecError if the cluster runs without Ray."""
     if cluster.file.ray is None:
-        raise SpecError(f"{cluster.path} has a cluster without Ray: leave out --ray, or choose another directory")
+        raise SpecError(f"{cluster.path} has a cluster without Ray: omit --ray, or choose another directory")
     return cluster.file.ray
 
 
 def check_section(section: RaySection) -> None:
-    """Check the settings of section [ray]. Raises SpecError with the wrong key."""
+    """Validate the [ray] settings. Raises SpecError naming the invalid key."""
     for key in ("runtime_env", "worker_resources", "worker_labels"):
         _json_of(section, key)
     try:
         home_of(section.directory, "node", "id")
     except (KeyError, ValueError, IndexError):
         raise SpecError(
-            f"ray.directory: found {section.directory!r}, allowed: a path, which may say {{node}}"
+            f"ray.directory: found {section.directory!r}, allowed: a path, which may contain {{node}}"
         ) from None
     if not home_of(section.directory, "node", "id").is_absolute():
         raise SpecError(f"ray.directory: found {section.directory!r}, allowed: an absolute path")
@@ -81,7 +81,7 @@ def worker_bundle(cluster: ClusterDir) -> dict[str, float]:
 
 
 def common_options(cluster: ClusterDir, name: str) -> dict[str, Any]:
-    """Return the options that all actors of a cluster have."""
+    """Return the options common to all of a cluster's actors."""
     return {
         "name": name,
         "namespace": ray_ref(cluster).namespace,
@@ -112,7 +112,7 @@ def _options(cluster: ClusterDir, role: str) -> dict[str, Any]:
 
 
 def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: Any) -> Any:
-    """Return the actor of one daemon. Make it if there is none. Raises SpecError for options that Ray refuses."""
+    """Return a daemon's actor, creating it if necessary. Raises SpecError if Ray rejects the options."""
     ray = import_ray()
     names = master_names(cluster)
     spec = DaemonSpec(
@@ -122,7 +122,7 @@ def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: Any) -> An
     try:
         made = ray.remote(DaemonActor).options(**options)
     except (TypeError, ValueError) as error:
-        raise SpecError(f"[ray]: this version of Ray does not take them: {first_line(error)}") from None
+        raise SpecError(f"[ray]: this version of Ray rejects these settings: {first_line(error)}") from None
     return made.remote(msgspec.msgpack.encode(spec))
 
 
@@ -138,19 +138,19 @@ def actors_of(cluster: ClusterDir) -> dict[str, Any]:
     )  # fmt: skip
     actors = {}
     for name in names:
-        with contextlib.suppress(ValueError):  # The actor ended meanwhile.
+        with contextlib.suppress(ValueError):  # The actor has exited in the meantime.
             actors[name] = ray.get_actor(name, namespace=namespace)
     return actors
 
 
-def answers_of(calls: list[Any]) -> list[Any]:
-    """Return the answers of actors. Raises Unavailable if one of them has no node or does not answer."""
+def results_of(calls: list[Any]) -> list[Any]:
+    """Return the results of actor calls. Raises Unavailable if an actor is not placed or does not respond."""
     ray = import_ray()
     try:
-        answers: list[Any] = ray.get(calls, timeout=_ANSWER_S)
+        results: list[Any] = ray.get(calls, timeout=_CALL_TIMEOUT_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
-        raise Unavailable(f"a daemon's actor does not answer: {first_line(error)}") from None
-    return answers
+        raise Unavailable(f"a daemon's actor is not responding: {first_line(error)}") from None
+    return results
 
 
 # --- the masters' placement group ------------------------------------------------------------------------------------
@@ -161,10 +161,10 @@ def group_name(cluster: ClusterDir) -> str:
 
 
 def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
-    """Return the masters' placement group, and warnings. Make the group if there is none.
+    """Return the masters' placement group, creating it if necessary, and any warnings.
 
-    A master gets a bundle on the node that has its directory. `RayClusterRef.bundles` keeps this assignment. Raises
-    Unavailable.
+    Each master is assigned a bundle on the node that stores its directory, and the assignment is recorded in
+    `RayClusterRef.bundles`. Raises Unavailable.
     """
     from ray.util import get_placement_group
 
@@ -196,9 +196,9 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
 
 
 def assign_bundles(nodes: Sequence[str], homes: Mapping[str, set[int]], count: int) -> list[int]:
-    """Return the bundle of each master, on the node that has its directory if possible.
+    """Return each master's bundle, preferring the node that stores its directory.
 
-    `nodes`: the node of each bundle. `homes`: the masters whose directories a node has.
+    `nodes` gives each bundle's node. `homes` maps each node to the masters whose directories it stores.
     """
     free = list(range(count))
     chosen: dict[int, int] = {}
@@ -212,13 +212,13 @@ def assign_bundles(nodes: Sequence[str], homes: Mapping[str, set[int]], count: i
 
 
 def _are_mostly_home(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: Sequence[int]) -> bool:
-    """Return True if a majority of the masters is on the nodes that have their directories."""
+    """Return True if a majority of the masters are on the nodes that store their directories."""
     at_home = sum(number in homes.get(nodes[bundle], set()) for number, bundle in enumerate(bundles))
     return 2 * at_home > len(bundles)
 
 
 def _bound_group(cluster: ClusterDir, group: Any, homes: Mapping[str, set[int]], count: int) -> Any:
-    """Replace the group by one that names the nodes which have the masters' directories."""
+    """Replace the group with one pinned to the nodes that store the masters' directories."""
     _drop_group(cluster, group)
     at: dict[int, str] = {}
     for number in range(count):
@@ -230,7 +230,7 @@ def _bound_group(cluster: ClusterDir, group: Any, homes: Mapping[str, set[int]],
         lost = ", ".join(str(number) for number in range(count) if number not in at)
         raise Unavailable(
             f"no node of this Ray has the directory of master {lost} in {cluster.settings().ray.directory}: bring the "
-            "nodes back that had them; without a majority of its masters a cluster cannot go on"
+            "nodes back that had them; without a majority of its masters a cluster cannot continue"
         )
     ray_ref(cluster).bundles = list(range(count))
     return _new_group(cluster, count, [{NODE_LABEL: at[number]} if number in at else {} for number in range(count)])
@@ -251,16 +251,16 @@ def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]])
         strategy = "STRICT_SPREAD" if strict else "SPREAD"
         group = placement_group([bundle] * count, strategy, name=group_name(cluster), lifetime="detached", **more)
         while (left_s := deadline - time.monotonic()) > 0 and not (strict and len(alive_nodes()) < count):
-            if group.wait(min(left_s, _LOOK_S)):
+            if group.wait(min(left_s, _CHECK_S)):
                 return group
-        _drop_group(cluster, group)  # Nodes were lost, so fewer masters can have their own. Or the time is over.
+        _drop_group(cluster, group)  # Timed out, or too few nodes remain for a strict spread.
     memory = f" and {section.master_memory_bytes} bytes" if section.master_memory_bytes else ""
-    room = f"{section.master_milli_cpus / 1000:g} processors{memory} each"
-    raise Unavailable(f"Ray has no room for {count} masters of {room} after {timeout_s:g} s")
+    size = f"{section.master_milli_cpus / 1000:g} CPUs{memory} each"
+    raise Unavailable(f"Ray has no capacity for {count} masters of {size} after {timeout_s:g} s")
 
 
 def _drop_group(cluster: ClusterDir, group: Any) -> None:
-    """Remove the group, and wait until its actors have ended: new ones get the same names."""
+    """Remove the group and wait for its actors to exit, because new actors reuse their names."""
     from ray.util import remove_placement_group
 
     remove_placement_group(group)
@@ -270,7 +270,7 @@ def _drop_group(cluster: ClusterDir, group: Any) -> None:
 
 
 def _nodes_of(group: Any, count: int) -> list[str]:
-    """Return the node of each bundle, or "" for a bundle without a node."""
+    """Return each bundle's node, or "" if it is not placed."""
     from ray.util import placement_group_table
 
     nodes = placement_group_table(group)["bundles_to_node_id"]
@@ -278,45 +278,45 @@ def _nodes_of(group: Any, count: int) -> list[str]:
 
 
 def alive_nodes() -> list[dict[str, Any]]:
-    """Return the nodes that take new actors."""
+    """Return the nodes that accept new actors."""
     draining = draining_nodes()
     return [node for node in import_ray().nodes() if node["Alive"] and node["NodeID"] not in draining]
 
 
 def draining_nodes() -> dict[str, float]:
-    """Return the ids of nodes that Ray will remove, with the seconds until then, or inf if Ray did not say.
+    """Return the seconds until Ray removes each draining node, by node id, or inf if there is no deadline.
 
-    The reason may be a preemption, Ray's autoscaler or `ray drain-node`.
+    Nodes are drained by preemption, Ray's autoscaler or `ray drain-node`.
     """
-    state: Any = importlib.import_module("ray._private.state").state  # There is no public function for this.
+    state: Any = importlib.import_module("ray._private.state").state  # Ray has no public API for this.
     deadlines = state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
     now_ms = time.time() * 1000
     return {node: (at_ms - now_ms) / 1000 if at_ms else math.inf for node, at_ms in deadlines.items()}
 
 
 def directories(cluster: ClusterDir) -> dict[str, set[int]]:
-    """Return the numbers of the masters whose directories each node has. Empty for a new cluster."""
+    """Return the ids of the masters whose directories each node stores. Empty for a new cluster."""
     if not any(daemon.founded for daemon in cluster.file.masters):
         return {}
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     ray = import_ray()
-    look = ray.remote(num_cpus=0)(_masters_here)
+    check = ray.remote(num_cpus=0)(_masters_here)
     root = cluster.settings().ray.directory
     calls = [
-        look.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)).remote(
+        check.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)).remote(
             root, cluster.cluster_id
         )
         for node in alive_nodes()
     ]
     members = {daemon.id: daemon.member for daemon in cluster.file.masters}
     return {
-        node: {number for number, member in there if members.get(number) == member} for node, there in answers_of(calls)
+        node: {number for number, member in there if members.get(number) == member} for node, there in results_of(calls)
     }
 
 
 def _masters_here(root: str, cluster_id: str) -> tuple[str, list[tuple[int, str]]]:
-    """Return this node's id, and number and uuid of each master that has a directory here. Runs on the node."""
+    """Return this node's id and the (id, UUID) of each master with a directory here. Runs as a Ray task."""
     ray: Any = importlib.import_module("ray")
     node = ray.get_runtime_context().get_node_id()
     masters = []

@@ -198,7 +198,7 @@ def test_a_worker_that_does_not_start_is_named_and_the_others_stay(home: Path) -
     told = jobrunner("cluster", "up", "--dir", home, status=3)
     before = ClusterDir.read(home).file.workers
     assert f"worker 1 (pid {before[1].pid}) has not joined the cluster (see {home}/worker-1/worker.log)" in told
-    assert "worker 2 ended while starting (status 1): no such library" in told
+    assert "worker 2 exited during startup (status 1): no such library" in told
     assert f"jobrunner cluster up --dir {home}" in told
     assert before[0].alive
 

@@ -42,7 +42,7 @@ def add_behind_proxy(running: World, slot: int) -> None:
     daemon.address = running.network.listen(slot, daemon.bound)
     running.network.know(daemon.member, slot)
     cluster.write()
-    add_master(cluster.path, slot, reach_s=60, say=print)
+    add_master(cluster.path, slot, reach_s=60, log=print)
 
 
 def test_hub_that_missed_the_addition_of_its_peers_leads(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ class FakeCluster:
     def settings(self) -> Settings:
         return Settings()
 
-    def on_crash_loop(self, tell: Callable[[str], None]) -> None:
+    def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         pass
 
     def begin_job(self, job: str, output: str, *, is_unique: bool) -> None:

@@ -23,7 +23,7 @@ from jobrunner.cluster.ray.daemon import (
     with_certificates_in,
     write_files,
 )
-from jobrunner.cluster.ray.head import answers
+from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import Actor, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.placement import assign_bundles, check_section
 from jobrunner.errors import SpecError
@@ -128,7 +128,7 @@ def test_a_setting_that_cannot_be_is_named(section: RaySection, word: str) -> No
 def test_what_is_no_address_of_ray_is_refused(address: str) -> None:
     """Ray's client would try for minutes."""
     with pytest.raises(SpecError, match="--ray: found"):
-        answers(address)
+        is_reachable(address)
 
 
 def test_files_that_an_actor_has_changed_are_not_written_over_by_another_of_its_node(tmp_path: Path) -> None:
@@ -152,7 +152,7 @@ def test_files_that_an_actor_has_changed_are_not_written_over_by_another_of_its_
 @pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"", None])
 def test_what_listens_and_is_no_ray_is_none(says: bytes | None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray's client would wait for ever: on another server, on one that closes, on a GCS that is stuck."""
-    monkeypatch.setattr(head, "_SPEAK_S", 0.05)
+    monkeypatch.setattr(head, "_HANDSHAKE_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
 
@@ -168,11 +168,11 @@ def test_what_listens_and_is_no_ray_is_none(says: bytes | None, monkeypatch: pyt
         thread = threading.Thread(target=serve)
         thread.start()
         try:
-            assert not answers(address)
+            assert not is_reachable(address)
         finally:
             done.set()
             thread.join()
-    assert not answers(address)  # Nobody listens any more.
+    assert not is_reachable(address)  # Nobody listens any more.
 
 
 def test_workers_whose_nodes_go_move_and_keep_their_numbers() -> None:
@@ -241,4 +241,4 @@ def test_status_says_what_is_wrong() -> None:
         assert word in lines
     assert ray_object(ray)["draining_nodes"] == {"node": 30.4, "other": None}
     assert ray_object(ray)["quorum_survives_node_loss"] is False
-    assert "does not answer" in ray_lines(RayStatus("h:1", "jobrunner", False))[0]
+    assert "is unreachable" in ray_lines(RayStatus("h:1", "jobrunner", False))[0]

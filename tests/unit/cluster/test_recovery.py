@@ -118,7 +118,7 @@ def test_new_masters_begin_where_the_best_log_ends(tmp_path: Path) -> None:
     shutil.rmtree(before.path / "master-2")
     damage(before.path / "master-1" / "00000001.log")
     found = Recovery(before.path)
-    assert not found.has_quorum and "have been told" in found.losses()
+    assert not found.has_quorum and "acknowledged to clients" in found.losses()
     found.make_new_group(NOW_MS)
     after = ClusterDir.read(before.path)
     assert after.addresses == before.addresses and after.cluster_id != before.cluster_id
