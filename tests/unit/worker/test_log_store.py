@@ -61,5 +61,5 @@ def test_a_store_that_does_not_answer_fills_no_memory(tmp_path: Path, monkeypatc
 
 def test_a_password_in_the_url_is_refused(tmp_path: Path) -> None:
     """It would be in the configuration of every worker, and in its logs."""
-    with pytest.raises(SpecError, match="carries a password"):
+    with pytest.raises(SpecError, match="contains a password"):
         make_store(tmp_path, "sftp://me:secret@host/logs")
