@@ -1,5 +1,4 @@
-"""jobrunner: fault-tolerant batch jobs in Python. The output is complete and written exactly once, even if processes
-die.
+"""jobrunner: fault-tolerant batch jobs in Python, with complete, exactly-once output even if processes die.
 
     from jobrunner import Job, Sum
 
@@ -9,12 +8,12 @@ die.
 
     job = Job(map=words, reduce=Sum())
 
-`jobrunner run wordcount.py books/ --output out` runs this job on this machine, with its own masters and worker.
+`jobrunner run wordcount.py books/ --output out` runs this job locally, with its own masters and worker.
 `job.run(input="books/", output="out")` does the same from Python. `Client` submits jobs to a running cluster.
 
     cli ► api ► planner ► [ masters: one Raft log ] ► workers ► shuffle ► commit ► output
 
-Each name is imported when it is first used, so `import jobrunner` is fast.
+Public names are imported lazily, so `import jobrunner` is fast.
 """
 
 import importlib
@@ -51,7 +50,7 @@ if TYPE_CHECKING:
     from jobrunner.spec.formats import Csv, JsonLines, Parquet, Records, SequenceFile, Text
     from jobrunner.words import count_words, split_words
 
-__version__ = "0.1.0"  # pyproject.toml takes it from here.
+__version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
     "AsyncClient", "AsyncLock", "Client", "Collect", "Compacted", "CorruptData", "Count", "Csv", "Distinct", "Each",
@@ -89,7 +88,7 @@ def __getattr__(name: str) -> Any:
     if name not in _HOME:
         raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
     value = getattr(importlib.import_module(_HOME[name]), name)
-    globals()[name] = value  # Next time, Python finds the name without this function.
+    globals()[name] = value  # Cache it, so that later lookups bypass __getattr__.
     return value
 
 

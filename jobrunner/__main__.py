@@ -1,4 +1,4 @@
-"""Makes `python -m jobrunner` the same as `jobrunner`."""
+"""Entry point for `python -m jobrunner`."""
 
 from jobrunner.cli import main
 

@@ -1,8 +1,8 @@
-"""Replacements for pyarrow functions that import slow modules.
+"""Replacements for pyarrow functions that trigger slow imports.
 
-`pa.array` of a numpy array imports numpy.ma, and `Table.group_by` imports all of pyarrow.dataset. `pa.array` of a list,
-`pa.scalar` and `to_numpy` import pandas if it is installed. Each process that is not forked from another one would pay
-for that, and nothing here needs these modules.
+`pa.array` on a numpy array imports numpy.ma, and `Table.group_by` imports all of pyarrow.dataset. `pa.array` on a list,
+`pa.scalar` and `to_numpy` import pandas if it is installed. jobrunner needs none of these modules, and every process
+that is not forked would pay for importing them.
 """
 
 from collections.abc import Sequence
@@ -14,27 +14,26 @@ import pyarrow as pa
 
 try:
     from pyarrow._acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
-except ImportError:  # Another version of pyarrow may have it elsewhere.
+except ImportError:  # The private module may move between pyarrow versions.
     from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
 
 NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
-_BYTES_MAX = (1 << 31) - 1  # In one column.
+_BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
 _TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
 
 
 def number_column(values: Any) -> Any:
-    """Return a numpy array of numbers (int32, int64, uint64, float64) as a column that shares its memory."""
+    """Wrap a numpy array (int32, int64, uint64 or float64) as a zero-copy column."""
     values = np.ascontiguousarray(values)
     return pa.Array.from_buffers(_TYPES[values.dtype], len(values), [None, pa.py_buffer(values)])
 
 
 def text_column(values: Sequence[str | None]) -> Any:
-    """Return texts as a string column.
+    """Convert strings to a string column.
 
-    Lone surrogates, which stand for bytes that are not text, are encoded like other characters. The shuffle does the
-    same.
+    Lone surrogates, which represent undecodable bytes, are encoded like other code points, as in the shuffle.
     """
     texts, valid = cast("Sequence[str]", values), None
     try:
@@ -54,14 +53,13 @@ def text_column(values: Sequence[str | None]) -> Any:
 
 
 class NoPythonValue(ValueError):
-    """Python has no type for a value, such as a time in nanoseconds or a date after the year 9999."""
+    """A value has no Python equivalent, such as a nanosecond timestamp or a date after the year 9999."""
 
 
 def python_values(column: Any) -> list[Any]:
-    """Return a column as Python values. The result does not depend on pandas, which pyarrow uses for nanoseconds if it
-    can.
+    """Convert a column to Python values. Raises NoPythonValue.
 
-    Raises NoPythonValue.
+    The result does not depend on whether pandas is installed, although pyarrow would use it for nanoseconds.
     """
     kind = in_microseconds(column.type)
     try:
@@ -74,9 +72,9 @@ def python_values(column: Any) -> list[Any]:
 
 
 def from_numpy(value: Any) -> Any:
-    """Return a numpy scalar as the equal Python value, and an array as a list. NaT and masked items become None.
+    """Convert a numpy scalar to the equal Python value, or an array to a list. NaT and masked items become None.
 
-    Raises NoPythonValue where numpy's own `tolist` would give a time as an integer, or would not convert.
+    Raises NoPythonValue where numpy's `tolist` would return a time as an integer or leave a value unconverted.
     """
     dtype = value.dtype
     if dtype.names:
@@ -95,7 +93,7 @@ def from_numpy(value: Any) -> Any:
 
 
 def _narrowed(value: Any, dtype: str, reason: str) -> Any:
-    """Cast a numpy scalar or array. Raises NoPythonValue if that changes a value."""
+    """Cast a numpy scalar or array. Raises NoPythonValue if the cast is lossy."""
     narrow = value.astype(dtype)
     if np.any((narrow != value) & (value == value)):
         raise NoPythonValue(f"{reason}; round it with .astype({dtype!r})")
@@ -103,7 +101,7 @@ def _narrowed(value: Any, dtype: str, reason: str) -> Any:
 
 
 def _kept(scalar: Any) -> Any:
-    """Return a value with the lone surrogates that `text_column` has encoded."""
+    """Convert a scalar to Python, preserving the lone surrogates encoded by `text_column`."""
     if not scalar.is_valid:
         return None
     if isinstance(scalar, pa.StringScalar):
@@ -117,7 +115,7 @@ def _kept(scalar: Any) -> Any:
 
 @cache
 def in_microseconds(kind: Any) -> Any:
-    """Return the type with microseconds instead of nanoseconds, at any depth."""
+    """Return the type with nanosecond units replaced by microseconds, recursively."""
     if pa.types.is_timestamp(kind) and kind.unit == "ns":
         return pa.timestamp("us", kind.tz)
     if kind == pa.time64("ns"):
@@ -137,7 +135,7 @@ def in_microseconds(kind: Any) -> Any:
 
 
 def numbers_of(column: Any) -> Any:
-    """Return a column of numbers, or of booleans as uint8, as a numpy array that shares its memory. Takes no nulls."""
+    """Return a column without nulls as a numpy array: zero-copy for numbers, and as uint8 for booleans."""
     if isinstance(column, pa.ChunkedArray):
         column = pa.concat_arrays(column.chunks) if column.num_chunks != 1 else column.chunk(0)
     assert not column.null_count, column.type
@@ -152,7 +150,7 @@ def numbers_of(column: Any) -> Any:
 
 @cache
 def numpy_type(kind: Any) -> Any:
-    """Return numpy's type for an Arrow type of numbers. Before pyarrow 26, `to_pandas_dtype` imports pandas."""
+    """Return the numpy dtype for a numeric Arrow type. Before pyarrow 26, `to_pandas_dtype` imports pandas."""
     if pa.types.is_floating(kind):
         return np.dtype(f"float{kind.bit_width}")
     assert pa.types.is_integer(kind), kind
@@ -160,7 +158,7 @@ def numpy_type(kind: Any) -> Any:
 
 
 def cast_bytes(column: Any, kind: Any) -> Any:
-    """Cast a column of text or bytes to pa.string() or pa.binary(). pyarrow 17 cannot cast the view types."""
+    """Cast a string or binary column to pa.string() or pa.binary(). pyarrow 17 cannot cast view types."""
     try:
         return column.cast(kind)
     except pa.ArrowNotImplementedError:
@@ -170,7 +168,7 @@ def cast_bytes(column: Any, kind: Any) -> Any:
 
 
 def binary_column(values: Sequence[bytes], kind: Any = _BINARY) -> Any:
-    """Return bytes as a column of type pa.binary() or pa.large_binary()."""
+    """Convert byte strings to a pa.binary() or pa.large_binary() column."""
     ends = np.zeros(len(values) + 1, np.int64)
     np.cumsum(np.fromiter(map(len, values), np.int64, len(values)), out=ends[1:])
     if kind == _BINARY:
@@ -181,21 +179,21 @@ def binary_column(values: Sequence[bytes], kind: Any = _BINARY) -> Any:
 
 
 def binary_scalar(value: bytes, kind: Any = _BINARY) -> Any:
-    """Return bytes as an Arrow scalar, for Arrow's functions."""
+    """Convert bytes to an Arrow scalar for use in compute functions."""
     return binary_column([value], kind)[0]
 
 
 @lru_cache(maxsize=64)
 def text_scalar(value: str) -> Any:
-    """Return a text as an Arrow scalar, for Arrow's functions."""
+    """Convert a string to an Arrow scalar for use in compute functions."""
     return binary_column([value.encode()]).cast(pa.string())[0]
 
 
 def aggregate(table: Any, aggregates: Sequence[tuple[str, str]], keys: Sequence[str] = ("key",)) -> Any:
-    """Return one row for each distinct key in the columns `keys`, in any order.
+    """Group by the columns `keys` and return one row per group, in unspecified order.
 
-    `aggregates` are pairs (column, function). The result of Arrow's function is in the column `column_function`. The
-    pair ("", "count_all") counts the rows of each key, in the column `count_all`.
+    `aggregates` lists (column, function) pairs, each of which produces a column named `column_function`. The pair ("",
+    "count_all") counts the rows of each group into the column `count_all`.
     """
     wanted = [
         ([column] if column else [], f"hash_{function}", None, f"{column}_{function}" if column else function)

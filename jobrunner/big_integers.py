@@ -1,8 +1,8 @@
-"""Encodes integers of any size in msgpack, whose own integers have 64 bits.
+"""msgpack encoding of arbitrary-precision integers. Native msgpack integers are limited to 64 bits.
 
-A sum of numbers that each fit, such as a counter of a job, may not fit. Such an integer is written as decimal text,
-which a msgspec decoder with `strict=False` reads back into a field of type int. All other values get the same bytes as
-from msgspec's own encoder.
+A sum of 64-bit values, such as a job counter, can overflow that range. Such integers are written as decimal strings,
+which a msgspec decoder with `strict=False` converts back for int fields. All other values are encoded exactly as
+msgspec encodes them.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ MSGPACK_INTEGERS = range(-(1 << 63), 1 << 64)
 
 
 class BigIntegerEncoder:
-    """A msgpack encoder that accepts big integers. A value without any costs no extra time."""
+    """A msgpack encoder that supports big integers, with no overhead for values that contain none."""
 
     def __init__(self, enc_hook: Callable[[Any], Any] | None = None) -> None:
         self._hook = enc_hook
@@ -28,7 +28,7 @@ class BigIntegerEncoder:
             return self._encoder.encode(self._with_text(value))
 
     def append(self, value: object, buffer: bytearray) -> None:
-        """Encode `value` at the end of `buffer`."""
+        """Append the encoding of `value` to `buffer`."""
         offset = len(buffer)
         try:
             self._encoder.encode_into(value, buffer, offset)
@@ -36,7 +36,7 @@ class BigIntegerEncoder:
             self._encoder.encode_into(self._with_text(value), buffer, offset)
 
     def _with_text(self, value: Any) -> Any:
-        """Return `value` with its big integers as text. Only the containers that have one are copied."""
+        """Return `value` with big integers replaced by strings. Only containers that hold one are copied."""
         try:
             self._encoder.encode(value)
         except OverflowError:

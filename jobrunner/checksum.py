@@ -1,9 +1,9 @@
-"""CRC-32 for block files and for the files that attempts write.
+"""CRC-32 for block files and attempt output files.
 
-Every byte of a job is checked several times. ISA-L computes the same number as zlib, but much faster.
+Every byte of a job is checksummed several times. ISA-L computes the same checksum as zlib, but much faster.
 """
 
 try:
     from isal.isal_zlib import crc32 as crc32
-except ImportError:  # There is no wheel for this machine.
+except ImportError:  # No wheel is available for this platform.
     from zlib import crc32 as crc32

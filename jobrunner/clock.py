@@ -1,6 +1,6 @@
-"""The system's clock, behind an interface that tests replace.
+"""A replaceable clock interface, and helpers for durations and timestamps.
 
-Use `now()` for waits and deadlines, and `wall()` only for times that people read.
+Use `now()` for waits and deadlines, and `wall()` only for display.
 """
 
 import time
@@ -18,19 +18,19 @@ class Clock(Protocol):
         ...
 
     def wall(self) -> float:
-        """Return Unix seconds, for display only. They may jump."""
+        """Return Unix seconds, for display only. The value may jump."""
         ...
 
 
 class SystemClock:
-    """The system's clock. Its methods are the system's functions, because event loops call them very often."""
+    """The system clock. The methods are direct aliases, because event loops call them very frequently."""
 
     now = staticmethod(time.monotonic)
     wall = staticmethod(time.time)
 
 
 class DurationCounts:
-    """Counts durations by their length. `counts` has one number for each of BOUNDS_S, and one for what is longer."""
+    """A histogram of durations. `counts` has one bucket per bound in BOUNDS_S, plus an overflow bucket."""
 
     BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
@@ -43,9 +43,9 @@ class DurationCounts:
         self.total_s += seconds
 
     def quantile_ms(self, part: float) -> float | None:
-        """Return the time that this part of the durations has not exceeded, rounded up to one of BOUNDS_S.
+        """Return the given quantile in milliseconds, rounded up to a bucket bound.
 
-        Return None if there are no durations, or if it is longer.
+        Return None if the histogram is empty or the quantile is in the overflow bucket.
         """
         left = part * sum(self.counts)
         for bound_s, count in zip(self.BOUNDS_S, self.counts, strict=False):
@@ -58,7 +58,7 @@ class DurationCounts:
 def rfc3339(unix_ms: int) -> str:
     """Format Unix milliseconds as RFC 3339 in UTC, for example 2026-11-22T21:18:13.042Z.
 
-    A time before 1970 or after 9999, which only a wrong clock gives, becomes the nearest one in this range.
+    Times outside the years 1970 to 9999, which only a faulty clock produces, are clamped to that range.
     """
     unix_ms = min(max(0, unix_ms), _LAST_MS)
     moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
@@ -66,8 +66,8 @@ def rfc3339(unix_ms: int) -> str:
 
 
 def update_median(usual: float, latest: float) -> float:
-    """Return an approximate median after one more duration.
+    """Update an approximate running median with one more duration.
 
-    One value changes it by a fifth at most, since a single attempt may just have waited for a processor.
+    A single sample changes it by at most 20%, since that attempt may just have waited for a CPU.
     """
     return min(max(latest, usual / _MEDIAN_STEP), usual * _MEDIAN_STEP)

@@ -1,38 +1,37 @@
-"""All errors, sorted by who can fix them.
+"""The exception hierarchy, organized by who can fix the problem.
 
     JobrunnerError
-      SpecError       the user: a wrong key, path or option               exit 2
-      TaskError       the user's code failed, and so did the job          exit 1
-        Fatal         raised by user code: fail the job, no retries
-      JobKilled       somebody killed the job                             exit 4
-      Refused         a rule forbids it: trying again will not help       exit 2
+      SpecError       user error: an invalid key, path or option          exit 2
+      TaskError       user code failed, which failed the job              exit 1
+        Fatal         raised by user code to fail the job without retries
+      JobKilled       the job was killed                                  exit 4
+      Refused         the request is not allowed; retrying will not help  exit 2
         NotLeader, SessionEnded, OutputBusy, JobEnded, Denied, CommitRefused, LockBusy, Compacted
         DirectoryCopied  a copy of a worker's directory is in use         exit 75
         UnknownJob
           UnknownTask   the job has no such stage, task or attempt
-        MemberRefused   the masters refuse a change of their group
+        MemberRefused   the masters rejected a membership change
           MemberBehind, QuorumAtRisk
-        LockLost      this program no longer has the lock: stop           exit 3
-          LockInDoubt   the masters do not confirm the lock: stop
-      Unavailable     try again later; the only kind that is retried      exit 3
-        Unknown       the request may or may not have been carried out
-        ChangePending another change of the masters is not finished
-      CorruptData     the operator: stored data has changed               exit 5
-      StorageFailed   the operator: a disk failed or is full              exit 6
-        StageGone     a job's staging directory was deleted, or this host does not see it
-      LogTooNew       the operator: written by a newer version            exit 7
+        LockLost      the caller no longer holds the lock and must stop   exit 3
+          LockInDoubt   the masters have not confirmed the lease
+      Unavailable     transient; the only kind that is retried            exit 3
+        Unknown       the request may or may not have been applied
+        ChangePending another membership change is in progress
+      CorruptData     for the operator: stored data is corrupt            exit 5
+      StorageFailed   for the operator: a disk failed or is full          exit 6
+        StageGone     a job's staging directory was deleted or is not visible on this host
+      LogTooNew       for the operator: written by a newer version        exit 7
 
-Errors have fields. To send an error to another process, its class name and fields are sent, and the error is raised
-again there.
+Errors carry fields. An error is sent to another process as its class name and fields, and is re-raised there.
 """
 
 from typing import Any, ClassVar
 
-START_AGAIN = 75  # Exit status of a worker that must be started again.
+START_AGAIN = 75  # Exit status of a worker that must be restarted.
 
 
 class JobrunnerError(Exception):
-    """Base of all errors. `exit_status` is the exit status of the command line."""
+    """Base class of all jobrunner errors. `exit_status` is the CLI's exit status for the error."""
 
     exit_status: ClassVar[int] = 1
 
@@ -48,7 +47,7 @@ class JobrunnerError(Exception):
 
 
 class SpecError(JobrunnerError):
-    """The user's input is wrong. The message is one line: which key, what was found, and what is allowed."""
+    """Invalid user input. The one-line message names the key, the value found, and the allowed values."""
 
     exit_status = 2
 
@@ -60,11 +59,11 @@ class TaskError(JobrunnerError):
 
 
 class BadInput(TaskError):
-    """Input that cannot be read, such as a line that is too long. Fields `url`, `offset`."""
+    """Unreadable input, such as an overlong line. Fields `url`, `offset`."""
 
 
 class Fatal(TaskError):
-    """Raise it in a map or reduce function to fail the job at once, without retries."""
+    """An error that a map or reduce function can raise to fail the job immediately, without retries."""
 
 
 class JobKilled(JobrunnerError):
@@ -76,17 +75,17 @@ class Refused(JobrunnerError):
 
 
 class NotLeader(Refused):
-    """This master does not lead, and did nothing. Field `leader`: the leader's address, or ""."""
+    """This master is not the leader and took no action. Field `leader`: the leader's address, or ""."""
 
 
 class SessionEnded(Refused):
-    """The worker's session has ended. The worker must kill its slots, register again, and report its map output."""
+    """The worker's session has expired. The worker must kill its slots, register again, and report its map output."""
 
 
 class DirectoryCopied(Refused):
-    """A live worker has the uuid of this worker's directory. The worker must take a new one, and start again.
+    """A live worker has the same directory uuid. This worker must generate a new one and restart.
 
-    Field `number`: a worker number that is free.
+    Field `number`: an unused worker number.
     """
 
     exit_status = START_AGAIN
@@ -97,49 +96,49 @@ class UnknownJob(Refused):
 
 
 class UnknownTask(UnknownJob):
-    """The job has no such stage, task or attempt, or the masters have forgotten it."""
+    """The job has no such stage, task or attempt, or the masters no longer retain it."""
 
 
 class OutputBusy(Refused):
-    """A live job writes to this output. Fields `url`, `job`."""
+    """An active job is writing to this output. Fields `url`, `job`."""
 
 
 class JobEnded(Refused):
-    """The job has ended, so the request is too late. Fields `job`, `state`."""
+    """The job has already finished. Fields `job`, `state`."""
 
 
 class CommitRefused(Refused):
-    """The output cannot be written: foreign files, missing permission, or a disk that stays full. Field `url`."""
+    """The output cannot be written because of foreign files, permissions or a persistently full disk. Field `url`."""
 
 
 class LockBusy(Refused):
-    """Somebody else holds the lock, and the time to wait is over. Fields `name`, `owner`."""
+    """Another client holds the lock, and the wait timed out. Fields `name`, `owner`."""
 
 
 class LockLost(Refused):
-    """This program no longer holds the lock, and must not touch what the lock protects. Field `name`."""
+    """The caller no longer holds the lock and must not access the protected resource. Field `name`."""
 
     exit_status = 3
 
 
 class LockInDoubt(LockLost):
-    """No master confirmed the lease in time. The lock may come back, but until then nothing may rely on it."""
+    """No master confirmed the lease in time. The lock may be confirmed later, but must not be relied on until then."""
 
 
 class Compacted(Refused):
-    """The store has deleted these old changes. Read all keys again. Field `compacted`: the last deleted revision."""
+    """The requested revisions were compacted, so reread all keys. Field `compacted`: the last compacted revision."""
 
 
 class MemberRefused(Refused):
-    """The masters refuse this change of their group. Field `member`: the uuid of the member."""
+    """The masters rejected a membership change. Field `member`: the member's uuid."""
 
 
 class MemberBehind(MemberRefused):
-    """A learner cannot vote until it has caught up. Fields `member`, `index` (what it has), `last_index`."""
+    """A learner cannot become a voter until it has caught up. Fields `member`, `index` (its own), `last_index`."""
 
 
 class QuorumAtRisk(MemberRefused):
-    """After this change, too few voters would answer for a majority. Fields `member`, `voters`, `answering`."""
+    """The change would leave too few responsive voters for a quorum. Fields `member`, `voters`, `answering`."""
 
 
 class Denied(Refused):
@@ -151,11 +150,11 @@ class Unavailable(JobrunnerError):
 
 
 class Unknown(Unavailable):
-    """The request may or may not have been carried out. It is safe to send it again with the same id."""
+    """The request may or may not have been applied. It is safe to retry with the same id."""
 
 
 class ChangePending(Unavailable):
-    """Another change of the masters, or a new leader's first entry, is not committed yet. Nothing was done."""
+    """Another membership change, or a new leader's first entry, is not yet committed. No action was taken."""
 
 
 class CorruptData(JobrunnerError):
@@ -167,7 +166,7 @@ class StorageFailed(JobrunnerError):
 
 
 class StageGone(StorageFailed):
-    """The staging directory was deleted, its job has ended, or this host does not see it. Field `url`."""
+    """The staging directory was deleted, its job has finished, or it is not visible on this host. Field `url`."""
 
 
 class LogTooNew(JobrunnerError):
@@ -188,5 +187,5 @@ _BY_NAME: dict[str, type[JobrunnerError]] = {
 
 
 def error_from_wire(name: str, message: str, fields: dict[str, Any]) -> JobrunnerError:
-    """Rebuild an error from another process. An unknown class becomes `Unavailable`, so the caller tries again."""
+    """Reconstruct an error from another process. Unknown classes become `Unavailable`, so the caller retries."""
     return _BY_NAME.get(name, Unavailable)(message, **fields)

@@ -1,10 +1,10 @@
-"""Makes event loops. Every process that runs asyncio gets its loop here."""
+"""The event loop factory for every process that runs asyncio."""
 
 import asyncio
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a loop of uvloop if it is installed: it needs half of the processor time. Else return one of asyncio."""
+    """Return a uvloop event loop, which uses half the CPU time, or an asyncio loop if uvloop is not installed."""
     try:
         import uvloop
     except ImportError:

@@ -1,12 +1,12 @@
-"""Failpoints: named places where a test can kill, pause or fail a process.
+"""Failpoints: named code locations where a test can kill, pause or fail a process.
 
-`JOBRUNNER_FAILPOINTS=name=kill|pause|error[:n],...` acts when a process passes the failpoint for the n-th time
-(default: the first). All names are declared here. So `jobrunner --failpoints` can list them, and an unknown name is
-refused.
+`JOBRUNNER_FAILPOINTS=name=kill|pause|error[:n],...` triggers the action the n-th time a process reaches the failpoint
+(default: the first). All names are declared here, so `jobrunner --failpoints` can list them and unknown names are
+rejected.
 
-`JOBRUNNER_FAILPOINTS_DIR=DIR` controls running processes. Write an action to the file DIR/name. The first process that
-passes this failpoint renames the file to `name.PID` and acts, once. A file DIR/name@PID is only for the process with
-this pid.
+`JOBRUNNER_FAILPOINTS_DIR=DIR` arms failpoints in running processes. Write an action to the file DIR/name. The first
+process to reach that failpoint renames the file to `name.PID` and triggers the action once. A file DIR/name@PID applies
+only to that process.
 """
 
 import os
@@ -21,27 +21,27 @@ NAMES: dict[str, str] = {
     "client.submit.after": "client: the job is accepted, the id is not yet printed",
     "master.submit.applied": "master: SubmitJob is applied",
     "master.assign.applied": "master: an assignment is applied, not yet sent",
-    "master.seal.applied": "master: a winner is fixed, the worker does not know yet",
+    "master.seal.applied": "master: a winner is chosen, the worker is not yet notified",
     "master.commit.applied": "master: CommitJob is applied, nothing is published",
     "master.committed.applied": "master: JobCommitted is applied, clean-up is due",
     "master.cleaned.applied": "master: clean-up is recorded and the path released",
-    "master.notice.taken": "master: a program outside has taken a notice, the log does not know yet",
+    "master.notice.taken": "master: a notification is delivered, but not yet recorded in the log",
     "master.state.altered": "master: about to hash its state; `error` alters that state, as failing memory would",
-    "commit.setup.before": "worker: set-up task, before the staging directory is made",
+    "commit.setup.before": "worker: set-up task, before the staging directory is created",
     "commit.setup.after": "worker: set-up done, not yet reported",
     "commit.attempt.mkdir": "worker: the attempt's directory exists, no file yet",
     "commit.attempt.written": "worker: files written, not yet synced",
     "commit.attempt.synced": "worker: files durable, not yet reported for sealing",
-    "commit.sealed": "worker: told that its attempt won",
+    "commit.sealed": "worker: notified that its attempt won",
     "commit.record.temp": "worker: COMMIT.json written as a temporary file",
-    "commit.record.after": "worker: COMMIT.json has its name",
+    "commit.record.after": "worker: COMMIT.json renamed into place",
     "commit.move.one": "worker: one winner's file moved into final/",
     "commit.move.all": "worker: all winners in final/",
     "commit.success.temp": "worker: _SUCCESS written as a temporary file",
-    "commit.success.after": "worker: _SUCCESS has its name in final/",
-    "commit.replace.moved": "worker: the old output is out of the way",
+    "commit.success.after": "worker: _SUCCESS renamed into place in final/",
+    "commit.replace.moved": "worker: the old output is moved aside",
     "commit.publish.before": "worker: about to rename final/ to the output",
-    "commit.publish.after": "worker: the output has its name, its parent is not yet synced",
+    "commit.publish.after": "worker: the output is renamed into place, its parent is not yet synced",
     "commit.publish.reported": "worker: published and synced, not yet reported",
     "commit.cleanup.trash": "worker: the stage is renamed to trash",
     "commit.cleanup.after": "worker: trash deleted, not yet reported",
@@ -49,14 +49,14 @@ NAMES: dict[str, str] = {
     "commit.retract.after": "worker: retraction decided, not yet reported",
     "map.start": "slot: a map attempt starts",
     "map.block.temp": "slot: block file written under its temporary name",
-    "map.block.after": "slot: block file has its name, not yet reported",
-    "map.reported": "worker: told that its map output counts",
-    "merge.start": "slot: a merge attempt starts, at a part of a partition that is split",
-    "merge.fetched": "slot: all input of a merge is here, nothing is written",
+    "map.block.after": "slot: block file renamed into place, not yet reported",
+    "map.reported": "worker: notified that its map output was accepted",
+    "merge.start": "slot: a merge attempt starts on part of a split partition",
+    "merge.fetched": "slot: all merge input is fetched, nothing is written",
     "reduce.start": "slot: a reduce attempt starts",
-    "reduce.fetched": "slot: all input is here, no user code ran",
-    "worker.registered": "worker: has a session",
-    "worker.assigned": "worker: an instruction to start arrived",
+    "reduce.fetched": "slot: all input is fetched, no user code has run",
+    "worker.registered": "worker: registered with the masters",
+    "worker.assigned": "worker: a start instruction arrived",
 }
 
 
@@ -67,7 +67,7 @@ class _Armed(msgspec.Struct):
 
 
 def parse(text: str) -> dict[str, _Armed]:
-    """Parse `name=action[:n],...`. Raises SpecError that names the wrong part."""
+    """Parse `name=action[:n],...`. Raises SpecError naming the invalid part."""
     armed: dict[str, _Armed] = {}
     for part in filter(None, (piece.strip() for piece in text.split(","))):
         name, _, rest = part.partition("=")
@@ -86,13 +86,13 @@ _directory = ""
 
 
 def arm(text: str) -> None:
-    """Set the failpoints of this process, instead of those from the environment. "" removes all."""
+    """Arm failpoints in this process, overriding the environment. "" disarms all."""
     global _armed, _directory
     _armed, _directory = parse(text), ""
 
 
 def failpoint(name: str) -> None:
-    """Pass the failpoint `name`. Nothing happens unless it is armed. The action `error` raises StorageFailed."""
+    """Trigger the failpoint `name` if it is armed. The `error` action raises StorageFailed."""
     global _armed, _directory
     if _armed is None:
         _armed = parse(os.environ.get("JOBRUNNER_FAILPOINTS", ""))
@@ -109,7 +109,7 @@ def failpoint(name: str) -> None:
 
 
 def _take(name: str) -> str:
-    """Return the action from the failpoint's file, or "". Only one process gets it. Raises SpecError."""
+    """Atomically claim the action in the failpoint's file and return it, or "". Raises SpecError."""
     path, pid = os.path.join(_directory, name), os.getpid()
     taken = f"{path}.{pid}"
     for armed in (f"{path}@{pid}", path):

@@ -1,8 +1,8 @@
-"""File operations behind an interface, and the atomic replacement of a file.
+"""A file system interface, atomic file replacement, and directory helpers.
 
-The simulator implements the same interface with a disk that loses data. After a crash, only two things are certain: the
-bytes that were written before `sync` of a file, and the names that existed at `sync_dir` of their directory. Everything
-else may have become durable in part and in any order.
+The simulator implements the same interface with a disk that loses data. Only two things are guaranteed after a crash:
+the bytes written before a file's `sync`, and the names that existed at their directory's `sync_dir`. Everything else
+may have been persisted partially and in any order.
 """
 
 import contextlib
@@ -25,7 +25,7 @@ _BUFFER_BYTES = 1 << 18
 
 @contextmanager
 def name_in_errors(path: str | None) -> Iterator[None]:
-    """Add `path` to an OSError that names no file."""
+    """Add `path` to an OSError that has no file name."""
     try:
         yield
     except OSError as error:
@@ -35,9 +35,9 @@ def name_in_errors(path: str | None) -> Iterator[None]:
 
 
 def make_directories(path: str | os.PathLike[str], *, levels: int) -> None:
-    """Make the missing ones of the last `levels` directories of `path`. Raises FileNotFoundError if more are missing.
+    """Create up to `levels` missing trailing directories of `path`. Raises FileNotFoundError if more are missing.
 
-    os.makedirs would bring back a cluster's or a worker's directory that somebody has deleted.
+    Unlike os.makedirs, this does not recreate a deleted cluster or worker directory.
     """
     with contextlib.suppress(FileExistsError):
         try:
@@ -50,7 +50,7 @@ def make_directories(path: str | os.PathLike[str], *, levels: int) -> None:
 
 
 def start_of(offset: int, size: int) -> int:
-    """Return where a read begins in `size` bytes. A negative offset counts from the end."""
+    """Clamp a read offset to `size` bytes. A negative offset is relative to the end."""
     return max(0, size + offset) if offset < 0 else min(offset, size)
 
 
@@ -61,7 +61,7 @@ class _NamedFile(io.FileIO):
 
 
 def open_named(path: str | os.PathLike[str], mode: str = "w") -> io.BufferedWriter:
-    """Open a buffered binary file whose write errors name it. `mode` is w, x or a."""
+    """Open a buffered binary file whose write errors include its path. `mode` is w, x or a."""
     return io.BufferedWriter(_NamedFile(os.fspath(path), mode), _BUFFER_BYTES)
 
 
@@ -69,7 +69,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 TEMPORARY = ".tmp"
-_DESCRIPTOR_S = 0.02  # Between two tries to get a file descriptor.
+_DESCRIPTOR_S = 0.02  # Retry interval while file descriptors are exhausted.
 _WARN_TRIES = 250
 
 
@@ -79,11 +79,11 @@ class File(Protocol):
     def append(self, data: bytes | bytearray) -> None: ...
 
     def write(self, offset: int, data: bytes | bytearray) -> None:
-        """Write `data` at `offset`, which is at most the size of the file.
+        """Write `data` at `offset`, which must not exceed the file size.
 
-        After a crash before `sync`, each sector has its old or its new content. Writing the same bytes again makes them
-        durable at the next `sync`, even if the kernel dropped them after a failed one. A crash never changes bytes that
-        are durable.
+        After a crash before `sync`, each sector has either its old or its new content. Rewriting the same bytes makes
+        them durable at the next `sync`, even if the kernel dropped them after a failed one. A crash never changes
+        durable bytes.
         """
         ...
 
@@ -104,7 +104,7 @@ class Files(Protocol):
     """File operations. All of them raise OSError."""
 
     def make_dir(self, directory: str) -> None:
-        """Make a directory with mode 0700, and its parents. It may exist."""
+        """Create a directory with mode 0700, and its parents, unless it exists."""
         ...
 
     def lock(self, path: str) -> File:
@@ -116,7 +116,7 @@ class Files(Protocol):
         ...
 
     def create(self, path: str) -> File:
-        """Create an empty file, or empty an existing one."""
+        """Create a file, or truncate an existing one."""
         ...
 
     def open(self, path: str) -> File: ...
@@ -158,11 +158,11 @@ class RealFile:
     def close(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
-        self._fd = -1  # Closing the number again could close another file.
+        self._fd = -1  # A second close could hit a reused descriptor.
 
 
 def _with_descriptor(path: str, action: Callable[[], T]) -> T:
-    """Run `action`. While there is no free file descriptor, wait and try again."""
+    """Run `action`, retrying while file descriptors are exhausted."""
     tries = 0
     while True:
         try:
@@ -171,16 +171,16 @@ def _with_descriptor(path: str, action: Callable[[], T]) -> T:
             if error.errno not in (errno.EMFILE, errno.ENFILE):
                 raise
             if tries % _WARN_TRIES == 0:
-                logger.warning("%s: waits until it can be opened: %s", path, error.strerror)
+                logger.warning("%s: waiting for a free file descriptor: %s", path, error.strerror)
         tries += 1
         time.sleep(_DESCRIPTOR_S)
 
 
 class RealFiles:
-    """The operating system's file operations.
+    """File operations on the real file system.
 
-    While the process has no free file descriptor, wait for one: this says nothing about the disk. With `waits` False,
-    raise the error instead.
+    Descriptor exhaustion does not indicate a disk failure, so operations wait for a free descriptor. If `waits` is
+    False, they raise instead.
     """
 
     def __init__(self, *, waits: bool = True) -> None:
@@ -229,22 +229,22 @@ class RealFiles:
 
 def write_atomically(
     path: str,
-    *pieces: bytes | bytearray,
+    *chunks: bytes | bytearray,
     files: Files | None = None,
     sync_file: bool = True,
     sync_name: bool = True,
 ) -> None:
-    """Replace the file at `path`. A reader finds the old content or the new one, never a part. Raises OSError.
+    """Replace the file at `path` atomically: readers see either the old or the new content. Raises OSError.
 
-    The new file is durable on return, unless `sync_file` or `sync_name` is False. Without `sync_name`, a power cut may
-    bring back the old file. Without `sync_file`, it may leave a damaged one.
+    The new file is durable on return, unless `sync_file` or `sync_name` is False. Without `sync_name`, a power failure
+    may restore the old file. Without `sync_file`, it may leave a corrupt one.
     """
     files = files or RealFiles(waits=False)
-    temporary = f"{path}.{os.getpid()}.{get_ident()}{TEMPORARY}"  # Others may write the same file now.
+    temporary = f"{path}.{os.getpid()}.{get_ident()}{TEMPORARY}"  # Unique per concurrent writer.
     with name_in_errors(path):
         try:
             with contextlib.closing(files.create(temporary)) as file:
-                file.append(b"".join(pieces))
+                file.append(b"".join(chunks))
                 if sync_file:
                     file.sync()
             files.rename(temporary, path)
@@ -257,9 +257,9 @@ def write_atomically(
 
 
 def empty_directory(path: str) -> None:
-    """Delete everything in a directory, if it exists, but not the directory itself.
+    """Delete the contents of a directory, if it exists.
 
-    To create and delete a directory takes longer than a short attempt.
+    The directory itself is kept, because creating and deleting one takes longer than a short attempt.
     """
     try:
         scan = os.scandir(path)
@@ -275,7 +275,7 @@ def empty_directory(path: str) -> None:
 
 
 def remove_tree(path: str) -> bool:
-    """Delete a directory or a file, also directories that user code made read-only. Return False if some is left."""
+    """Delete a file or directory tree, including read-only directories. Return False if anything remains."""
     with contextlib.suppress(OSError):
         os.unlink(path)
     shutil.rmtree(path, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Pauses garbage collection during imports. Every start imports this module first, so it must stay small."""
+"""Suspension of garbage collection during imports. This module is imported first at startup, so keep it small."""
 
 import gc
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def gc_paused() -> Iterator[None]:
-    """Turn off garbage collection. Nearly all objects of an import stay alive, so a search would waste time."""
+    """Disable garbage collection. Nearly all objects created by imports survive, so collecting would waste time."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -12,7 +12,7 @@ from jobrunner.spec.settings import Settings, WebSection
 
 @cache
 def this_host() -> HostInfo:
-    """Return the identity of this machine. Hosts with equal boot_id and pid_namespace see each other's pids.
+    """Return the identity of this machine. Hosts with the same boot_id and pid_namespace see each other's pids.
 
     Both are empty if the system does not provide them.
     """
@@ -20,13 +20,12 @@ def this_host() -> HostInfo:
 
 
 def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = None) -> int:
-    """Return the slots of each worker on this machine: `slots` or `worker.slots` if set, else the processors divided by
-    the workers, at least 1."""
+    """Return the number of slots per worker: `slots` or `worker.slots` if set, else CPUs per worker, at least 1."""
     return slots or settings.worker.slots or max(1, system.processors() // max(1, workers))
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host` means loopback on every machine. No name is looked up."""
+    """Return whether `host` denotes loopback on every machine, without a DNS lookup."""
     ip = ip_of(host)
     return ip.is_loopback if ip else host.lower() == "localhost"
 
@@ -39,7 +38,7 @@ def pages_address(section: WebSection) -> tuple[str, int] | None:
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
         raise SpecError(f"web.listen: found {section.listen!r}, allowed: host:port, such as 0.0.0.0:7180")
     if bool(section.tls_cert) != bool(section.tls_key):
-        raise SpecError("web.tls_cert, web.tls_key: give both files, or none")
+        raise SpecError("web.tls_cert, web.tls_key: set both or neither")
     if not section.tls_cert and not is_loopback(host):
         raise SpecError(
             f"web.listen: {host} is not loopback, which needs web.tls_cert and web.tls_key. Behind a proxy on this "

@@ -1,7 +1,7 @@
-"""Ids of jobs, tasks and attempts, the numbers that order them, and positions of records.
+"""Job, task and attempt ids, ordering tokens, and record positions.
 
-A job id is `j-` and 26 characters: a 128-bit number in Crockford's base 32. Ids made by `new_job_id` sort by time. A
-task is `JOB/STAGE/17`, and an attempt is `JOB/STAGE/17/2`.
+A job id is `j-` followed by 26 characters: a 128-bit number in Crockford's base 32. Ids from `new_job_id` sort by time.
+A task id is `JOB/STAGE/17`, and an attempt id is `JOB/STAGE/17/2`.
 """
 
 import zlib
@@ -11,16 +11,17 @@ import msgspec
 
 JobId = NewType("JobId", str)
 StageName = NewType("StageName", str)
-MemberId = NewType("MemberId", str)  # Uuid (32 hex digits) of a master's directory. Never used again.
-DirectoryId = NewType("DirectoryId", str)  # Uuid (32 hex digits) of a worker's directory.
-SessionId = NewType("SessionId", int)  # A worker's session. Taken from the token counter, so it always rises.
-ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Taken from the token counter.
-# Always rises. Each assignment has one, which is a part of every file name that the attempt writes.
+MemberId = NewType("MemberId", str)  # UUID (32 hex digits) of a master's directory. Never reused.
+DirectoryId = NewType("DirectoryId", str)  # UUID (32 hex digits) of a worker's directory.
+SessionId = NewType("SessionId", int)  # A worker's session. Drawn from the token counter, so it always increases.
+ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Drawn from the token counter.
+# A strictly increasing fencing token. Each assignment has one, which appears in every file name that the attempt
+# writes.
 Token = NewType("Token", int)
-Epoch = NewType("Epoch", int)  # One per leadership. Always rises.
+Epoch = NewType("Epoch", int)  # One per leadership. Strictly increasing.
 Hash = NewType("Hash", str)  # SHA-256 of a blob, 64 hex digits.
-SlotOwner = JobId | Hash  # Whose attempts a slot runs: a job, or the tiny jobs with this code.
-Natural = Annotated[int, msgspec.Meta(ge=0)]  # Checked when a message is decoded, because masters use it as an index.
+SlotOwner = JobId | Hash  # The owner of a slot: a job, or all tiny jobs with this code.
+Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use it as an index.
 
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
 
@@ -37,7 +38,7 @@ class TaskId(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 class AttemptId(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """One try to run a task. `attempt` counts from 0."""
+    """One execution of a task. `attempt` starts at 0."""
 
     job: JobId
     stage: StageName
@@ -78,7 +79,7 @@ def parse_job_id(text: str) -> JobId:
 
 
 def job_number(job: JobId) -> int:
-    """Return the 128-bit number of a job id. It is also the job's uuid and the id of its trace."""
+    """Return the 128-bit value of a job id, which is also the job's UUID and trace id."""
     number = 0
     for digit in job[2:]:
         number = number << 5 | _DIGITS.index(digit)
@@ -86,20 +87,20 @@ def job_number(job: JobId) -> int:
 
 
 def stage_span(stage: StageName) -> int:
-    """Return the number of a stage's span in the trace of its job. Attempts have their tokens, which are lower."""
+    """Return a stage's span id in its job's trace. Attempts use their tokens as span ids, which are lower."""
     return 1 << 62 | zlib.crc32(stage.encode())
 
 
 def traceparent(job: JobId, stage: StageName) -> str:
-    """Return the W3C Trace Context for spans that user code makes in a stage.
+    """Return the W3C Trace Context for spans that user code creates in a stage.
 
-    Their parent is the stage, because the trace of a job has all its stages, but not all its attempts.
+    The parent is the stage, because a job's trace includes all stages but not all attempts.
     """
     return f"00-{job_number(job):032x}-{stage_span(stage):016x}-01"
 
 
 def is_job_prefix(text: str) -> bool:
-    """Return whether a text is the beginning of a job id, but no whole one."""
+    """Return whether a string is a proper prefix of a job id."""
     digits = text[2:].lower()
     return text.startswith("j-") and 0 < len(digits) < 26 and all(digit in _DIGITS for digit in digits)
 
@@ -117,7 +118,7 @@ def parse_path(text: str) -> JobId | TaskId | AttemptId:
 
 
 class RecordPosition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a record begins."""
+    """The location of the start of a record."""
 
     url: str
     offset: int  # Bytes from the start of the file.

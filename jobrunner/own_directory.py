@@ -1,4 +1,4 @@
-"""Checks that a daemon's directory still exists, because people delete directories while daemons use them."""
+"""Detection of a daemon's directory being deleted, moved or replaced while it is in use."""
 
 import os
 from collections.abc import Coroutine
@@ -11,10 +11,10 @@ _CHECK_S = 1.0
 
 
 def check_own_directory(file: str, uuid: str) -> None:
-    """Raise CorruptData if `file`, which holds the directory's `uuid`, is gone or has another uuid.
+    """Raise CorruptData if the identity file `file` is missing or does not contain `uuid`.
 
-    Otherwise the daemon would run on where no command finds it, and its data would be lost. Other disk errors are
-    ignored here: the next read or write will report them.
+    Otherwise the daemon would keep running where no command can find it, and its data would be lost. Other disk errors
+    are ignored here, because the next read or write will report them.
     """
     try:
         with open(file, "rb") as stored:
@@ -29,7 +29,7 @@ def check_own_directory(file: str, uuid: str) -> None:
 
 
 async def run_in_own_directory(daemon: Coroutine[Any, Any, int], file: Path, uuid: str) -> int:
-    """Run a daemon until it ends, and return its result. Raises CorruptData soon after its directory is gone."""
+    """Run a daemon to completion and return its result. Raises CorruptData soon after its directory disappears."""
     import asyncio
 
     running = asyncio.create_task(daemon)
@@ -37,4 +37,4 @@ async def run_in_own_directory(daemon: Coroutine[Any, Any, int], file: Path, uui
         done, _ = await asyncio.wait({running}, timeout=_CHECK_S)
         if done:
             return running.result()
-        await asyncio.to_thread(check_own_directory, str(file), uuid)  # In a thread, because a disk can be slow.
+        await asyncio.to_thread(check_own_directory, str(file), uuid)  # In a thread, because the disk may be slow.

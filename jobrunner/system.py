@@ -1,15 +1,15 @@
-"""Everything that needs Linux, each with a portable fallback. No other module may use these interfaces.
+"""Linux-specific operations, each with a portable fallback. No other module may use Linux-only interfaces.
 
-The fallback needs only POSIX and psutil. Other systems use it, and so does Linux with JOBRUNNER_PORTABLE=1.
+The fallback needs only POSIX and psutil. It is used on other systems, and on Linux with JOBRUNNER_PORTABLE=1.
 
                                 Linux               fallback
     new Python process          fork                a fresh interpreter
-    death with the parent       prctl               a watchdog process that reads a pipe from the parent
+    exit on parent death        prctl               a watchdog process that reads a pipe from the parent
     processes and their memory  /proc               psutil
-    limits of a container       cgroups             none
+    container limits            cgroups             none
 
-Apple's libraries can crash in a child that was forked after their first use. So the fallback forks only processes that
-`start_process` has started and that have run no user code, as the "forkserver" method of multiprocessing does.
+Apple's system libraries can crash in a child that was forked after their first use. The fallback therefore forks only
+processes that `start_process` started and that have run no user code, like multiprocessing's "forkserver" method.
 """
 
 import contextlib
@@ -33,12 +33,14 @@ if not LINUX:
     try:
         import psutil
     except ImportError as error:
-        raise ImportError("off Linux or with JOBRUNNER_PORTABLE, jobrunner needs psutil: pip install psutil") from error
+        raise ImportError(
+            "on non-Linux systems or with JOBRUNNER_PORTABLE, jobrunner needs psutil: pip install psutil"
+        ) from error
 
 CAN_FORK_USER_CODE = LINUX
-CAN_WATCH_PIPE = LINUX  # Whether the writer of a pipe can see that the reader has read everything.
+CAN_WATCH_PIPE = LINUX  # True if a pipe's writer can detect that the reader has drained it.
 REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
-MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in the format of fstab. May be empty.
+MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in fstab format. May be empty.
 
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
@@ -47,24 +49,24 @@ _HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _CHILD_POLL_S = 0.01
 
-_watchdogs: dict[int, int] = {}  # The pipe to the watchdog, by the pid that owns it: a fork needs its own.
+_watchdogs: dict[int, int] = {}  # The watchdog pipe, by owning pid, since each fork needs its own.
 
 
 @cache
 def _libc() -> Any:
-    """Call this before a fork: the loader has a lock, and another thread may hold it during the fork."""
+    """Load libc. Call this before forking, since another thread may hold the loader's lock during the fork."""
     import ctypes
 
     return ctypes.CDLL(None, use_errno=True)
 
 
-# --- starting and ending processes ------------------------------------------------------------------------------------
+# --- starting and terminating processes -------------------------------------------------------------------------------
 
 
 def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = ()) -> int:
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
-    The caller closes its copies of those sockets. The child does not keep the sockets in `close`.
+    The caller must close its copies of those sockets. The sockets in `close` are closed in the child.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -80,7 +82,7 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
 
 
 def _python_command(main: Callable[[], None]) -> list[str]:
-    """Return the command that runs `main` in a fresh interpreter. Makes the sockets in `main` inheritable."""
+    """Return the command that runs `main` in a fresh interpreter, and make the sockets in `main` inheritable."""
     import pickle
 
     def pass_socket(sock: socket.socket) -> Any:
@@ -101,15 +103,15 @@ def _inherit_socket(fd: int) -> socket.socket:
 
 @cache
 def _hash_seed() -> str:
-    """All children must hash strings alike, as forks do: a retried task must iterate over a set in the same order."""
+    """Return one hash seed for all children, as forks would have, so that retries iterate over sets identically."""
     seed = os.environ.get("PYTHONHASHSEED", "")
     return seed if seed.isdecimal() else str(int.from_bytes(os.urandom(4)))
 
 
 def parent_death_hook() -> Callable[[], None]:
-    """Return a function that a child calls right after the fork, to be killed when this process dies.
+    """Return a hook that a child calls right after the fork, so that it is killed when this process dies.
 
-    The function takes no lock and imports nothing, so it can be the `preexec_fn` of a subprocess.
+    The hook takes no locks and imports nothing, so it is safe as a subprocess's `preexec_fn`.
     """
     parent = os.getpid()
     if LINUX:
@@ -126,9 +128,10 @@ def parent_death_hook() -> Callable[[], None]:
 
 
 def _watchdog() -> int:
-    """Return the pipe to this process's watchdog. Start the watchdog if there is none, or if it was killed.
+    """Return the pipe to this process's watchdog, starting or restarting the watchdog if necessary.
 
-    It is a process, because a thread in the child would not survive exec, or run while user code holds the GIL.
+    The watchdog is a process, because a thread in the child would not survive exec or run while user code holds the
+    GIL.
     """
     import subprocess
 
@@ -139,7 +142,7 @@ def _watchdog() -> int:
         except BrokenPipeError:
             os.close(_watchdogs.pop(os.getpid()))
     reader, pipe = os.pipe()
-    detach = ["/bin/sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh"]  # It must not be our child: fork servers kill those.
+    detach = ["/bin/sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh"]  # Detach it, because fork servers kill their children.
     try:
         null = subprocess.DEVNULL
         subprocess.call([*detach, *_python_command(_watch)], stdin=reader, stdout=null, stderr=null, process_group=0)
@@ -158,7 +161,7 @@ def _register(pipe: int) -> None:
 
 
 def _watch() -> None:
-    """Read pids from stdin. It ends when the parent has died: then kill those processes."""
+    """Read pids from stdin until EOF, which means that the parent died, then kill those processes."""
     for number in (signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     watched: list[Any] = []
@@ -167,25 +170,25 @@ def _watch() -> None:
         with contextlib.suppress(psutil.Error):
             watched.append(psutil.Process(int(line)))
     for process in watched:
-        if process.is_running():  # False if another process has got its pid.
+        if process.is_running():  # False if the pid was reused.
             kill_group(process.pid)
 
 
 def kill_group(pid: int) -> None:
-    """Kill a child and its process group. The child must not be reaped yet.
+    """Kill a child and its process group. The child must not have been reaped.
 
-    The fallback also kills descendants that have left the group, because nobody can adopt them later.
+    The fallback also kills descendants that left the group, because it cannot adopt them later.
     """
     others = [] if LINUX else descendants(pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
-    for each in (pid, *others):  # The child may not have made its group yet.
+    for each in (pid, *others):  # The child may not have created its group yet.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(each, signal.SIGKILL)
 
 
 def adopt_orphans() -> None:
-    """Become the parent of descendants whose own parent has died. The fallback cannot."""
+    """Become the subreaper for orphaned descendants. A no-op in the fallback."""
     if LINUX:
         _libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
@@ -196,20 +199,20 @@ def reap_child(pid: int = -1) -> tuple[int, int] | None:
     Return its pid and its exit status, which is negative for a signal. Raises ChildProcessError if there is no child.
     """
     status = None
-    if LINUX:  # Kill the group first: until the child is reaped, no other process can get its number.
+    if LINUX:  # Kill the group first: the pid cannot be reused until the child is reaped.
         dead = os.waitid(os.P_ALL if pid == -1 else os.P_PID, max(pid, 0), os.WEXITED | os.WNOWAIT | os.WNOHANG)
         pid = dead.si_pid if dead is not None else 0
     else:
         pid, status = os.waitpid(pid, os.WNOHANG)
     if not pid:
         return None
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has only zombies.
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises EPERM for a group of only zombies.
         os.killpg(pid, signal.SIGKILL)
     return pid, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1] if status is None else status)
 
 
 def wait_for_child() -> None:
-    """Wait until a child may have died. Do not reap it."""
+    """Wait until a child may have exited, without reaping it."""
     if not LINUX:
         time.sleep(_CHILD_POLL_S)
         return
@@ -218,7 +221,7 @@ def wait_for_child() -> None:
 
 
 def open_pid(pid: int) -> int | None:
-    """Return a descriptor that becomes readable when `pid` dies, or None if the system has none."""
+    """Return a descriptor that becomes readable when `pid` exits, or None if that is unsupported."""
     if LINUX and hasattr(os, "pidfd_open"):
         with contextlib.suppress(OSError):
             return os.pidfd_open(pid)
@@ -252,7 +255,7 @@ def process_alive(pid: int) -> bool:
 
 
 def process_started(pid: int) -> int:
-    """Return when `pid` started, in a unit of the system (0 if unknown). Both together identify a process."""
+    """Return the start time of `pid` in system-specific units, or 0. With the pid, it identifies a process."""
     if LINUX:
         with contextlib.suppress(OSError, IndexError, ValueError):
             return int(_stat(pid)[19])
@@ -263,7 +266,7 @@ def process_started(pid: int) -> int:
 
 
 def children() -> list[int]:
-    """Return the pids of all children that are not reaped, also of adopted ones. Empty if the system does not tell."""
+    """Return the pids of all unreaped children, including adopted ones, or an empty list if unavailable."""
     if not LINUX:
         return [child.pid for child in psutil.Process().children()]
     try:
@@ -274,7 +277,7 @@ def children() -> list[int]:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the pids of a process's children, of their children, and so on. Reads the table of all processes."""
+    """Return the pids of all descendants of a process. This scans the whole process table."""
     table = _children_by_parent()
     pids = list(table.pop(pid, ()))
     for each in pids:
@@ -302,20 +305,20 @@ def _children_by_parent_at(second: int) -> dict[int, list[int]]:
 
 
 def recent_children(pid: int) -> list[int]:
-    """Return the children of any process. Cheap enough for each tick: the fallback's answer may be a second old."""
+    """Return the children of a process, cheaply enough for every tick. The fallback's result may be a second old."""
     if not LINUX:
         return _children_by_parent_at(int(time.monotonic())).get(pid, [])
     pids: list[int] = []
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):
-            with contextlib.suppress(OSError, ValueError):  # This thread has just ended.
+            with contextlib.suppress(OSError, ValueError):  # The thread has just exited.
                 with open(f"/proc/{pid}/task/{thread}/children", "rb") as file:
                     pids += map(int, file.read().split())
     return pids
 
 
 def thread_count() -> int:
-    """Count the threads of this process, also those that libraries have started."""
+    """Count this process's threads, including native threads started by libraries."""
     return len(os.listdir("/proc/self/task")) if LINUX else int(psutil.Process().num_threads())
 
 
@@ -339,7 +342,7 @@ def open_files() -> set[tuple[int, int]]:
 
 
 def loaded_library(name: str) -> str | None:
-    """Return the path of a shared library that this process has loaded, such as "libhdfs". The fallback cannot tell."""
+    """Return the path of a loaded shared library, such as "libhdfs". The fallback always returns None."""
     lines = Path("/proc/self/maps").read_text().splitlines() if LINUX else []
     return next((line[line.index("/") :] for line in lines if f"/{name}.so" in line), None)
 
@@ -348,9 +351,9 @@ def loaded_library(name: str) -> str | None:
 
 
 def private_bytes(pid: int) -> int:
-    """Return the memory of a process that is not mapped from a file, or 0 if it is gone or not known.
+    """Return a process's resident memory excluding mapped files, or 0 if it has exited or the size is unknown.
 
-    The fallback counts mapped files too: macOS tells them apart only for root.
+    The fallback includes mapped files, because macOS distinguishes them only for root.
     """
     if not LINUX:
         with contextlib.suppress(psutil.Error):
@@ -365,14 +368,14 @@ def private_bytes(pid: int) -> int:
 
 
 def keep_heap(free_bytes: int) -> None:
-    """Have glibc's malloc keep up to `free_bytes` of freed memory. Forked children do the same."""
+    """Make glibc's malloc retain up to `free_bytes` of freed memory. Forked children inherit the setting."""
     if LINUX and hasattr(_libc(), "mallopt"):
         _libc().mallopt(_M_TRIM_THRESHOLD, free_bytes)
         _libc().mallopt(_M_MMAP_THRESHOLD, _HEAP_LARGEST_BYTES)
 
 
 def trim_heap() -> None:
-    """Have glibc's malloc return freed memory to the system."""
+    """Make glibc's malloc release freed memory to the operating system."""
     if LINUX and hasattr(_libc(), "malloc_trim"):
         _libc().malloc_trim(0)
 
@@ -381,7 +384,7 @@ def trim_heap() -> None:
 
 
 def pid_space() -> tuple[str, str]:
-    """Return the boot id and the pid namespace, or empty strings. Processes with equal ones see each other's pids."""
+    """Return the boot id and pid namespace, or empty strings. Processes that share both see each other's pids."""
     if not LINUX:
         return f"{socket.gethostname()}-{psutil.boot_time():.0f}", ""
     try:
@@ -429,7 +432,7 @@ def _cgroups(controller: str) -> list[Path]:
 
 
 def _limits(group: Path, *names: str) -> list[int]:
-    """Return the positive numbers in files of a cgroup. Without a limit, a file is missing or says "max" or -1."""
+    """Return the positive numbers in a cgroup's files. Without a limit, a file is missing or contains "max" or -1."""
     try:
         words = [word for name in names for word in (group / name).read_text().split()]
     except OSError:
@@ -438,9 +441,9 @@ def _limits(group: Path, *names: str) -> list[int]:
 
 
 def uptime() -> float:
-    """Return seconds from a monotonic clock that also counts while the machine sleeps.
+    """Return seconds from a monotonic clock that includes time spent suspended.
 
-    On macOS, CLOCK_MONOTONIC does so, but `time.monotonic` does not.
+    On macOS, CLOCK_MONOTONIC does, but `time.monotonic` does not.
     """
     return time.clock_gettime(time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC)
 
@@ -449,27 +452,27 @@ def uptime() -> float:
 
 
 def sync_data(fd: int) -> None:
-    """Write the data of a file to the disk."""
+    """Flush a file's data to disk."""
     if LINUX:
         os.fdatasync(fd)
-    elif hasattr(fcntl, "F_FULLFSYNC"):  # On macOS, fsync does not reach the disk.
+    elif hasattr(fcntl, "F_FULLFSYNC"):  # On macOS, fsync does not flush the drive's cache.
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     else:
         os.fsync(fd)
 
 
 def packet_socketpair(packet_bytes: int) -> tuple[socket.socket, socket.socket]:
-    """Return connected sockets that keep the boundaries of packets. In the fallback, a reader sees no end of file."""
+    """Return a socket pair that preserves message boundaries. In the fallback, readers never see EOF."""
     if LINUX:
         return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     pair = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    for sock in pair:  # The buffers limit the size of a packet, on macOS to 2 KiB.
+    for sock in pair:  # The buffer size limits the packet size, by default to 2 KiB on macOS.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * packet_bytes)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * packet_bytes)
     return pair
 
 
 def limit_unacknowledged(sock: socket.socket, timeout_ms: int) -> None:
-    """Have the kernel end a TCP connection whose data stays unacknowledged for so long. The fallback cannot."""
+    """Set the timeout for unacknowledged data on a TCP connection. A no-op in the fallback."""
     if LINUX:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)

@@ -1,4 +1,4 @@
-"""`count_words()` and `split_words()`: words of text, with vectorised code instead of a Python loop.
+"""Vectorized word splitting and counting: `count_words()` and `split_words()`.
 
     job = Job(map=count_words(), reduce=Sum())
 
@@ -8,14 +8,14 @@
 
     job = Job(map=words, reduce=Count())
 
-A word is text between Unicode white space, as in `str.split()`. `count_words()` works on whole blocks of text, without
-cutting them into lines:
+Words are separated by Unicode whitespace, as in `str.split()`. `count_words()` processes whole blocks of text without
+splitting them into lines:
 
-    block ─► ends of words ─┬─► up to 8 bytes: one integer each ─┬─► counts ─► table
-                            └─► longer: slices ──────────────────┘
+    block ─► word boundaries ─┬─► up to 8 bytes: one integer each ─┬─► counts ─► table
+                              └─► longer: slices ──────────────────┘
 
-shuffle/kernels/key_counts.py explains why words become integers. numpy and pyarrow are imported with the first text,
-because clients import this module too.
+shuffle/kernels/key_counts.py explains why words are packed into integers. numpy and pyarrow are imported lazily,
+because clients also import this module.
 """
 
 from collections.abc import Iterator
@@ -33,8 +33,8 @@ _UNICODE_SPACES = [
     chr(code).encode() for code in (0x85, 0xA0, 0x1680, *range(0x2000, 0x200B), 0x2028, 0x2029, 0x202F, 0x205F, 0x3000)
 ]
 
-_SHORT_MAX = 1 << 21  # Short words that are collected before they are counted.
-_PIECE_BYTES = 1 << 17  # Small enough for the processor's cache, with all that is computed from it.
+_SHORT_MAX = 1 << 21  # Number of short words to buffer before counting.
+_CHUNK_BYTES = 1 << 17  # Small enough that a chunk and its derived arrays fit in the CPU cache.
 
 
 def count_words() -> "WordCounter":
@@ -43,7 +43,7 @@ def count_words() -> "WordCounter":
 
 
 def split_words(texts: "pa.Array | pa.ChunkedArray") -> "pa.StringArray":
-    """Return the words of all texts of a column, one after another, as `str.split()` finds them. A null has none."""
+    """Split each string of a column like `str.split()`, and return all words as one flat array. Nulls are skipped."""
     import numpy as np
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -64,13 +64,13 @@ def split_words(texts: "pa.Array | pa.ChunkedArray") -> "pa.StringArray":
 
 
 def _words(text: bytes, is_space: Any) -> "pa.StringArray":
-    """Split a text in which `is_space(codes, _BLANK)` finds all white space, which is blanks and line ends."""
+    """Split text whose only whitespace is spaces and newlines, which `is_space(codes, _BLANK)` must identify."""
     import numpy as np
     import pyarrow as pa
 
     codes, ends, gone = np.frombuffer(text, np.uint8), [], 0
-    for start in range(0, len(codes), _PIECE_BYTES):
-        cuts = np.flatnonzero(is_space(codes[start : start + _PIECE_BYTES], _BLANK))
+    for start in range(0, len(codes), _CHUNK_BYTES):
+        cuts = np.flatnonzero(is_space(codes[start : start + _CHUNK_BYTES], _BLANK))
         cuts += np.arange(start - gone, start - gone - len(cuts), -1)
         ends.append(cuts)
         gone += len(cuts)
@@ -83,7 +83,7 @@ def _words(text: bytes, is_space: Any) -> "pa.StringArray":
 
 
 def _replace_unicode_spaces(block: bytes) -> bytes:
-    """Replace each white space that is not ASCII by a blank."""
+    """Replace all non-ASCII whitespace with spaces."""
     if not block.isascii():
         for space in _UNICODE_SPACES:
             if space in block:
@@ -92,7 +92,7 @@ def _replace_unicode_spaces(block: bytes) -> bytes:
 
 
 def _only_blanks(codes: Any) -> bool:
-    """Return whether the text has no other white space, or control characters, than blanks and line ends."""
+    """Return whether spaces and newlines are the only whitespace or control characters in the text."""
     import numpy as np
 
     return int(np.count_nonzero(codes < _BLANK)) == int(np.count_nonzero(codes == 10))
@@ -100,9 +100,9 @@ def _only_blanks(codes: Any) -> bool:
 
 @blocks
 class WordCounter:
-    """A map function that takes whole lines of valid UTF-8 as bytes, and gives tables with columns key and value.
+    """A map function that takes complete lines of valid UTF-8 as bytes, and returns tables of keys and values.
 
-    It gives a table when it has collected enough words, and the last one at the end of the split.
+    It returns a table whenever its buffer is full, and a final one at the end of the split.
     """
 
     def __init__(self) -> None:
@@ -133,7 +133,7 @@ class WordCounter:
         return self._take_counts() if self._counter.full() else None
 
     def close(self) -> "pa.Table | None":
-        """Return the counts that are left."""
+        """Return the remaining counts."""
         return self._take_counts() if self._counter is not None else None
 
     def _take_counts(self) -> "pa.Table":
@@ -144,14 +144,14 @@ class WordCounter:
 
 
 class _Text:
-    """A block of text with a blank at either end, and the positions of its words."""
+    """A block of text padded with spaces, and the positions of its words."""
 
     def __init__(self, block: bytes) -> None:
         import numpy as np
 
         from jobrunner.shuffle.kernels.key_counts import SHORT, every_eight_bytes
 
-        # The blanks behind it keep loads of 8 bytes from passing the end.
+        # The trailing padding keeps 8-byte loads in bounds.
         self.bytes = b" " + _replace_unicode_spaces(block) + b" " * SHORT
         self.codes = np.frombuffer(self.bytes, np.uint8)
         self._only_spaces = _only_blanks(self.codes)
@@ -162,13 +162,13 @@ class _Text:
         self.eight_bytes = every_eight_bytes(self.codes)
 
     def bounds(self) -> Iterator[tuple[Any, Any]]:
-        """Give out the positions of the spaces before and after each word. Two adjacent spaces have an empty word."""
+        """Yield the positions of the spaces before and after each word. Adjacent spaces delimit an empty word."""
         import numpy as np
 
         ends = np.less_equal if self._only_spaces else np.equal
         last, stop = 0, len(self.eight_bytes)
-        for start in range(1, stop, _PIECE_BYTES):
-            spaces = ends(self.codes[start : min(start + _PIECE_BYTES, stop)], _BLANK).nonzero()[0]
+        for start in range(1, stop, _CHUNK_BYTES):
+            spaces = ends(self.codes[start : min(start + _CHUNK_BYTES, stop)], _BLANK).nonzero()[0]
             if len(spaces):
                 bounds = np.concatenate(([last - start], spaces))
                 bounds += start
@@ -183,7 +183,7 @@ class _Text:
         from jobrunner.arrow import number_column
 
         count = len(starts)
-        cuts = np.empty(2 * count + 1, np.int32)  # A word, what is between, a word, what is between ...
+        cuts = np.empty(2 * count + 1, np.int32)  # Alternating word and gap offsets.
         cuts[0:-1:2], cuts[1::2], cuts[-1] = starts, ends, len(self.bytes)
         both = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), pa.py_buffer(self.bytes)])
         return both.take(number_column(np.arange(0, 2 * count, 2)))

@@ -1,1 +1,10 @@
-"""What job authors write against: built-in reducers, decorators, the task context, and the rules for keys."""
+"""The building blocks of user jobs.
+
+reducers        built-in reducers
+decorators      `@batch` and `@whole_split`
+context         `task()`, `counter()` and `param()`
+total_order     range partitioning
+keys            the order-preserving key encoding
+user_function   invocation of user functions and validation of their results
+local_classes   pickling of classes that cannot be imported by name
+"""

@@ -1,6 +1,6 @@
-"""`task()`, `counter()` and `param()`: what user code can ask about the attempt that it runs in.
+"""The task context available to user code: `task()`, `counter()` and `param()`.
 
-A process has at most one current task. Map and reduce tasks set it while user code runs, also in
+A process has at most one current task. Map and reduce attempts set it while user code runs, including under
 `jobrunner.testing.run_inline`. Without a current task, all three functions raise OutsideTask.
 """
 
@@ -21,10 +21,10 @@ from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.spec.params import MISSING, TaskParams
 
-PROGRESS_S = 0.2  # Between two messages to the agent at least.
-COUNTERS_MAX = 500  # All of them must fit into one message.
+PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
+COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
-_BUILT_IN = re.compile(  # The names of jobrunner's own counters.
+_BUILT_IN = re.compile(  # Names of the built-in counters.
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|bad_records_kept)"
     r"|input\.(undecodable_lines|bad_records)(: .*)?",
     re.DOTALL,
@@ -32,16 +32,16 @@ _BUILT_IN = re.compile(  # The names of jobrunner's own counters.
 
 
 def is_built_in(counter_name: str) -> bool:
-    """Return True for the name of one of jobrunner's own counters."""
+    """Return whether this is the name of a built-in counter."""
     return _BUILT_IN.fullmatch(counter_name) is not None
 
 
 class OutsideTask(JobrunnerError):
-    """`task()`, `counter()` or `param()` was called where no map or reduce function runs."""
+    """`task()`, `counter()` or `param()` was called outside a map or reduce function."""
 
 
 class SplitInfo(msgspec.Struct, frozen=True):
-    """The part of an input file that a map task is reading, in bytes."""
+    """The byte range of an input file that a map task is reading."""
 
     path: str
     start: int
@@ -49,33 +49,33 @@ class SplitInfo(msgspec.Struct, frozen=True):
 
 
 class SharedSplit(msgspec.Struct, frozen=True):
-    """Takes the place of SplitInfo while a task that reads several files is at none of their records."""
+    """A placeholder for SplitInfo while a task that reads several files has no current record."""
 
     files: int
 
     def _refuse(self) -> NoReturn:
         raise Fatal(
-            f"task().split: this task reads {self.files} files, and is at none of their records now; ask for it with "
-            "each record, or give each file a task of its own with --set input.split_files_max=1"
+            f"task().split: this task reads {self.files} files, and has no current record; read it while processing "
+            "a record, or use one task per file with --set input.split_files_max=1"
         )
 
     path = start = length = property(_refuse)
 
 
 class Counter(msgspec.Struct):
-    """A whole number that is summed over all tasks of the job. Attempts whose output does not count are left out."""
+    """An integer summed over all tasks of the job. Discarded attempts are not included."""
 
     name: str
     value: int = 0
 
     def add(self, amount: int = 1) -> None:
-        """Add a whole number. Raises Fatal for a fraction."""
+        """Add an integer amount. Raises Fatal if it has a fractional part."""
         self.value += amount if type(amount) is int else self.whole(amount)
 
     def whole(self, amount: Any) -> int:
-        """Return an amount as an int. Raises Fatal if that would drop a fraction."""
+        """Convert an amount to int. Raises Fatal if it has a fractional part."""
         whole = int(amount)
-        is_number = isinstance(amount, Number)  # Text and Arrow's scalars never equal an int.
+        is_number = isinstance(amount, Number)  # Strings and Arrow scalars never equal an int.
         if whole == amount or (not is_number and float(whole) == float(amount)):
             return whole
         raise Fatal(
@@ -86,12 +86,12 @@ class Counter(msgspec.Struct):
 
 @dataclass(slots=True)
 class Task:
-    """The attempt that runs in this process."""
+    """The attempt running in this process."""
 
     attempt_id: AttemptId
     param_texts: InitVar[dict[str, str]]
-    scratch: str  # Path of `scratch_directory`, which is made when it is first used.
-    split: SplitInfo | SharedSplit | None = None  # None in a reduce task and in a later step.
+    scratch: str  # Path of `scratch_directory`, which is created on first use.
+    split: SplitInfo | SharedSplit | None = None  # None in reduce tasks and in later steps.
     on_progress: Callable[[], None] = lambda: None
     counters: dict[str, Counter] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
@@ -100,11 +100,11 @@ class Task:
 
     def __post_init__(self, param_texts: dict[str, str]) -> None:
         self.parameters = TaskParams(param_texts)
-        self._progress_at = self.clock()  # The agent knows that the attempt has just begun.
+        self._progress_at = self.clock()  # The agent already counts the start as progress.
 
     @property
     def params(self) -> dict[str, str]:
-        """A copy of all parameters of the job, as text."""
+        """A copy of all job parameters, as strings."""
         return dict(self.parameters.read_all())
 
     @property
@@ -121,44 +121,46 @@ class Task:
 
     @property
     def attempt(self) -> int:
-        """0 for the first try."""
+        """The attempt number, starting at 0."""
         return self.attempt_id.attempt
 
     @property
     def scratch_directory(self) -> str:
-        """A directory on the worker's disk for this attempt alone, deleted when the attempt ends."""
+        """A private directory on the worker's disk, deleted when the attempt finishes."""
         make_directories(self.scratch, levels=3)  # <job>/<slot>/user
         return self.scratch
 
     def file(self, name: str) -> str:
-        """Return the path of a file, or of an unpacked archive, that the job brought along: Job(files=...) or --file.
+        """Return the path of a file or extracted archive shipped with the job through Job(files=...) or --file.
 
         Raises SpecError if the job has no such file.
         """
         if name in _files:
             return _files[name]
-        for brought, path in _files.items():  # `name` may be a directory, or a file in a directory or archive.
-            if brought.startswith(f"{name}/"):
-                return path[: -len(brought) + len(name)]
-            if name.startswith(f"{brought}/") and os.path.exists(path + name[len(brought) :]):
-                return path + name[len(brought) :]
+        for shipped, path in _files.items():  # `name` may be a directory, or a file in a directory or archive.
+            if shipped.startswith(f"{name}/"):
+                return path[: -len(shipped) + len(name)]
+            if name.startswith(f"{shipped}/") and os.path.exists(path + name[len(shipped) :]):
+                return path + name[len(shipped) :]
         known = ", ".join(sorted(_files)[:20]) or "none"
-        raise SpecError(f"file {name!r} is not one of the job's: {known}; bring it with --file or Job(files=[...])")
+        raise SpecError(
+            f"file {name!r} was not shipped with the job (available: {known}); add it with --file or Job(files=[...])"
+        )
 
     def progress(self) -> None:
-        """Report that a long computation goes on, so that it does not count as a hang. Cheap: call it often."""
+        """Report progress during a long computation to prevent a timeout. Cheap enough to call frequently."""
         now = self.clock()
         if now - self._progress_at >= PROGRESS_S:
             self._progress_at = now
             self.on_progress()
 
     def counter(self, name: str) -> Counter:
-        """Return the counter `name`. Raises SpecError if there are too many, or if the name is not allowed."""
+        """Return the counter `name`. Raises SpecError if the name is invalid or there are too many counters."""
         if type(name) is not str:
             if not isinstance(name, str):
                 found = f"found a name of type {type(name).__name__}"
                 raise SpecError(f"counter {name!r:.100}: {found}, allowed: text, such as str(name)")
-            name = str.__str__(name)  # Messages cannot carry a subclass, such as numpy's str_.
+            name = str.__str__(name)  # Subclasses such as numpy.str_ cannot be serialized.
         known = self.counters.get(name)
         if known is None:
             if is_built_in(name):
@@ -173,9 +175,9 @@ class Task:
         return known
 
     def counted(self) -> dict[str, int]:
-        """Return the counters that are not 0, by name, and those that record which parameters were read.
+        """Return the nonzero counters by name, including those that record which parameters were read.
 
-        Raises Fatal if a counter does not fit 64 bits.
+        Raises Fatal if a counter does not fit in 64 bits.
         """
         for name, one in self.counters.items():
             if one.whole(one.value) not in MSGPACK_INTEGERS:
@@ -188,41 +190,43 @@ class Task:
 
 
 _current: Task | None = None
-_files: dict[str, str] = {}  # Paths of the files that this process's job brought along, by name.
+_files: dict[str, str] = {}  # Paths of the current job's side files, by name.
 
 
 def set_files(files: dict[str, str]) -> None:
-    """Set the files that `Task.file` finds: paths by name."""
+    """Set the name-to-path mapping that `Task.file` uses."""
     global _files
     _files = files
 
 
 def task() -> Task:
-    """Return the attempt that runs in this process. Raises OutsideTask if there is none."""
+    """Return the attempt running in this process. Raises OutsideTask if there is none."""
     if _current is None:
-        raise OutsideTask("no task runs in this process: call task(), counter() and param() inside a map or reduce")
+        raise OutsideTask(
+            "no task is running in this process: call task(), counter() and param() inside a map or reduce"
+        )
     return _current
 
 
 def counter(name: str) -> Counter:
-    """Return the counter `name` of the running attempt. It begins at 0."""
+    """Return the running attempt's counter `name`, which starts at 0."""
     return task().counter(name)
 
 
 def param(name: str, default: Any = MISSING) -> Any:
-    """Return the job's parameter `name`: text, or a value of the type of `default` if there is one.
+    """Return the job parameter `name` as a string, or converted to the type of `default` if that is given.
 
-    If `default` is a list, tuple or set, the text is `us,uk` or JSON. If it is a dict, the text is JSON.
-    Raises SpecError if the parameter is not set and has no default, or cannot be converted.
+    A list, tuple or set is parsed from comma-separated values (`us,uk`) or JSON, and a dict from JSON. Raises SpecError
+    if the parameter cannot be converted, or is not set and has no default.
     """
     return task().parameters.read(name, default)
 
 
 @contextmanager
 def running(current: Task) -> Iterator[Task]:
-    """Make `current` the task of this process inside the block."""
+    """Make `current` this process's task for the duration of the block."""
     global _current
-    assert _current is None, "one attempt a process"
+    assert _current is None, "only one attempt may run in a process"
     _current = current
     try:
         yield current

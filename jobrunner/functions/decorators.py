@@ -1,19 +1,19 @@
-"""`@batch` and `@whole_split` mark map functions that are not called for each record.
+"""The `@batch` and `@whole_split` decorators, for map functions that process many records per call.
 
     @batch
     def words(lines: pa.RecordBatch) -> pa.RecordBatch | pa.Table: ...
 
-The function is called with some megabytes of lines, in a column `line` (string). It returns a table with columns `key`
-and `value`, of any Arrow type that converts to keys and values, or None for nothing. With reduce=Count(), `value` is
-optional. How lines are cut into batches depends only on the input.
+The function receives a few megabytes of lines in the string column `line`. It returns None or a table with the columns
+`key` and `value`, of any Arrow types that convert to keys and values. With reduce=Count(), `value` is optional. Batch
+boundaries depend only on the input.
 
     @whole_split
     def totals(lines: Iterator[str]) -> Iterator[tuple[str, int]]: ...
 
-The function is called once for each task, with all records of the split, and gives pairs at any time. This saves a call
-for each record. What the function keeps between records must fit into the memory of the attempt.
+The function is called once per task with all records of the split, and may yield pairs at any time. This avoids a
+function call per record. Any state that it accumulates must fit in the attempt's memory.
 
-Users' modules import this module, so it must not import anything heavy.
+User modules import this module, so it must not import anything heavy.
 """
 
 from typing import Any, TypeVar
@@ -26,7 +26,7 @@ Function = TypeVar("Function")
 
 
 def batch(function: Function) -> Function:
-    """Mark a map function, or a class with `__call__`, as a function of record batches."""
+    """Mark a map function, or a class with `__call__`, as taking record batches."""
     setattr(function, _MARK, True)
     return function
 
@@ -36,7 +36,7 @@ def is_batch(function: Any) -> bool:
 
 
 def whole_split(function: Function) -> Function:
-    """Mark a map function, or a class with `__call__`, as a function of all records of a split."""
+    """Mark a map function, or a class with `__call__`, as taking an iterator over all records of a split."""
     setattr(function, _SPLIT_MARK, True)
     return function
 
@@ -46,7 +46,7 @@ def takes_split(function: Any) -> bool:
 
 
 def blocks(function: Function) -> Function:
-    """Like `batch`, but the function gets the bytes of whole lines: valid UTF-8 as in the file, never empty."""
+    """Like `batch`, but pass the function nonempty bytes of complete lines, as valid UTF-8 straight from the file."""
     setattr(function, _BLOCKS_MARK, True)
     return batch(function)
 

@@ -1,23 +1,23 @@
-"""The encoding of keys. The byte order of encoded keys is the order of keys.
+"""Order-preserving key encoding: encoded keys sort bytewise in key order.
 
-    encoded key = tag (1 byte) + body       order of tags: None bool int float Decimal str bytes date datetime tuple
+    encoded key = tag (1 byte) + body       tag order: None bool int float Decimal str bytes date datetime tuple
 
-Grouping, sorting and hashing use these bytes, never Python's `==`, `<` or `hash()`. So `True`, `1`, `1.0` and `"1"` are
-four keys. Within a type, the order is:
+Grouping, sorting and hashing use these bytes, never Python's `==`, `<` or `hash()`, so `True`, `1`, `1.0` and `"1"` are
+four distinct keys. Within a type, the order is:
 
-- int and float by value. -0.0 is the same key as 0.0. All NaNs are one key, after inf.
-- Decimal by value, then by exponent: 1.00 comes before 1.0, and they are two keys. -0 comes before 0. All quiet NaNs
-  are one key, the last.
-- str by code point, lone surrogates included. bytes by byte.
-- datetime: first naive ones by their clock, then aware ones by instant, then by offset. Named zones are decoded as
-  offsets.
-- tuple element by element. A tuple comes before all longer ones that begin with it.
+- int and float: by value. -0.0 is the same key as 0.0. All NaNs are one key, which sorts after inf.
+- Decimal: by value, then exponent, so 1.00 and 1.0 are distinct keys in that order. -0 sorts before 0. All quiet NaNs
+  are one key, which sorts last.
+- str: by code point, including lone surrogates. bytes: bytewise.
+- datetime: naive values first, by wall-clock time, then aware values by instant and offset. Named zones are decoded as
+  fixed offsets.
+- tuple: lexicographically, so a prefix sorts before any longer tuple.
 
-Instances of subclasses of str, int and float, such as an IntEnum or a numpy.float64, are encoded as the plain value. A
-numpy scalar is encoded as the equal Python value, and a pandas.Timestamp of whole microseconds as a datetime. Other
-subclasses and types are refused, because decoding would not give back the same value.
+Instances of str, int and float subclasses, such as IntEnum or numpy.float64, are encoded as the plain value. A numpy
+scalar is encoded as the equal Python value, and a pandas.Timestamp without nanoseconds as a datetime. Other types and
+subclasses are rejected, because they would not round-trip.
 
-A str is the byte 0x06 and its UTF-8. So joining texts with "\\x06" encodes a whole list at once.
+A str is encoded as the byte 0x06 followed by its UTF-8, so joining strings with "\\x06" encodes a whole list at once.
 """
 
 import math
@@ -38,18 +38,18 @@ from jobrunner.errors import TaskError
 _NONE, _BOOL, _INT, _FLOAT, _DECIMAL = b"\x01", b"\x02", b"\x03", b"\x04", b"\x05"
 _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = b"\x06", b"\x07", b"\x08", b"\x09", b"\x0a", b"\x0b"
 
-_STR_TAG = _STR.decode()  # Joins a list of str keys.
+_STR_TAG = _STR.decode()  # Separator for joining str keys.
 _BIG = struct.Struct(">Q")
 _TOP = 1 << 63
 _FULL = (1 << 64) - 1
 _EPOCH = datetime(1, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
-_FLIP = bytes(255 - i for i in range(256))  # Complement of each byte, which reverses the order.
+_FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _NAN_BITS = 0x7FF8000000000000
 
 
 class UnsupportedKey(TaskError):
-    """A key of a type that cannot be encoded. Fields: `value` (its repr, shortened), `kind` (name of its type)."""
+    """A key of an unsupported type. Fields: `value` (truncated repr), `kind` (type name)."""
 
 
 def _unsupported(key: object, why: str = "") -> UnsupportedKey:
@@ -93,7 +93,7 @@ def _encode_numpy(key: Any, nested: bool) -> bytes:
 
 
 def _encode_int(key: int, nested: bool) -> bytes:
-    """64-bit ints have 0x80 and 8 bytes. Smaller ones have 0x7f, larger ones 0x81, then length and magnitude."""
+    """Encode an int as 0x80 and 8 bytes. Beyond int64, use 0x7f (negative) or 0x81, then length and magnitude."""
     key = int(key)
     if -_TOP <= key < _TOP:
         return _INT + b"\x80" + _BIG.pack(key + _TOP)
@@ -108,7 +108,10 @@ def _encode_float(key: float, nested: bool) -> bytes:
 
 
 def _encode_decimal(key: Decimal, nested: bool) -> bytes:
-    """A class (0 -inf, 1 negative, 2 zero, 3 positive, 4 inf, 5 NaN), then adjusted exponent, digits and exponent."""
+    """Encode a Decimal as a class byte, followed by the adjusted exponent, digits and exponent.
+
+    The classes are 0 (-inf), 1 (negative), 2 (zero), 3 (positive), 4 (inf) and 5 (NaN).
+    """
     if key.is_snan():
         raise _unsupported(key, ", a signalling NaN")
     if key.is_nan():
@@ -135,9 +138,9 @@ def _encode_bytes(key: bytes, nested: bool) -> bytes:
 
 
 def _nest(body: bytes) -> bytes:
-    """Inside a tuple, text ends with 0x00.
+    """Escape a string for use inside a tuple, and terminate it with 0x00.
 
-    Its own zero bytes become 00 ff, which is greater than the end and any tag after it.
+    Zero bytes are escaped as 00 ff, which sorts after the terminator followed by any tag.
     """
     return body.replace(b"\x00", b"\x00\xff") + b"\x00"
 
@@ -181,7 +184,7 @@ def decode_key(data: bytes) -> Any:
 
 
 def _decode_at(data: bytes, start: int) -> tuple[Any, int]:
-    """Decode the nested element that begins at `start`. Return it and the position of its end."""
+    """Decode the nested element at `start`. Return it and its end offset."""
     kind, start = data[start], start + 1
     if kind in (0x06, 0x07):
         return _decode_text(data, start, text=kind == 0x06)
@@ -256,11 +259,11 @@ _DECODERS: dict[int, Callable[[bytes, int], tuple[Any, int]]] = {
 }
 
 
-# --- whole lists and columns, encoded to the same bytes ---------------------------------------------------------------
+# --- vectorized encoding of lists and columns, with identical results -------------------------------------------------
 
 
 def encode_joined(keys: Sequence[Any]) -> bytes | None:
-    """Encode a list of str as one byte string. Return None if a key is no str or contains the tag."""
+    """Encode a list of strings as one byte string. Return None if a key is not a str or contains the tag."""
     try:
         joined = (_STR_TAG + _STR_TAG.join(keys)).encode("utf-8", "surrogatepass")
     except TypeError:
@@ -269,7 +272,7 @@ def encode_joined(keys: Sequence[Any]) -> bytes | None:
 
 
 def joined_keys(joined: bytes, count: int) -> Any:
-    """Turn `count` keys, encoded by `encode_joined` and joined, into an encoded column (pa.BinaryArray)."""
+    """Convert `count` keys concatenated by `encode_joined` to an encoded column (pa.BinaryArray)."""
     raw = np.frombuffer(joined, np.uint8)
     if len(raw) >= 1 << 31:
         raise UnsupportedKey(f"{len(raw)} bytes of keys in one batch; lower shuffle.buffer_bytes_max")
@@ -303,7 +306,7 @@ def encode_ints(numbers: "np.ndarray[Any, np.dtype[np.int64]]") -> Any:
 
 
 def _fixed(head: bytes, words: "np.ndarray[Any, np.dtype[np.uint64]]") -> Any:
-    """Return a column whose rows are `head` and a word, big-endian."""
+    """Return a column in which each row is `head` followed by a big-endian word."""
     width = len(head) + 8
     cells = np.empty((len(words), width), np.uint8)
     cells[:, : len(head)] = np.frombuffer(head, np.uint8)
@@ -312,7 +315,7 @@ def _fixed(head: bytes, words: "np.ndarray[Any, np.dtype[np.uint64]]") -> Any:
 
 
 def fixed_width(cells: "np.ndarray[Any, np.dtype[np.uint8]]") -> Any:
-    """Turn a matrix of bytes into a binary column with a row for each row of the matrix."""
+    """Convert a byte matrix to a binary column with one value per matrix row."""
     count, width = cells.shape
     offsets = np.arange(0, (count + 1) * width, width, dtype=np.int32)
     return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(offsets), pa.py_buffer(cells)])
@@ -322,7 +325,7 @@ def without_tags(column: Any) -> Any:
     """Remove the first byte of each row of a binary column. Arrow's binary_slice fails on some slices."""
     count = len(column)
     offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + count + 1]
-    cuts = np.empty(2 * count + 1, np.int32)  # Cuts each row into its first byte and the rest.
+    cuts = np.empty(2 * count + 1, np.int32)  # Splits each row into its first byte and the rest.
     cuts[0::2], cuts[1::2] = offsets, offsets[:-1] + 1
     parts = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
     return parts.take(number_column(np.arange(1, 2 * count, 2)))
@@ -335,6 +338,6 @@ def decode_keys(column: Any) -> list[Any]:
         try:
             texts: list[Any] = without_tags(column).cast(pa.string()).to_pylist()
             return texts
-        except pa.ArrowInvalid:  # Lone surrogates are not UTF-8 to Arrow.
+        except pa.ArrowInvalid:  # Arrow rejects lone surrogates as invalid UTF-8.
             pass
     return list(map(decode_key, column.to_pylist()))

@@ -1,6 +1,6 @@
-"""Pickles values whose class pickle cannot find by name, such as one that is defined in a function.
+"""Pickling of values whose class cannot be imported by name, such as a class defined inside a function.
 
-Every process of a job registers the job's classes in the same order, so a number identifies each of them.
+Every process of a job registers the job's classes in the same order, so each class is identified by its index.
 """
 
 import io
@@ -12,12 +12,12 @@ _classes: list[type] = []
 
 
 def register(classes: Sequence[type]) -> None:
-    """Set the classes of the job that this process runs."""
+    """Register the classes of the job that this process runs."""
     _classes[:] = classes
 
 
 def dumps(value: Any) -> bytes:
-    """Return a pickle that `pickle.loads` reads in any process of the job. Raises what pickling raises."""
+    """Pickle a value so that `pickle.loads` can read it in any process of the job. Propagates pickling errors."""
     data = io.BytesIO()
     _NumberingPickler(data, 5).dump(value)
     return data.getvalue()

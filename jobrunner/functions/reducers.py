@@ -1,18 +1,18 @@
 """Built-in reducers: Sum, Count, Min, Max, Mean, Distinct, TopK and First.
 
-Collect and Each are called for each key instead.
+These fold values incrementally, so a fold can be suspended and resumed at any point:
 
-Values are folded in steps, and a fold can stop and continue anywhere:
+    first(value)         partial result for one mapped value
+    merge(left, right)   combination of two partial results; `left` is from earlier rows
+    finish(partial)      final result
 
-    first(value)         partial result of one mapped value
-    merge(left, right)   partial result of two; `left` is from earlier rows
-    finish(partial)      result
+Collect and Each do not fold, and are called once per key instead.
 
-kernels/fold.py does the same for whole columns. What columns cannot hold, such as ints beyond 64 bits or Decimals, is
-folded here.
+kernels/fold.py implements the same folds on whole columns. Values that columns cannot represent, such as ints beyond 64
+bits or Decimals, are folded here.
 
-Clients import this module early, so it must not import pyarrow or numpy. Pickled jobs name it, so it must keep its
-path.
+Clients import this module early, so it must not import pyarrow or numpy. Pickled jobs refer to it, so it must not be
+moved.
 """
 
 from collections.abc import Iterable, Iterator
@@ -25,31 +25,31 @@ import msgspec
 from jobrunner.errors import SpecError, TaskError
 
 _NAN = float("nan")
-_DIGITS = 28  # Least precision for a mean of Decimals, as in Python's default context.
+_DIGITS = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
 _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
 
 
 class BadValue(TaskError):
-    """A value that a reducer cannot take (fields: `reducer`, and `key`, its repr), or that cannot be pickled."""
+    """A value that cannot be pickled, or that a reducer rejects (fields: `reducer`, and `key` as a repr)."""
 
 
 class BuiltinReducer(msgspec.Struct, frozen=True):
-    """A reducer that can combine partial results. Called as a function, it reduces mapped values."""
+    """A reducer that can combine partial results. Calling it reduces mapped values."""
 
     def first(self, value: Any) -> Any:
-        """Return the partial result of one mapped value. Raises TypeError if the value does not fit."""
+        """Return the partial result for one mapped value. Raises TypeError for an unsupported value."""
         return value
 
     def merge(self, left: Any, right: Any) -> Any:
-        """Return the partial result of two. `left` is from earlier rows. Raises TypeError."""
+        """Combine two partial results, where `left` is from earlier rows. Raises TypeError."""
         raise NotImplementedError
 
     def finish(self, partial: Any) -> Any:
-        """Return the result of a partial result."""
+        """Convert a partial result to the final result."""
         return partial
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
-        """Yield (key, result) for mapped values; nothing if there are none. Raises BadValue."""
+        """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
         total, seen = None, False
         for value in values:
             total = self.take(key, total, value) if seen else self.start(key, value)
@@ -78,7 +78,7 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
 
 
 def _number(value: Any) -> Any:
-    """Return the sum of one value. numpy's ints become plain ones, because sums of numpy's ints wrap."""
+    """Return a value as an initial sum. numpy ints are converted to int, because their sums wrap on overflow."""
     total = 0 + value
     if type(total) is Decimal:
         return _EXACT.plus(value)
@@ -91,7 +91,7 @@ def _number(value: Any) -> Any:
 
 
 def _added(left: Any, right: Any) -> Any:
-    """Return the sum. All NaNs become the same one, so that a map that runs again writes the same bytes."""
+    """Return the sum, canonicalizing NaNs so that a retried map writes the same bytes."""
     total = left + right
     if type(total) is Decimal:
         return _EXACT.add(left, right)
@@ -99,10 +99,10 @@ def _added(left: Any, right: Any) -> Any:
 
 
 class Sum(BuiltinReducer, frozen=True):
-    """The sum, as Python's `+` gives it. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
+    """The sum, using Python's `+`. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
 
-    Floats are added in the order in which map gave them, in parts that depend on the data. A job that runs again has
-    the same result, but the last digit may differ from `sum()` over all values.
+    Floats are added in map output order, in groups that depend on the data. The result is reproducible across runs, but
+    its last digit may differ from `sum()` over all values.
     """
 
     def first(self, value: Any) -> Any:
@@ -113,9 +113,9 @@ class Sum(BuiltinReducer, frozen=True):
 
 
 class Count(BuiltinReducer, frozen=True):
-    """How often map gave each key. Map gives bare keys, or pairs (key, 1).
+    """The number of occurrences of each key. The map function emits bare keys or (key, 1) pairs.
 
-    Any other pair is refused, because it may be meant as a key of two fields. Write ((first, second), 1) for such a
+    Any other pair is rejected, because it could be intended as a two-field key. Emit ((first, second), 1) for such a
     key.
     """
 
@@ -127,7 +127,7 @@ class Count(BuiltinReducer, frozen=True):
 
 
 class Min(BuiltinReducer, frozen=True):
-    """The smallest value by `<`. Of equal values it is the first.
+    """The smallest value according to `<`. Ties go to the earliest value.
 
     A float NaN is the result only if there is no other value.
     """
@@ -137,7 +137,7 @@ class Min(BuiltinReducer, frozen=True):
 
 
 class Max(BuiltinReducer, frozen=True):
-    """The largest value by `>`. Of equal values it is the first.
+    """The largest value according to `>`. Ties go to the earliest value.
 
     A float NaN is the result only if there is no other value.
     """
@@ -147,9 +147,9 @@ class Max(BuiltinReducer, frozen=True):
 
 
 class Mean(BuiltinReducer, frozen=True):
-    """The arithmetic mean: the sum, as `Sum` gives it, divided by the number of values.
+    """The arithmetic mean: the result of `Sum` divided by the number of values.
 
-    The mean of ints and floats is a float, of Decimals a Decimal, of Fractions a Fraction.
+    The result is a float for ints and floats, a Decimal for Decimals, and a Fraction for Fractions.
     """
 
     def first(self, value: Any) -> tuple[Any, int]:
@@ -166,14 +166,14 @@ class Mean(BuiltinReducer, frozen=True):
 
 
 class Distinct(BuiltinReducer, frozen=True):
-    """How many different values each key has. The count is exact, in bounded memory.
+    """The number of distinct values for each key. The count is exact and uses bounded memory.
 
-    Values must have the types of keys, and are compared like keys: True, 1, 1.0 and "1" are four, 0.0 and -0.0 are one.
-    To get the values themselves, use (key, value) as key.
+    Values must be valid keys and are compared as keys: True, 1, 1.0 and "1" are distinct, while 0.0 and -0.0 are equal.
+    To get the values themselves, use (key, value) as the key.
     """
 
     def first(self, value: Any) -> frozenset[bytes]:
-        from jobrunner.functions.keys import UnsupportedKey, encode_key  # Imports pyarrow, so not at the top.
+        from jobrunner.functions.keys import UnsupportedKey, encode_key  # Lazy, because it imports pyarrow.
 
         try:
             return frozenset((encode_key(value),))
@@ -188,16 +188,16 @@ class Distinct(BuiltinReducer, frozen=True):
 
 
 class First(BuiltinReducer, frozen=True):
-    """The value that map gave first: in the order of listed input files, then in the order of records."""
+    """The first value emitted for each key, in input file order and then record order."""
 
     def merge(self, left: Any, right: Any) -> Any:
         return left
 
 
 class TopK(BuiltinReducer, frozen=True):
-    """The `count` largest values by `>`, as a list, the largest first. Of equal values, earlier ones come first.
+    """A list of the `count` largest values according to `>`, in descending order. Ties keep their original order.
 
-    Float NaNs come last, in their order.
+    Float NaNs come last, in their original order.
     """
 
     count: int
@@ -210,8 +210,8 @@ class TopK(BuiltinReducer, frozen=True):
         return [value]
 
     def gather(self, values: list[Any]) -> list[Any]:
-        """Return the partial result of values in the order in which map gave them. Raises TypeError."""
-        ordered = sorted([value for value in values if value == value], reverse=True)  # Stable, also in reverse.
+        """Return the partial result for values in map output order. Raises TypeError."""
+        ordered = sorted([value for value in values if value == value], reverse=True)  # Stable even in reverse.
         if len(ordered) < min(self.count, len(values)):
             ordered += [value for value in values if value != value]
         return ordered[: self.count]
@@ -221,16 +221,16 @@ class TopK(BuiltinReducer, frozen=True):
 
 
 class Each(msgspec.Struct, frozen=True):
-    """Gives every value with its key, for sorting without reducing. No Python function runs for single values."""
+    """The identity reducer, which emits every value with its key, for sorting. No Python code runs per value."""
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
         return ((key, value) for value in values)
 
 
 class Collect(msgspec.Struct, frozen=True):
-    """All values of a key as one list, in the order in which map gave them, or sorted with `sort_values`.
+    """A list of all values for each key, in map output order, or sorted if `sort_values` is set.
 
-    The list must fit into memory. Map output is not combined, because lists would be no smaller.
+    The list must fit in memory. Map output is not combined, because that would not make it smaller.
     """
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, list[Any]]]:

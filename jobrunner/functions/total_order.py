@@ -1,9 +1,9 @@
-"""`TotalOrder()` gives each reducer a range of keys, so that all parts together are one sorted sequence.
+"""Range partitioning with `TotalOrder()`, which makes the concatenated output parts globally sorted.
 
     input ─► sample of records ─► map ─► encoded keys ─► cut_points ─► plan ─► every map attempt
 
-The client takes the sample once, before it submits the job, and stores the cut points in the plan. So all attempts cut
-at the same keys. Users' modules import this module, so it must not import numpy or pyarrow.
+The client samples the input once before submission and stores the cut points in the plan, so all attempts use the same
+boundaries. User modules import this module, so it must not import numpy or pyarrow.
 
 Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 """
@@ -14,19 +14,19 @@ from typing import Any
 
 import msgspec
 
-CUT_BYTES_MAX = 1_024  # Longer keys are shortened, which is just as good for a cut.
+CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
 
 
 class TotalOrder(msgspec.Struct, frozen=True):
-    """Partition by ranges of keys. All keys of a reducer come before those of the next one.
+    """A range partitioner: all keys of one reducer sort before those of the next.
 
-    The ranges come from a sample of about 20,000 keys, so parts differ a little in size. All rows of a key go to one
-    reducer. If one key has more rows than a whole part, some of the next parts are empty.
+    The ranges are derived from a sample of about 20,000 keys, so part sizes vary slightly. All rows of a key go to the
+    same reducer. If one key has more rows than a whole part, some of the following parts are empty.
     """
 
 
 def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:
-    """Return the `reducers` - 1 keys at which reducers 1, 2 ... begin, from a sample of encoded keys."""
+    """Return the `reducers` - 1 lower bounds of reducers 1, 2, ..., given a sample of encoded keys."""
     ordered = sorted(encoded)
     if not ordered:
         return [b"\xff"] * (reducers - 1)
@@ -34,8 +34,8 @@ def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:
 
 
 def cut_order(keys: Any, order: Any, cuts: Sequence[bytes], *, composite: bool) -> list[int]:
-    """Return for each cut how many rows come before it. `order` has the sorted row numbers of the column `keys`."""
-    if composite:  # Cuts must be encoded like the keys inside composite keys.
+    """Return the number of rows before each cut. `order` holds the indices that sort the column `keys`."""
+    if composite:  # Cuts must be escaped like the elements of composite keys.
         cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
     view = _Ordered(keys, order)
     positions, start = [], 0
@@ -46,7 +46,7 @@ def cut_order(keys: Any, order: Any, cuts: Sequence[bytes], *, composite: bool) 
 
 
 class _Ordered:
-    """A column in sorted order, as a sequence for bisect. Only rows that bisect looks at become Python objects."""
+    """A sorted view of a column for bisect. Only the rows that bisect probes are converted to Python objects."""
 
     def __init__(self, keys: Any, order: Any) -> None:
         self._keys = keys

@@ -1,13 +1,13 @@
-"""Calls functions of the user, and checks what they return.
+"""Invocation of user functions and validation of their results.
 
-    map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count() also of keys
-    the same of a @batch function            a table
-    partition                                the number of a reducer
+    map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count(), also of keys
+    the same for a @batch function           a table
+    partition                                a reducer index
 
-A generator may also return pairs; they follow those that it has yielded.
+A generator may also return pairs, which follow those that it yielded.
 
-A result is taken only if it has one possible meaning. Otherwise the error shows the value and what to write instead.
-The caller adds the name of the function.
+Only unambiguous results are accepted. Otherwise the error shows the value and suggests a fix. The caller adds the
+function's name.
 """
 
 import copy
@@ -27,33 +27,33 @@ from jobrunner.errors import TaskError
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer, Count
 
-_PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # Need no check.
+_PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
 _CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _TABLE = "a pa.RecordBatch or pa.Table with columns key and value"
 
 
 class BadPair(TaskError):
-    """Map, combine or reduce gave an item that is not a (key, value) pair."""
+    """A map, combine or reduce function emitted an item that is not a (key, value) pair."""
 
 
 class BadResult(BadPair):
-    """A function returned something that is no iterable of pairs, or that has several meanings."""
+    """A function returned an ambiguous result or one that is not an iterable of pairs."""
 
 
 class UserFunction(msgspec.Struct, frozen=True):
-    """A function of the user, prepared for one attempt. It has no state from earlier attempts.
+    """A user function prepared for one attempt, with no state from earlier attempts.
 
-    If `counted`, it may give bare keys.
+    If `counted`, it may emit bare keys.
     """
 
     name: str
     call: Callable[..., Any]
     setup: Callable[[], Any] | None = None
     close: Callable[[], Any] | None = None
-    always_iterable: bool = False  # True for generator functions that only yield, whose result needs no check.
-    batch: bool = False  # Takes and gives Arrow tables.
-    blocks: bool = False  # A batch function that takes bytes of whole lines.
+    always_iterable: bool = False  # True for generator functions without a return value, which need no validation.
+    batch: bool = False  # Takes and returns Arrow tables.
+    blocks: bool = False  # A batch function that takes complete lines as bytes.
     whole: bool = False  # Called once, with an iterator of records.
     counted: bool = False
 
@@ -68,7 +68,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     def around(self, body: Iterable[Any]) -> Iterator[Any]:
         """Yield the pairs of setup(), then `body`, then the pairs of close().
 
-        Each runs after the one before is used up.
+        Each stage starts only after the previous one is exhausted.
         """
         return chain.from_iterable(self._around(body))
 
@@ -78,9 +78,9 @@ class UserFunction(msgspec.Struct, frozen=True):
         yield self.closing()
 
     def results(self, records: Iterable[Any]) -> Iterator[Iterable[Any]]:
-        """Call the function with each record. Yield what it returned, unless that is None. Raises BadResult."""
-        call, checked = self.call, None  # `checked`: the code of a generator that only yields.
-        for record in records:  # map() would take a StopIteration of user code for the end.
+        """Call the function on each record and yield its results, skipping None. Raises BadResult."""
+        call, checked = self.call, None  # `checked` is the code of a generator known to have no return value.
+        for record in records:  # map() would mistake a StopIteration from user code for the end.
             result = call(record)
             kind = type(result)
             if (kind is GeneratorType and result.gi_code is checked) or kind in _PLAIN:
@@ -92,7 +92,7 @@ class UserFunction(msgspec.Struct, frozen=True):
                 yield items_of(result, counted=self.counted)
 
     def table(self, batch: Any) -> Iterable[Any]:
-        """Call the function with a record batch. Return its table in a tuple, or nothing. Raises BadResult."""
+        """Call the function on a record batch. Return a tuple of zero or one tables. Raises BadResult."""
         return _tables(self.call(batch))
 
     def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
@@ -103,11 +103,9 @@ class UserFunction(msgspec.Struct, frozen=True):
 
 
 def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
-    """Return the pairs that a function gave (or keys, if `counted`), without checking single items.
+    """Return a function's result as pairs (or keys, if `counted`), without validating individual items.
 
-    None stands for no pairs.
-
-    `part` is the part of the function that gave them, such as "setup()". Raises BadResult.
+    None means no pairs. `part` names the result's origin in error messages, such as "setup()". Raises BadResult.
     """
     if type(result) in _PLAIN:
         return result  # type: ignore[no-any-return]
@@ -116,7 +114,7 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
     if type(result) is GeneratorType:
         return result if _only_yields(result.gi_code) else _with_returned(result, part, counted)
     if isinstance(result, _CALLING):
-        return _to_their_end(result)
+        return _until_exhausted(result)
     remedy = _remedy(result, counted=counted)
     if remedy is None:
         return result  # type: ignore[no-any-return]
@@ -125,7 +123,7 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
 
 
 def returned_items(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
-    """Return the pairs in the return value of a generator. True and False are a status, not a result."""
+    """Return the pairs in a generator's return value. True and False are treated as a status and ignored."""
     if isinstance(result, bool):
         return ()
     return items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
@@ -139,10 +137,10 @@ def _with_returned(generator: Generator[Any, None, Any], part: str, counted: boo
 
 @lru_cache(maxsize=64)
 def _only_yields(code: CodeType) -> bool:
-    """Return True if every return statement of a generator returns the constant None.
+    """Return whether every return statement of a generator returns the constant None.
 
-    Catching a return value takes a Python frame around the generator, which each pair would pass. This check spares
-    most generators that cost. Bytecode that it does not know gives False, which is slower but always right.
+    Capturing a return value requires a wrapper frame that every pair passes through, and this check avoids that cost
+    for most generators. Unknown bytecode results in False, which is slower but always correct.
     """
     for before, one in pairwise(dis.get_instructions(code)):
         if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
@@ -158,10 +156,10 @@ def _is_plain_generator(function: Any) -> bool:
 
 
 def _remedy(result: Any, *, counted: bool) -> str | None:
-    """Return what to write instead, or None if the result is fine."""
+    """Return a suggested fix, or None if the result is valid."""
     one = "`yield key`, or return [key]" if counted else "`yield key, value`, or return [(key, value)]"
-    if hasattr(result, "columns"):  # Iterating a DataFrame would give the names of its columns.
-        return "only a function that is marked with @batch gives tables, those of pyarrow"
+    if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
+        return "only a @batch function may return tables, and they must be pyarrow tables"
     if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
         return f"for one write {one}"
     if isinstance(result, Mapping):
@@ -171,11 +169,8 @@ def _remedy(result: Any, *, counted: bool) -> str | None:
     return None
 
 
-def _to_their_end(items: Iterable[Any]) -> Iterator[Any]:
-    """Yield the items of an iterator that calls user code.
-
-    If user code raises StopIteration, do not take this for the end.
-    """
+def _until_exhausted(items: Iterable[Any]) -> Iterator[Any]:
+    """Yield from an iterator that calls user code, without mistaking a StopIteration from that code for the end."""
     take = iter(items).__next__
     while True:
         try:
@@ -184,7 +179,7 @@ def _to_their_end(items: Iterable[Any]) -> Iterator[Any]:
             frame = end.__traceback__.tb_next if end.__traceback__ is not None else None
             while frame is not None and frame.tb_next is not None:
                 frame = frame.tb_next
-            if frame is None or frame.tb_frame.f_code.co_name == "__next__":  # The iterator itself has ended.
+            if frame is None or frame.tb_frame.f_code.co_name == "__next__":  # The iterator itself is exhausted.
                 return
             raise  # Becomes a RuntimeError, as in any generator.
         yield item
@@ -198,7 +193,7 @@ def _tables(result: Any, part: str = "") -> Iterable[Any]:
 
     if isinstance(result, pa.RecordBatch | pa.Table):
         return (result,)
-    remedy = "return one; pa.concat_tables() makes one of several"
+    remedy = "return a single table; pa.concat_tables() combines several"
     raise BadResult(f"expected {_TABLE}, or None; {_got(result, part)}: {remedy}")
 
 
@@ -209,27 +204,29 @@ def _got(result: Any, part: str) -> str:
 def reducer_number(result: Any, key: Any, reducers: int) -> int:
     """Return the result of a partition function as a plain int. Raises BadResult."""
     try:
-        number = index(result)  # Accepts numpy's ints too.
+        number = index(result)  # Also accepts numpy ints.
     except TypeError:
         number = -1
     if 0 <= number < reducers:
         return number
     allowed = f"an int from 0 to {reducers - 1}: the second argument is the number of reducers"
-    raise BadResult(f"it gave {result!r:.100} of type {type(result).__name__} for key {key!r:.200}, expected {allowed}")
+    raise BadResult(
+        f"it returned {result!r:.100} of type {type(result).__name__} for key {key!r:.200}, expected {allowed}"
+    )
 
 
 def ready_function(function: Any, *, counted: bool = False) -> UserFunction:
-    """Prepare a function for an attempt: call a class, copy an object with state, keep a function.
+    """Prepare a function for an attempt: instantiate a class, copy a callable object, or use a function as is.
 
     This runs user code.
     """
     if inspect.isroutine(function):
         return _ready_routine(function, counted)
     instance = function() if isinstance(function, type) else copy.deepcopy(function)
-    method = getattr(type(instance), "__call__", None)  # noqa: B004 - to look at, not to call
+    method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     return UserFunction(
         function_name(function),
-        instance.__call__ if inspect.isfunction(method) else instance,  # Saves a look-up for every record.
+        instance.__call__ if inspect.isfunction(method) else instance,  # Saves a lookup per record.
         getattr(instance, "setup", None),
         getattr(instance, "close", None),
         _is_plain_generator(method),
@@ -242,7 +239,7 @@ def ready_function(function: Any, *, counted: bool = False) -> UserFunction:
 
 @lru_cache(maxsize=16)
 def _ready_routine(function: Any, counted: bool) -> UserFunction:
-    """Cached, because inspecting a function would take a noticeable part of a short attempt."""
+    """Prepare a plain function. Cached, because inspection is slow relative to a short attempt."""
     return UserFunction(
         function_name(function),
         function,
@@ -255,17 +252,17 @@ def _ready_routine(function: Any, counted: bool) -> UserFunction:
 
 
 def combiner_of(step: Any) -> Any:
-    """Return what combines the map output of a step: its built-in reducer, or its combine function."""
+    """Return a step's combiner: its built-in reducer or its combine function."""
     return step.reduce if isinstance(step.reduce, BuiltinReducer) else step.combine
 
 
 def ready_map(step: Any) -> UserFunction:
-    """Prepare the map function of a step. It may give bare keys if they are only counted."""
+    """Prepare a step's map function. It may emit bare keys if they are only counted."""
     return ready_function(step.map, counted=isinstance(combiner_of(step), Count))
 
 
 def function_name(function: Any) -> str:
-    """Return the name by which a user knows the function: `words (wordcount.py:4)`."""
+    """Return a function's display name, such as `words (wordcount.py:4)`."""
     name = getattr(function, "__qualname__", None) or type(function).__qualname__
     code = getattr(function, "__code__", None)
     return f"{name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})" if code else str(name)

@@ -1,24 +1,22 @@
-"""A worker: runs attempts in child processes, and stores map output and logs for others to read.
+"""The worker: runs attempts in child processes, and stores and serves map output and logs.
 
     masters ──Instruct──► agent ──ExecuteAttempt──► slot: a map, a reduce or a commit task
        ▲                    │  ▲                      │   writes block files and staged output
        └─Report, heartbeat──┘  └──────Finished────────┘
                             │
-                            └─► base fork server ─fork─► a job's fork server (has its modules) ─fork─► slots
+                            └─► base fork server ─fork─► a job's fork server (preloads its modules) ─fork─► slots
 
-- `attempts` decides what runs, without any I/O. `prefetch` has the states of a slot.
-- `agent` is the process that does what `attempts` decides. `master_session` is its session with the masters, `pool` its
-  child processes, `artifact_cache` what it fetches for attempts, `ipc` the messages between all these processes.
-  `janitor` deletes the files of ended jobs.
-- `forkserver` and `slot` are the child processes. `map_task`, `reduce_task` and `commit_task` run attempts.
-- `context` is what user code sees: `task()`, `counter()`, `param()`.
-- `job_code` loads a job with `importing` and `restore`. `process_reuse` and `random_numbers` isolate its tasks.
-- `doctor` runs the checks of `jobrunner doctor`, and `inspection` is its child process for those that may block.
-- `replay` runs attempts in the caller's process: a failed one for debugging, or all of them for `run_inline`.
+    core/                the pure state machine that decides what runs
+    daemon/              the agent, which performs the core's actions, and its session, cache and HTTP server
+    process/             fork servers, slots, and the pool that supervises them
+    directory            the on-disk layout, the agent's configuration, and background cleanup
+    logs                 attempt logs, replay files and the log store
+    resources            CPUs, memory limits and GPUs
+    doctor, inspection   the checks of `jobrunner doctor`, and the child process for those that may block
 
-To start a worker, call `start_fork_server()` before the process has a thread or an event loop, then
-`run_worker_process(config, fork_server)`.
+Slots execute user code through `jobrunner.runtime`. To start a worker, call `start_fork_server()` before the process
+has threads or an event loop, then `run_worker_process(config, fork_server)`.
 
-This package must not know how the masters decide, or what is in a block file. The agent never runs or unpickles user
-code. A slot never talks to a master.
+This package must not depend on the masters' scheduling logic or on the contents of block files. The agent never runs or
+unpickles user code. A slot never contacts a master.
 """

@@ -1,13 +1,13 @@
-"""The directory of a worker on the local disk.
+"""The worker's local directory, its background cleanup, and the agent's configuration.
 
     worker-N/directory.json          {"uuid", "cluster_id"}; replaced only if the directory turns out to be a copy
-    worker-N/blobs/<hash>            plans and code, checked against their hash
-    worker-N/answers/<job>/...       long MapOutputs and Winners, as files that slots read
-    worker-N/scratch/<job>/slot-1/   of one slot; emptied after each attempt, deleted after the slot has exited
-    worker-N/blocks/<job>/...        block files: map output
-    worker-N/trash/                  is being deleted
+    worker-N/blobs/<hash>            plans and code, verified against their hash
+    worker-N/answers/<job>/...       large MapOutputs and Winners, as files that slots read
+    worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
+    worker-N/blocks/<job>/...        block files (map output)
+    worker-N/trash/                  pending deletion
 
-Only one agent can use a directory: it locks directory.json until it exits.
+Only one agent can use a directory: it holds a lock on directory.json until it exits.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
 _HASH = re.compile(r"[0-9a-f]{64}")
-_OF_JOBS = ("answers", "scratch", "blocks")  # Each has one directory for each job.
+_OF_JOBS = ("answers", "scratch", "blocks")  # Each has one subdirectory per job.
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -51,7 +51,7 @@ class Directory(msgspec.Struct, frozen=True):
     path: str
     uuid: DirectoryId
     lock: int  # The descriptor that holds the lock.
-    number: int | None = None  # Of a copy, whose original has the N of worker-N.
+    number: int | None = None  # Overrides the N of worker-N for a copied directory.
 
     def below(self, *names: str) -> str:
         return os.path.join(self.path, *names)
@@ -62,16 +62,16 @@ class Directory(msgspec.Struct, frozen=True):
 
 
 def open_directory(path: str, cluster_id: str) -> Directory:
-    """Lock the directory at `path`, and create it if necessary.
+    """Lock the directory at `path`, creating it if necessary.
 
-    Raises SpecError if another process uses it or if it belongs to another cluster, CorruptData if it cannot be read.
+    Raises SpecError if it is in use or belongs to another cluster, or CorruptData if it cannot be read.
     """
     for name in ("", "blobs", "answers", "scratch", "blocks", "trash"):
         try:
             os.mkdir(os.path.join(path, name), mode=0o700)
         except FileExistsError:
             pass
-        except FileNotFoundError:  # Making it again would leave a cluster directory that is none.
+        except FileNotFoundError:  # Recreating the parent would produce an invalid cluster directory.
             raise SpecError(f"{os.path.dirname(path)} is gone", path=path) from None
     file = os.path.join(path, IDENTITY_FILE)
     if not os.path.exists(file):
@@ -96,7 +96,7 @@ def open_directory(path: str, cluster_id: str) -> Directory:
 
 
 def write_new_identity(path: str, cluster_id: str, number: int | None = None) -> None:
-    """Give the directory at `path` a uuid that no other has. Raises OSError."""
+    """Assign a new uuid to the directory at `path`. Raises OSError."""
     identity = {"uuid": uuid.uuid4().hex, "cluster_id": cluster_id} | ({} if number is None else {"number": number})
     write_atomically(os.path.join(path, IDENTITY_FILE), json.dumps(identity).encode())
 
@@ -114,9 +114,9 @@ def is_available(path: str, cluster_id: str) -> bool:
 
 
 def adopt_directory(path: str, cluster_id: str) -> None:
-    """Give the directory to a recovered cluster. It keeps its uuid and its block files.
+    """Transfer the directory to a recovered cluster, keeping its uuid and block files.
 
-    Raises SpecError if a process uses it, CorruptData if it cannot be read.
+    Raises SpecError if it is in use, or CorruptData if it cannot be read.
     """
     file = os.path.join(path, IDENTITY_FILE)
     with open(file, "rb") as stored:
@@ -132,14 +132,14 @@ def adopt_directory(path: str, cluster_id: str) -> None:
 
 
 def blob_file(directory: Directory, blob: Hash) -> str:
-    """Return the path of a blob. Raises CorruptData if `blob` is no hash: it must not become any other path."""
+    """Return the path of a blob. Raises CorruptData if `blob` is not a hash, which prevents path traversal."""
     if not _HASH.fullmatch(blob):
-        raise CorruptData(f"not the name of a blob: {blob!r}")
+        raise CorruptData(f"invalid blob name: {blob!r}")
     return directory.below("blobs", blob)
 
 
 def load_blob(directory: Directory, blob: Hash) -> bytes | None:
-    """Return a blob, or None if it is missing or damaged. Raises OSError."""
+    """Return a blob, or None if it is missing or corrupt. Raises OSError."""
     path = blob_file(directory, blob)
     try:
         with open(path, "rb") as file:
@@ -153,9 +153,9 @@ def load_blob(directory: Directory, blob: Hash) -> bytes | None:
 
 
 def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
-    """Store a blob and return its file. Raises CorruptData if the data does not match the hash."""
+    """Store a blob and return its path. Raises CorruptData if the data does not match the hash."""
     if blob_hash(data) != blob:
-        raise CorruptData(f"a master sent other bytes for blob {blob}")
+        raise CorruptData(f"data from a master does not match the hash of blob {blob}")
     path = blob_file(directory, blob)
     write_atomically(path, data, sync_file=False, sync_name=False)
     return path
@@ -174,12 +174,12 @@ def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.S
 
 
 def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> None:
-    """Delete the files of an attempt that does not count. The end of the job deletes what it may still write."""
+    """Delete the files of a discarded attempt. Anything it writes later is deleted when the job finishes."""
     attempt = start.attempt
     if start.kind in (TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE):
         with contextlib.suppress(OSError):
             block_path(Path(directory.below("blocks")), attempt, start.token).unlink(missing_ok=True)
-    # On an object store the end of the job deletes staged output. The agent loads no library for stores.
+    # The agent loads no object store libraries, so output staged there is left to the job's cleanup.
     if start.kind in (TaskKind.MAP, TaskKind.REDUCE) and plan is not None and is_local(plan.output.url):
         staging = staging_paths(plan.output.url, attempt.job)
         staged = staging.attempt(partition=attempt.partition, attempt=attempt.attempt, token=start.token)
@@ -192,17 +192,17 @@ def jobs_left(directory: Directory) -> set[JobId]:
 
 
 def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
-    """Move all files of a job into the trash, so that the job could start again here at once.
+    """Move all files of a job to the trash, so that the job could restart here immediately.
 
-    Returns the paths that the caller must delete, which may take long. On a full disk even a rename can fail. Then
-    the path is the original one.
+    Return the paths that the caller must delete, which may be slow. If a rename fails, as it can on a full disk, the
+    original path is returned.
     """
     paths = [directory.below(folder, job) for folder in _OF_JOBS]
-    for blob in blobs:  # At once, because the next job may have the same code.
+    for blob in blobs:  # Delete immediately, because the next job may have the same code.
         with contextlib.suppress(OSError):
             os.unlink(blob_file(directory, blob))
     with contextlib.suppress(OSError):
-        # Side files and unfinished files have names that begin with the hash.
+        # Side files and temporary files are prefixed with the hash.
         names = os.listdir(directory.below("blobs"))
         paths += [directory.below("blobs", name) for name in names if name.partition(".")[0] in blobs]
     doomed = []
@@ -219,20 +219,20 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
 
 
 def delete_leftovers(directory: Directory) -> None:
-    """Delete what an earlier agent has left, except block files. Called at start, when nothing runs.
+    """Delete everything that a previous agent left behind, except block files. Called at startup.
 
-    This agent does not know the jobs of the blobs, so it could never delete them later. It fetches again what it needs.
+    Blobs are deleted too, because this agent does not know their jobs and could never evict them.
     """
     for folder in ("answers", "blobs", "scratch", "trash"):
-        empty_directory(directory.below(folder))  # On a full disk, a deleted directory could not be made again.
+        empty_directory(directory.below(folder))  # On a full disk, a deleted directory could not be recreated.
         make_directories(directory.below(folder), levels=1)
 
 
-# --- the settings of a worker process --------------------------------------------------------------------------------
+# --- agent configuration ---------------------------------------------------------------------------------------------
 
 
 class AgentConfig(msgspec.Struct, frozen=True):
-    """All that a worker process needs to know. It listens on `listening`, or else on `host` and `port`."""
+    """The configuration of a worker process. It listens on `listening` if set, else on `host` and `port`."""
 
     cluster_id: str
     cluster_token: str
@@ -242,29 +242,28 @@ class AgentConfig(msgspec.Struct, frozen=True):
     cluster_dir: str  # Contains jobs/JOB/logs/.
     name: int  # The N of worker-N.
     slots: int
-    capacity: Capacity = Capacity()  # Of all slots together.
-    gpus: tuple[str, ...] = ()  # Names, as in CUDA_VISIBLE_DEVICES.
+    capacity: Capacity = Capacity()  # Total over all slots.
+    gpus: tuple[str, ...] = ()  # Device names, as in CUDA_VISIBLE_DEVICES.
     host: str = "127.0.0.1"
     port: int = 0
-    advertised_host: str = ""  # Where others reach the worker. Empty: the address on which it listens.
-    advertised_port: int = 0  # 0: the port on which it listens.
+    advertised_host: str = ""  # The host that peers connect to. Defaults to the bound address.
+    advertised_port: int = 0  # Defaults to the bound port.
     listening: socket.socket | None = None
-    ignore_interrupt: bool = False  # Ctrl-C is for the process that has started this worker, and stops it.
+    ignore_interrupt: bool = False  # The parent process handles Ctrl-C and stops this worker.
 
 
 # --- janitor ---------------------------------------------------------------------------------------------------------
-# Frees a worker's disk in the background: deletes the files of ended jobs, and then old logs.
-#
-# Nothing here needs free space, and what cannot be deleted now is retried.
+# Reclaims disk space in the background by deleting the files of finished jobs, and then old logs. This needs no free
+# space, and failed deletions are retried.
 
 logger = logging.getLogger(__name__)
 
 _PERIOD_S = 10.0  # Other programs can fill the disk too.
-_STUCK_MAX = 1_000  # Paths that are retried. A restart of the worker deletes the others.
+_STUCK_MAX = 1_000  # Maximum number of paths to retry. The rest are deleted when the worker restarts.
 
 
 class Janitor:
-    """`running` returns the jobs whose logs must stay."""
+    """The background cleanup task. `running` returns the jobs whose logs must be kept."""
 
     def __init__(self, cluster_dir: str, *, jobs_max: int, running: Callable[[], set[JobId]]) -> None:
         self._cluster_dir = cluster_dir
@@ -274,7 +273,7 @@ class Janitor:
         self._due = asyncio.Event()
 
     def delete(self, paths: Iterable[str]) -> None:
-        """Delete these files or directories soon."""
+        """Schedule these files or directories for deletion."""
         self._paths += paths
         self._due.set()
 
@@ -291,11 +290,11 @@ class Janitor:
                 logger.warning("cannot delete %s; retrying every %g s", path, _PERIOD_S)
             stuck = left[:_STUCK_MAX]
             with contextlib.suppress(OSError):
-                # While more is waiting to be deleted, the disk only seems to be full.
+                # Do not prune logs for space while pending deletions will free some.
                 running = None if self._paths else self._running()
                 await asyncio.to_thread(prune_logs, self._cluster_dir, self._jobs_max, running)
 
 
 def _remove_all(paths: list[str]) -> list[str]:
-    """Return the paths of which something is left."""
+    """Delete the paths, and return those that could not be deleted completely."""
     return [path for path in paths if not remove_tree(path)]

@@ -1,4 +1,4 @@
-"""Runs the checks of `jobrunner doctor` in the agent. All that may block runs in an `Inspector` process."""
+"""The agent's side of `jobrunner doctor`. Checks that may block run in an `Inspector` process."""
 
 import asyncio
 import contextlib
@@ -31,14 +31,14 @@ from jobrunner.spec.settings import Settings
 from jobrunner.worker import inspection
 from jobrunner.worker.directory import AgentConfig
 
-START_S = 30.0  # For an inspector's start and imports, which do not count towards the timeout of a check.
-_INSPECTORS_MAX = 16  # Those that hang in the kernel cannot even be killed.
+START_S = 30.0  # Timeout for an inspector's startup and imports, which do not count toward a check's timeout.
+_INSPECTORS_MAX = 16  # Limited because inspectors that hang in the kernel cannot be killed.
 _LINE_BYTES_MAX = 8 << 20
 _inspectors = threading.BoundedSemaphore(_INSPECTORS_MAX)
 
 
 async def run_check(config: AgentConfig, identity: str, check: msgspec.Struct) -> msgspec.Struct:
-    """Answer a request of the leader. Raises Refused if it is not a check."""
+    """Handle a request from the leader. Raises Refused if it is not a check."""
     if isinstance(check, ReadClock):
         return ClockReading(time.time_ns() // 1_000_000, identity)
     if isinstance(check, DialPeers):
@@ -52,7 +52,7 @@ async def run_check(config: AgentConfig, identity: str, check: msgspec.Struct) -
 async def _dial(config: AgentConfig, peer: DialTarget, timeout_ms: int) -> str:
     """Return why the peer cannot be reached, or ""."""
     try:
-        # As a client: a master would take the end of a worker's connection for a sign that the worker has died.
+        # Connect as a client: a master would interpret a closed worker connection as the worker's death.
         connection = await connect(
             peer.address, cluster_id=config.cluster_id, cluster_token=config.cluster_token, role="client",
             name=f"worker-{config.name}", expects=peer.identity, decode=message_decoder().decode,
@@ -65,14 +65,14 @@ async def _dial(config: AgentConfig, peer: DialTarget, timeout_ms: int) -> str:
 
 
 class Inspector:
-    """A child process that answers the requests of `inspection.py`, one at a time.
+    """A child process that handles the requests defined in `inspection.py`, one at a time.
 
-    A thread would not do: it cannot be killed if a mount hangs, and it would load the stores' libraries into the agent.
-    When the context is left or this process dies, the child deletes its marker and exits.
+    A thread could not be killed if a mount hangs, and would load storage libraries into the agent. When the context
+    exits or this process dies, the child deletes its marker and exits.
     """
 
     def __init__(self, settings: Settings, directory: str = "") -> None:
-        """`directory`: the one whose disk DescribeHost measures."""
+        """`directory` selects the disk that DescribeHost measures."""
         self._arguments = [settings.storage.config_dir, directory]
         self._process: subprocess.Popen[bytes] | None = None
         self._pipes = contextlib.ExitStack()
@@ -86,7 +86,7 @@ class Inspector:
         self._close()
 
     async def ask(self, request: inspection.Inspection) -> inspection.Finding:
-        """Return the answer, or CheckFailed. After a timeout, the next request starts a new child."""
+        """Return the response, or CheckFailed. After a timeout, the next request starts a new child."""
         timeout_s = START_S
         try:
             async with asyncio.timeout(timeout_s):
@@ -106,7 +106,7 @@ class Inspector:
         except OSError as error:
             failure = CheckFailed("error", f"cannot start the check: {error}")
         else:
-            if isinstance(finding, HostFacts):  # The code that runs counts, even if a newer version is installed.
+            if isinstance(finding, HostFacts):  # Report the running version, even if a newer one is installed.
                 finding.versions["jobrunner"] = jobrunner.__version__
             return finding
         if self._process is not None:
@@ -123,7 +123,7 @@ class Inspector:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(_module_path())},
-                start_new_session=True,  # Ctrl-C must not keep it from deleting its marker.
+                start_new_session=True,  # Ctrl-C must not prevent it from deleting its marker.
             )
         except OSError:
             _inspectors.release()
@@ -146,7 +146,7 @@ class Inspector:
 
 
 def _module_path() -> list[str]:
-    """Return the path on which a child finds the same modules as this process. Ray, for one, changes `sys.path`."""
+    """Return the module search path for a child. Ray, for example, modifies `sys.path`."""
     return [*filter(None, sys.path), os.path.dirname(os.path.dirname(jobrunner.__file__))]
 
 

@@ -1,9 +1,8 @@
-"""The checks of `jobrunner doctor` that touch a disk or a store. They run in a child of the client or of an agent.
+"""The storage checks of `jobrunner doctor`, which run in a child process of the client or an agent.
 
-The client samples a URL, and creates a marker there: a hidden file with a random name. A worker that finds the marker
-sees the same storage. It also compares the sample's files, which is all the evidence there is for read-only storage.
-
-Each request is a line of JSON on stdin. The child writes an empty line when its imports are done, and then the answer.
+The client samples a URL and creates a marker there: a hidden file with a random name. A worker that finds the marker
+sees the same storage. The worker also compares the sampled files, which is the only evidence for read-only storage.
+Each request is a line of JSON on stdin. The child writes an empty line after its imports, followed by the response.
 """
 
 import contextlib
@@ -32,8 +31,8 @@ from jobrunner.storage.listing import list_first
 from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay
 from jobrunner.storage.urls import canonical_url, is_local, scheme_of, server_of, shown_url
 
-FILES_MAX = 1_000  # In a sample.
-_SAMPLE_BYTES_MAX = 400_000  # A sample must fit into a frame.
+FILES_MAX = 1_000  # Per sample.
+_SAMPLE_BYTES_MAX = 400_000  # A sample must fit in a frame.
 _DIGESTS_MAX = 8
 _DIGEST_BYTES = 65_536
 _DIFFERENCES_MAX = 10
@@ -46,21 +45,21 @@ _Kind = Literal["missing", "directory", "files"]
 
 
 class SampleUrl(Message, frozen=True):
-    """The answer is UrlSample."""
+    """Sample the files at a URL. The response is UrlSample."""
 
     url: str
     timeout_ms: int
 
 
 class CreateMarker(Message, frozen=True):
-    """Create a file that lasts until DeleteMarkers or the end of stdin. The answer is Ack."""
+    """Create a file that exists until DeleteMarkers or EOF on stdin. The response is Ack."""
 
     url: str
     timeout_ms: int
 
 
 class DeleteMarkers(Message, frozen=True):
-    """Delete these files, if they exist. The answer is Ack."""
+    """Delete these files, if they exist. The response is Ack."""
 
     url: str
     others: list[str]
@@ -84,11 +83,11 @@ def describe_host(packages: list[str], directory: str) -> HostFacts:
     return HostFacts(versions, directory, usage.free, usage.total)
 
 
-# --- the client's side ---
+# --- client side ---
 
 
 def sample_url(text: str) -> UrlSample:
-    """Raises SpecError for a URL that no installed library opens, and any error of a store if it cannot be read."""
+    """Sample the files at a URL. Raises SpecError if no installed library supports it. Propagates storage errors."""
     url = canonical_url(text)
     kind = _kind(url)
     if kind == "missing" and (glob.has_magic(url) or scheme_of(url) in _READ_ONLY):
@@ -108,7 +107,7 @@ def sample_url(text: str) -> UrlSample:
 
 
 def _marker_directory(url: str, kind: _Kind) -> str:
-    """Return the nearest existing directory, but not an output: a foreign file there would make its job fail."""
+    """Return the nearest existing directory that is not an output, where a foreign file would fail the job."""
     if scheme_of(url) in _READ_ONLY:
         return ""
     directory = _parent(url) if kind == "files" else url
@@ -117,7 +116,7 @@ def _marker_directory(url: str, kind: _Kind) -> str:
             break
         directory = _parent(directory)
     if scheme_of(url) in _WITHOUT_DIRECTORIES:
-        return f"{directory}/{ROOT}"  # Jobs write here too, so permissions that cover only the output are enough.
+        return f"{directory}/{ROOT}"  # Jobs write here too, so permissions for the output alone suffice.
     while (found := _kind(directory)) == "missing" and directory != _parent(directory):
         directory = _parent(directory)
     if found != "directory":
@@ -138,15 +137,15 @@ def _is_output(directory: str) -> bool:
     return False
 
 
-# --- a worker's side ---
+# --- worker side ---
 
 
 def compare_url(request: CompareUrl) -> UrlComparison:
-    """Raises any error of a store if the URL cannot be read."""
+    """Compare this host's view of a URL with the client's sample. Propagates storage errors."""
     sample = request.sample
     if request.marker and _kind(request.marker) == "missing":
         return UrlComparison(sees_marker=False)
-    # A listing saves a request for each file. Its URLs differ from the client's if a link leads to the mount.
+    # A listing avoids one request per file. Its URLs differ from the client's if the mount is behind a symlink.
     listed = {file.url: file for file in list_first(sample.url, FILES_MAX + 1)[0]} if sample.files else {}
     digests = dict(zip((file.url for file in sample.files), sample.digests, strict=False))
     differences = ((file.url, _difference(file, listed.get(file.url), digests.get(file.url))) for file in sample.files)
@@ -157,7 +156,7 @@ def compare_url(request: CompareUrl) -> UrlComparison:
     elif request.write_to:
         try:
             _create(request.write_to)
-        except Exception as error:  # Each store has errors of its own.
+        except Exception as error:  # Each storage library raises its own exception types.
             write_error = _reason(error)
         try:
             _delete(request.write_to)
@@ -175,16 +174,16 @@ def _difference(expected: InputFile, listed: InputFile | None, digest: str | Non
     if is_local(found.url) and not os.access(found.url, os.R_OK):
         raise OSError(f"no permission to read {found.url}")
     if found.bytes != expected.bytes:
-        return "has another size"
+        return "has a different size"
     if digest is not None and _digest(found) != digest:
-        return "has other content"
-    # A job fails on such a difference: it means that the input has changed.
+        return "has different content"
+    # A job would treat such a difference as changed input and fail.
     if min(found.mtime_ns, expected.mtime_ns) >= 0 and found.mtime_ns != expected.mtime_ns:
-        return "has another modification time"
-    return "has another etag" if found.etag and expected.etag and found.etag != expected.etag else ""
+        return "has a different modification time"
+    return "has a different etag" if found.etag and expected.etag and found.etag != expected.etag else ""
 
 
-# --- files on any storage ---
+# --- storage-independent file access ---
 
 
 def _open(url: str) -> tuple[Any, str]:
@@ -231,10 +230,10 @@ def _reason(error: Exception) -> str:
     return text[:_REASON_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
-# --- the process ---
+# --- child process ---
 
 
-def _answer(request: Inspection, directory: str, markers: set[str]) -> Finding:
+def _handle(request: Inspection, directory: str, markers: set[str]) -> Finding:
     match request:
         case DescribeHost():
             return describe_host(request.packages, directory)
@@ -255,7 +254,7 @@ def _answer(request: Inspection, directory: str, markers: set[str]) -> Finding:
 def _serve(config_dir: str, directory: str) -> None:
     use_config_dir(config_dir)
     replies = os.dup(1)
-    os.dup2(2, 1)  # Libraries may print.
+    os.dup2(2, 1)  # Keep library output out of the responses.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     markers: set[str] = set()
     try:
@@ -269,13 +268,13 @@ def _serve(config_dir: str, directory: str) -> None:
                 output.flush()
                 signal.setitimer(signal.ITIMER_REAL, request.timeout_ms / 1000 + _GRACE_S)
                 try:
-                    finding = _answer(request, directory, markers)
-                except Exception as error:  # Each store has errors of its own.
+                    finding = _handle(request, directory, markers)
+                except Exception as error:  # Each storage library raises its own exception types.
                     finding = CheckFailed("invalid" if isinstance(error, SpecError) else "error", _reason(error))
                 signal.setitimer(signal.ITIMER_REAL, 0)
                 output.write(msgspec.json.encode(finding) + b"\n")
                 output.flush()
-    except (BrokenPipeError, msgspec.DecodeError):  # The parent is gone.
+    except (BrokenPipeError, msgspec.DecodeError):  # The parent has exited.
         pass
     finally:
         signal.setitimer(signal.ITIMER_REAL, 12 * _GRACE_S)

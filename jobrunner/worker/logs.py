@@ -1,11 +1,11 @@
-"""Logs of user code, and the files that `jobrunner replay` needs.
+"""Logs of user code, the files that `jobrunner replay` needs, and the remote log store.
 
     jobs/JOB/logs/STAGE/PARTITION/ATTEMPT/{stdout,stderr,traceback}
-    jobs/JOB/plan, jobs/JOB/code          kept once an attempt of the job has failed: the masters delete theirs
+    jobs/JOB/plan, jobs/JOB/code          kept once an attempt has failed, because the masters delete their copies
 
-A log keeps the first bytes, up to a limit, and a last line that says how many were dropped. The end of both streams
-stays in memory for the report of a failure. A file is created at its first byte. All agents of a host share these
-directories, and delete those of the oldest jobs if there are too many or if they fill the disk.
+A log is truncated at a size limit and then ends with a line that gives the number of dropped bytes. The tail of both
+streams is kept in memory for failure reports. Files are created on the first write. All agents on a host share these
+directories, and prune the oldest jobs when there are too many or the disk is nearly full.
 """
 
 import contextlib
@@ -29,44 +29,44 @@ from jobrunner.storage.urls import is_local, local_path, refuse_password, scheme
 logger = logging.getLogger(__name__)
 
 STREAMS = ("stdout", "stderr", "traceback")
-_LOW_SHARE, _LOW_BYTES = 10, 1 << 30  # A disk is nearly full with less than a tenth, and less than 1 GiB, free.
+_LOW_SHARE, _LOW_BYTES = 10, 1 << 30  # A disk is nearly full if less than 10% and less than 1 GiB is free.
 
 
 class Tail:
-    """The last bytes of stdout and stderr together."""
+    """The last bytes of stdout and stderr, interleaved."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self._pieces: deque[bytes] = deque()
+        self._chunks: deque[bytes] = deque()
         self._bytes = 0
 
     def add(self, data: bytes) -> None:
-        self._pieces.append(data[-self.bytes_max :])
-        self._bytes += len(self._pieces[-1])
-        while self._bytes - len(self._pieces[0]) >= self.bytes_max:
-            self._bytes -= len(self._pieces.popleft())
+        self._chunks.append(data[-self.bytes_max :])
+        self._bytes += len(self._chunks[-1])
+        while self._bytes - len(self._chunks[0]) >= self.bytes_max:
+            self._bytes -= len(self._chunks.popleft())
 
     def text(self) -> str:
-        return b"".join(self._pieces)[-self.bytes_max :].decode(errors="replace")
+        return b"".join(self._chunks)[-self.bytes_max :].decode(errors="replace")
 
 
 class StreamLog:
-    """The file of one stream of an attempt. It has at most `bytes_max` bytes and the last line."""
+    """The log file for one stream of an attempt: at most `bytes_max` bytes plus a truncation note."""
 
     def __init__(self, cluster_dir: str, path: str, bytes_max: int, tail: Tail) -> None:
         self._cluster_dir = cluster_dir
         self._path = path
-        self._room = bytes_max
+        self._remaining = bytes_max
         self._dropped = 0
         self._tail = tail
         self._file: BinaryIO | None = None
 
     def write(self, data: bytes) -> None:
-        """Write what fits, and count the rest. Raises OSError."""
+        """Write up to the size limit, and count the dropped bytes. Raises OSError."""
         self._tail.add(data)
-        kept = data[: self._room]
+        kept = data[: self._remaining]
         self._dropped += len(data) - len(kept)
-        self._room -= len(kept)
+        self._remaining -= len(kept)
         if kept:
             if self._file is None:
                 _make_below(self._cluster_dir, os.path.dirname(self._path))
@@ -76,7 +76,7 @@ class StreamLog:
     def close(self) -> None:
         """Write how many bytes were dropped, and close the file."""
         if self._file is not None:
-            with contextlib.suppress(OSError), self._file as file:  # A full disk must not end the agent.
+            with contextlib.suppress(OSError), self._file as file:  # A full disk must not crash the agent.
                 if self._dropped:
                     file.write(f"\n[{self._dropped} more bytes dropped: attempt.log_bytes_max]\n".encode())
             self._file = None
@@ -93,11 +93,11 @@ class AttemptLog:
         self.stderr = StreamLog(cluster_dir, os.path.join(directory, "stderr"), bytes_max, self.tail)
 
     def tail_only(self) -> "AttemptLog":
-        """Return a log that only keeps the end, in memory."""
+        """Return a log that keeps only the in-memory tail."""
         return AttemptLog(self._cluster_dir, self.directory, bytes_max=0, tail_bytes_max=self.tail.bytes_max)
 
     def traceback(self, text: str) -> None:
-        """Write the user's traceback beside the streams. Raises OSError."""
+        """Write the user's traceback next to the stream files. Raises OSError."""
         _make_below(self._cluster_dir, self.directory)
         with open(os.path.join(self.directory, "traceback"), "w", encoding="utf-8", errors="backslashreplace") as file:
             file.write(text)
@@ -118,7 +118,7 @@ def log_directory(cluster_dir: str, attempt: AttemptId) -> str:
 
 
 class LogRead(NamedTuple):
-    """A piece of a log. `offset` is where it begins, and `total` the size of the log now."""
+    """A chunk of a log that starts at `offset`. `total` is the log's current size."""
 
     data: bytes
     offset: int
@@ -126,25 +126,25 @@ class LogRead(NamedTuple):
 
 
 def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogRead | None:
-    """Read up to `bytes_max` of a log from `offset`, which counts from the end if it is negative.
+    """Read up to `bytes_max` bytes of a log from `offset`, which is relative to the end if negative.
 
-    Return None if the job's logs are not here. Raises OSError.
+    Return None if the job's logs are not on this host. Raises OSError.
     """
     assert stream in STREAMS, stream
     try:
         with open(os.path.join(log_directory(cluster_dir, attempt), stream), "rb") as file:
             total = os.fstat(file.fileno()).st_size
-            began = start_of(offset, total)
-            file.seek(began)
-            return LogRead(file.read(bytes_max), began, total)
-    except FileNotFoundError:  # The attempt has written nothing, or the logs of its job were deleted.
+            start = start_of(offset, total)
+            file.seek(start)
+            return LogRead(file.read(bytes_max), start, total)
+    except FileNotFoundError:  # The attempt wrote nothing, or its job's logs were deleted.
         return LogRead(b"", 0, 0) if os.path.isdir(os.path.join(cluster_dir, "jobs", attempt.job)) else None
 
 
 def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None = None) -> None:
-    """Delete the logs of all but the newest jobs. Job ids sort by time. Several agents may do this at once.
+    """Delete the logs of all but the newest jobs. Job ids sort by time. Safe to run concurrently in several agents.
 
-    With `running`, also delete the logs of other jobs if they fill the disk. Raises OSError.
+    If `running` is given, also delete the logs of other jobs when they fill the disk. Raises OSError.
     """
     jobs = os.path.join(cluster_dir, "jobs")
     try:
@@ -159,9 +159,9 @@ def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None =
 
 
 def _make_space(jobs: str, oldest_first: list[str]) -> None:
-    """On a disk that is short of bytes or inodes, delete logs until the rest takes no more than is free.
+    """If the disk is low on bytes or inodes, delete logs until the rest use no more than the free space.
 
-    So small logs stay on a disk that something else has nearly filled: deleting them would not help.
+    Small logs are thus kept on a disk that is full for other reasons, where deleting them would not help.
     """
     disk = os.statvfs(jobs)
     free_bytes, free_inodes = disk.f_bavail * disk.f_frsize, disk.f_favail
@@ -177,7 +177,7 @@ def _make_space(jobs: str, oldest_first: list[str]) -> None:
             return
         logger.warning("the disk is nearly full: deleting the logs in %s", path)
         shutil.rmtree(path, ignore_errors=True)
-        excess_bytes -= 2 * size  # The logs take less, and as much more is free.
+        excess_bytes -= 2 * size  # Usage shrinks and free space grows by the same amount.
         excess_inodes -= 2 * inodes
 
 
@@ -204,7 +204,7 @@ def replay_file(cluster_dir: str, job: JobId, name: str) -> str:
 
 
 def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str) -> None:
-    """Keep the job's plan and code, which are in these files. Raises OSError."""
+    """Preserve the job's plan and code files for replay. Raises OSError."""
     _make_below(cluster_dir, os.path.join(cluster_dir, "jobs", job))
     for name, blob in (("code", code), ("plan", plan)):
         kept = replay_file(cluster_dir, job, name)
@@ -212,13 +212,13 @@ def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str) -> No
             os.link(blob, kept)
         except FileExistsError:
             continue
-        except OSError:  # Another file system.
+        except OSError:  # Hard links do not work across file systems.
             with open(blob, "rb") as file:
                 write_atomically(kept, file.read(), sync_file=False, sync_name=False)
 
 
 def read_replay_file(cluster_dir: str, job: JobId, name: str) -> bytes | None:
-    """Read one of REPLAY_FILES. Return None if it is not kept here. Raises OSError."""
+    """Read one of REPLAY_FILES. Return None if it is not on this host. Raises OSError."""
     try:
         with open(replay_file(cluster_dir, job, name), "rb") as file:
             return file.read()
@@ -227,32 +227,32 @@ def read_replay_file(cluster_dir: str, job: JobId, name: str) -> bytes | None:
 
 
 # --- log store -------------------------------------------------------------------------------------------------------
-# Copies logs of attempts to `worker.logs_url`, where they outlive the worker's disk, and reads them back.
+# Attempt logs are copied to `worker.logs_url`, where they outlive the worker's disk.
 #
 #     URL/JOB/STAGE/PARTITION/ATTEMPT/{stdout,stderr,traceback}
 #
-# Every worker can read the logs of all others there. So masters and clients ask any worker, and need no access to the
-# store. Nothing is deleted there: a rule of the bucket may do that.
+# Every worker can read all logs in the store, so masters and clients can query any worker and need no access of their
+# own. Nothing is deleted from the store; a bucket lifecycle rule can do that.
 
 
 _THREADS = 2
-_WAITING_MAX = 1_000  # Attempts whose logs wait to be copied. Those of later ones are left out.
+_WAITING_MAX = 1_000  # Maximum number of pending uploads. Further logs are skipped.
 _TRIES_MAX = 3
-_WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # The others make the path of a new file, or have no directories.
+_WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # Other stores create parent directories implicitly or have none.
 
 
 class LogStore:
-    """The logs below `worker.logs_url`. Without this setting the methods do nothing. Only `keep` never blocks."""
+    """The logs under `worker.logs_url`. All methods are no-ops if that is unset. Only `keep` is non-blocking."""
 
     def __init__(self, settings: Settings, cluster_dir: str) -> None:
-        """Raises SpecError if the URL has a password."""
+        """Raises SpecError if the URL contains a password."""
         self._url = settings.worker.logs_url.rstrip("/")
         self._keeps_all = settings.worker.logs_kept == "all"
         self._config_dir = settings.storage.config_dir
         self._cluster_dir = cluster_dir
         self._threads: ThreadPoolExecutor | None = None
         self._waiting = 0
-        self._left_out = 0
+        self._skipped = 0
         self._lock = threading.Lock()
         if self._url:
             refuse_password(self._url, "worker.logs_url")
@@ -260,12 +260,12 @@ class LogStore:
     # --- copy --------------------------------------------------------------------------------------------------------
 
     def keep(self, ended: Ended) -> None:
-        """Copy the logs of an attempt that has ended, in the background."""
+        """Upload the logs of a finished attempt in the background."""
         if not self._url or not (isinstance(ended, Failed) or self._keeps_all) or isinstance(ended, CommitTaskDone):
             return
         with self._lock:
             if self._waiting >= _WAITING_MAX:
-                self._left_out += 1
+                self._skipped += 1
                 return
             self._waiting += 1
         self._threads = self._threads or ThreadPoolExecutor(_THREADS, "log-store")
@@ -277,20 +277,20 @@ class LogStore:
                 for stream in STREAMS:
                     self._copy_stream(attempt, stream)
                 break
-            except Exception as error:  # Each library of a store has errors of its own.
+            except Exception as error:  # Each storage library raises its own exception types.
                 if tries == _TRIES_MAX:
-                    logger.warning("%s: its logs are not in %s: %s", attempt, shown_url(self._url), error)
+                    logger.warning("%s: cannot upload its logs to %s: %s", attempt, shown_url(self._url), error)
         with self._lock:
             self._waiting -= 1
-            left_out, self._left_out = self._left_out, 0
-        if left_out:
-            logger.warning("logs of %d attempts are not in %s: it is too slow", left_out, shown_url(self._url))
+            skipped, self._skipped = self._skipped, 0
+        if skipped:
+            logger.warning("skipped the logs of %d attempts: %s is too slow", skipped, shown_url(self._url))
 
     def _copy_stream(self, attempt: AttemptId, stream: str) -> None:
         try:
             with open(os.path.join(log_directory(self._cluster_dir, attempt), stream), "rb") as file:
                 data = file.read()
-        except FileNotFoundError:  # The attempt has written nothing there.
+        except FileNotFoundError:  # The attempt wrote nothing to this stream.
             return
         url = f"{self._url}/{attempt}/{stream}"
         if is_local(url):
@@ -307,7 +307,7 @@ class LogStore:
     # --- read --------------------------------------------------------------------------------------------------------
 
     def read(self, attempt: AttemptId, *, stream: str, offset: int, bytes_max: int) -> LogRead | None:
-        """Do what `read_log` does. Return None if the store does not have the log. Raises OSError."""
+        """Like `read_log`, but read from the store. Return None if the log is not there. Raises OSError."""
         if not self._url:
             return None
         url = f"{self._url}/{attempt}/{stream}"
@@ -321,10 +321,10 @@ class LogStore:
                 data = bytes(filesystem.cat_file(path))
         except FileNotFoundError:
             return None
-        began = start_of(offset, len(data))
-        return LogRead(data[began : began + bytes_max], began, len(data))
+        start = start_of(offset, len(data))
+        return LogRead(data[start : start + bytes_max], start, len(data))
 
     def close(self) -> None:
-        """Give up what waits. What is being copied goes on."""
+        """Cancel pending uploads. Uploads in progress continue."""
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)

@@ -1,4 +1,4 @@
-"""What a worker has: processors, memory and GPUs. Workers of one cluster on one host divide them."""
+"""Worker resources: CPUs, memory and GPUs. A cluster's workers on the same host divide them among themselves."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from jobrunner.spec.settings import Settings
 from jobrunner.system import machine_bytes, private_bytes, processors, recent_children
 
 # --- gpus ------------------------------------------------------------------------------------------------------------
-# The GPUs of a worker, by their names in CUDA_VISIBLE_DEVICES.
+# GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 NO_GPUS = "none"
@@ -23,10 +23,10 @@ _DEVICE = re.compile(r"nvidia(\d+)")
 
 
 def find_gpus(setting: str, environ: Mapping[str, str] | None = None, devices: str = "/dev") -> tuple[str, ...]:
-    """Return the GPUs of this host. `setting` names them, or says "none"; with "" they are looked for.
+    """Return this host's GPUs. `setting` is a list of names, "none", or "" to detect them.
 
-    CUDA_VISIBLE_DEVICES comes first, as for every other program. Without it, the devices of the NVIDIA driver count.
-    Raises SpecError for a setting that names no devices.
+    Detection uses CUDA_VISIBLE_DEVICES if set, and otherwise the NVIDIA driver's device files. Raises SpecError for an
+    invalid setting.
     """
     environ = os.environ if environ is None else environ
     if setting == NO_GPUS:
@@ -36,7 +36,7 @@ def find_gpus(setting: str, environ: Mapping[str, str] | None = None, devices: s
         if setting and (len(set(names)) < len(names) or not all(map(_NAME.fullmatch, names))):
             raise SpecError(f"worker.gpus: found {setting!r}, allowed: names such as 0,1 or GPU-3f..., or none")
         known: list[str] = []
-        for name in names:  # CUDA ignores everything behind the first wrong name.
+        for name in names:  # CUDA ignores everything after the first invalid name.
             if not _NAME.fullmatch(name) or name == "-1" or name in known:
                 break
             known.append(name)
@@ -49,27 +49,27 @@ def find_gpus(setting: str, environ: Mapping[str, str] | None = None, devices: s
 
 
 def gpus_of_worker(gpus: tuple[str, ...], number: int, workers: int) -> tuple[str, ...]:
-    """Return the part of this host's GPUs that worker `number` of `workers` on this host gets."""
+    """Return the share of this host's GPUs for worker `number` of `workers`."""
     return gpus[number % workers :: workers] if workers > 1 else gpus
 
 
 # --- memory ----------------------------------------------------------------------------------------------------------
-# Limits the memory of attempts.
+# Enforcement of per-attempt memory limits.
 #
-#     agent, at each tick: a slot and its children are above the limit ─► WarnChild ─► slot
-#                          still above after a second, or above twice the limit ─► the slot is killed
-#     slot, when warned:   returns freed memory to the system; if it is still above the limit, raises MemoryError
+#     agent, on each tick: a slot and its children are over the limit ─► WarnChild ─► slot
+#                          still over after a second, or over twice the limit ─► the slot is killed
+#     slot, when warned:   releases freed memory; raises MemoryError if it is still over the limit
 #
-# The slot is warned first because its MemoryError tells the user the traceback and the record.
-# Mapped block files do not count: the system can drop them. Pages that a slot shares with its fork server do count.
+# The slot is warned first because its MemoryError gives the user a traceback and the record. Memory-mapped block files
+# are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
 
 MEMORY_SIGNAL = signal.SIGUSR2
-GRACE_S = 1.0  # From the warning to the kill, so that the slot can report its error.
-_SHARE = 0.75  # Of the machine's memory, for attempts. Masters, agents and the page cache need the rest.
+GRACE_S = 1.0  # Delay between the warning and the kill, so that the slot can report its error.
+_SHARE = 0.75  # Fraction of the machine's memory for attempts. Masters, agents and the page cache need the rest.
 
 
 class Watched(msgspec.Struct, frozen=True):
-    """A running attempt. `limit` is in bytes, 0 for none. `pid` is None while it is not known."""
+    """A running attempt. `limit` is in bytes, or 0 for none. `pid` is None until it is known."""
 
     slot: int
     token: Token
@@ -78,15 +78,15 @@ class Watched(msgspec.Struct, frozen=True):
 
 
 class MemoryWatch:
-    """Finds attempts above their limit, and remembers which were warned."""
+    """A monitor that detects attempts over their memory limit and tracks which were warned."""
 
     def __init__(self) -> None:
         self._warned: dict[Token, float] = {}  # Time of the first warning, in monotonic seconds.
 
-    def look(self, running: Iterable[Watched], now: float) -> Iterator[tuple[Watched, int | None]]:
-        """Give out the attempts above their limit. Call this at each tick.
+    def check(self, running: Iterable[Watched], now: float) -> Iterator[tuple[Watched, int | None]]:
+        """Yield the attempts that are over their limit. Call this on each tick.
 
-        With None, the attempt must be warned, perhaps again. With its size in bytes, it must be killed.
+        Each is paired with None if it must be warned (possibly again), or with its size in bytes if it must be killed.
         """
         before, self._warned = self._warned, {}
         for watched in running:
@@ -101,20 +101,20 @@ class MemoryWatch:
 def memory_message(size: int, limit: int) -> str:
     """Return the error message for the user."""
     return (
-        f"the attempt has {size / (1 << 20):,.0f} MiB of memory, more than it may have: {limit} bytes "
+        f"the attempt uses {size / (1 << 20):,.0f} MiB of memory, more than its limit of {limit} bytes "
         "(attempt.memory_bytes, or the slot's share of worker.memory_bytes)"
     )
 
 
 def memory_share(worker_bytes: int, *, slots: int) -> int:
-    """Return the limit of each slot in bytes, or 0 if the size of the machine's memory is not known."""
+    """Return the per-slot limit in bytes, or 0 if the machine's memory size is unknown."""
     if worker_bytes:
         return worker_bytes // slots
     return int(machine_bytes() * _SHARE) // max(slots, processors())  # Other workers may run on this machine.
 
 
 def tree_bytes(pid: int) -> int:
-    """Return the private memory of a process and its descendants, or 0 if it is gone or not known."""
+    """Return the private memory of a process and its descendants, or 0 if it has exited or the size is unknown."""
     return private_bytes(pid) + sum(map(tree_bytes, recent_children(pid)))
 
 
@@ -126,7 +126,7 @@ def worker_capacity(
 ) -> tuple[Capacity, tuple[str, ...]]:
     """Return the capacity of worker `number` of `workers` on this host, and the names of its GPUs.
 
-    `has_reservation`: somebody else, such as Ray, has reserved one processor for each slot. Raises SpecError.
+    `has_reservation` means that an external scheduler, such as Ray, has reserved one CPU per slot. Raises SpecError.
     """
     gpus = gpus_of_worker(find_gpus(settings.worker.gpus), number, workers)
     milli_cpus = 1_000 * slots if has_reservation else 1_000 * processors() // workers

@@ -33,7 +33,7 @@ def test_counts_are_the_same_however_often_they_are_folded(given_lines: list[str
     """Memory is bounded by giving counts out in parts: a part lost or doubled would be silent."""
     counter = words.WordCounter()
     found: Counter[str] = Counter()
-    with patch.multiple(words, _PIECE_BYTES=3, _SHORT_MAX=4), patch.object(key_counts, "_LONG_BYTES_MAX", 32):
+    with patch.multiple(words, _CHUNK_BYTES=3, _SHORT_MAX=4), patch.object(key_counts, "_LONG_BYTES_MAX", 32):
         for line in [line for line in given_lines if line]:
             _add(found, counter(line.encode()))
         _add(found, counter.close())
@@ -56,7 +56,7 @@ def test_split_words_gives_what_split_gives(texts: list[str | None], kind: pa.Da
     """It finds words in all texts at once: two of them must not grow together, nor a piece end within one."""
     column = pa.array(["of another batch", *texts], kind).slice(1)
     expected = [word for text in texts if text is not None for word in text.split()]
-    with patch.object(words, "_PIECE_BYTES", 3):
+    with patch.object(words, "_CHUNK_BYTES", 3):
         found = split_words(column)
     found.validate(full=True)
     assert found.type == pa.string() and found.to_pylist() == expected

@@ -1,4 +1,4 @@
-"""Actions: what `attempts.py` decides and the agent performs, in the order given."""
+"""Actions returned by `attempts.py`, which the agent performs in order."""
 
 import msgspec
 
@@ -7,14 +7,14 @@ from jobrunner.protocol.worker import Ended, MapDone, Start, Verdict
 
 
 class Prepare(msgspec.Struct, frozen=True):
-    """Fetch the attempt's artifacts and import its job's modules. Then call `prepared`, or `ended` if that fails."""
+    """Fetch the attempt's artifacts and import its job's modules. Then call `prepared`, or `ended` on failure."""
 
     start: Start
-    source: MapDone | None = None  # All that it reads, if another attempt has just made that here.
+    source: MapDone | None = None  # The attempt's only input, if its predecessor just produced it locally.
 
 
 class Unprepare(msgspec.Struct, frozen=True):
-    """Stop preparing."""
+    """Cancel an attempt's preparation."""
 
     token: Token
 
@@ -29,43 +29,43 @@ class StartSlot(msgspec.Struct, frozen=True):
 class RunAttempt(msgspec.Struct, frozen=True):
     slot: int
     start: Start
-    gpus: tuple[str, ...] = ()  # The slot's own.
+    gpus: tuple[str, ...] = ()  # The GPUs assigned to the slot.
 
 
 class Recall(msgspec.Struct, frozen=True):
-    """Take back the attempts that the slot has not begun, and read its messages. Then call `recalled`."""
+    """Recall the slot's unstarted attempts and drain its messages. Then call `recalled`."""
 
     slot: int
 
 
 class KillSlot(msgspec.Struct, frozen=True):
-    """Kill the slot's process group. `slot_exited` follows."""
+    """Kill the slot's process group. Call `slot_exited` once it has exited."""
 
     slot: int
     why: str
 
 
 class Accepted(msgspec.Struct, frozen=True):
-    """The result counts. Its files stay until the job is forgotten."""
+    """The result was accepted. Its files are kept until the job is forgotten."""
 
     report: Ended
     verdict: Verdict
 
 
 class DeleteFiles(msgspec.Struct, frozen=True):
-    """Delete the files of an attempt that will never count."""
+    """Delete the files of a discarded attempt."""
 
     start: Start
 
 
 class ForgetJob(msgspec.Struct, frozen=True):
-    """End the job's processes, and delete its block files and working directories on this worker."""
+    """Terminate the job's processes, and delete its block files and working directories on this worker."""
 
     job: JobId
 
 
 class Refuse(msgspec.Struct, frozen=True):
-    """Log why an instruction was not followed."""
+    """Log why an instruction was rejected."""
 
     why: str
 

@@ -1,16 +1,15 @@
-"""Decides which attempts this worker starts and stops. Instructions and ends go in, actions come out. Does no I/O.
+"""The worker's attempt state machine: consumes instructions and results, returns actions, and performs no I/O.
 
     Start ─► PREPARING ─► READY ──────────────► RUNNING ─► ENDED ─verdict─► forgotten
                             └─► PREFETCHED ─────┘
+    A chained attempt waits before PREPARING until its predecessor has a result.
+    Stop, Forget and session expiry withdraw an unfinished attempt without reporting it.
 
-    A follower waits before PREPARING until another attempt has a result (see attempts.py).
-    Stop, Forget and the end of the session withdraw an attempt that has not ended. Nothing is reported then.
-
-An instruction is refused if its epoch is old, if it is for another session, or if its sequence number is not new.
-A single Start is refused if its token is not above the highest accepted one.
-A result that may be the winner stays, with its files, until a master has given its verdict, also after the session.
-A slot has one owner: a job, or the tiny jobs with the same code. Commit tasks have slots of their own, so a full worker
-can still commit.
+An instruction is rejected if its epoch is stale, its session differs, or its sequence number is not new. An individual
+Start is rejected unless its token exceeds the highest accepted token.
+A result that may be the winner is kept, with its files, until a master returns a verdict, even across sessions.
+Each slot has one owner: a job, or all tiny jobs with the same code. Commit tasks have dedicated slots, so a fully
+loaded worker can still commit.
 """
 
 from collections.abc import Iterable, Mapping
@@ -57,70 +56,74 @@ from jobrunner.worker.core.slots import (
     shortest_queue,
 )
 
-# --- followers -------------------------------------------------------------------------------------------------------
-# Followers: attempts that begin when another one has a result at this worker. Masters assign tiny jobs like that.
+# --- chained attempts ------------------------------------------------------------------------------------------------
+# A chained attempt starts when its predecessor has a result on this worker. Masters assign tiny jobs as chains.
 #
-# A follower waits unprepared. If the attempt before it ends without a result, the follower is dropped and not reported:
-# the masters take it back by the same rule.
+# If the predecessor finishes without a result, the chained attempt is dropped without a report, because the masters
+# revoke it by the same rule.
 
-GATHER_S = 0.025  # While slots are busy, ends are reported together after this time.
-FOLLOWED_S = 0.2  # Ends of attempts whose followers run are reported after this time, or with the last follower.
+BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
+CHAIN_DELAY_S = 0.2  # Maximum delay for reports while the rest of their chain is still running.
 
 
 def chained_after(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
-    """Return the attempts that follow this one, whether or not they have begun."""
-    return [attempts[token] for token in before.followers if token in attempts] if before is not None else []
+    """Return the attempts chained directly after `before`, whether or not they have started."""
+    return [attempts[token] for token in before.successors if token in attempts] if before is not None else []
 
 
-def goes_on(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
-    """Return whether an attempt that follows this one, directly or not, has not ended yet."""
-    followers = chained_after(attempts, attempts.get(token))
-    return any(one.phase is not Phase.ENDED or goes_on(attempts, one.start.token) for one in followers)
+def has_unfinished_successor(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
+    """Return whether any attempt chained after this one, directly or transitively, is unfinished."""
+    successors = chained_after(attempts, attempts.get(token))
+    return any(
+        one.phase is not Phase.ENDED or has_unfinished_successor(attempts, one.start.token) for one in successors
+    )
 
 
 def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> float:
-    """Return how long the reports of these attempts may wait, in seconds.
+    """Return how many seconds the reports of these attempts may be delayed.
 
-    They wait until the last follower has ended. The next tiny job may take the report of a clean-up along, if jobs
-    share slots here. Otherwise there may be no next job, and `jobrunner run` waits for the report.
+    Reports wait for the end of their chain. If jobs share slots here, a cleanup report may be batched with those of the
+    next tiny job. Otherwise it is sent immediately, because `jobrunner run` is waiting for it.
     """
     delay_s = 0.0
     for token in ended:
         start = attempts[token].start
-        if goes_on(attempts, token) or (start.after and goes_on(attempts, start.after)):
-            delay_s = FOLLOWED_S
+        if has_unfinished_successor(attempts, token) or (
+            start.after and has_unfinished_successor(attempts, start.after)
+        ):
+            delay_s = CHAIN_DELAY_S
         elif start.kind is TaskKind.CLEANUP and attempts[token].owner != start.attempt.job:
-            delay_s = max(delay_s, GATHER_S)
+            delay_s = max(delay_s, BATCH_DELAY_S)
         else:
             return 0.0
     return delay_s
 
 
 def has_result(report: Ended) -> bool:
-    """Return whether the followers of an attempt may begin after this report."""
+    """Return whether this report allows chained attempts to start."""
     return report.outcome == "done" if isinstance(report, CommitTaskDone) else not isinstance(report, Failed)
 
 
 def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
-    """Begin to prepare an attempt, with what the one before it has made."""
+    """Start preparing an attempt, passing along its predecessor's map output, if any."""
     attempt.phase = Phase.PREPARING
     source = before.report if before is not None else None
     return Prepare(attempt.start, source if isinstance(source, MapDone) else None)
 
 
 def outputs_here(start: Start, done: MapDone, owner: BlockOwner) -> MapOutputs:
-    """Return what a master will answer about the only output that `start` reads, when it knows of it."""
+    """Build the MapOutputs that a master would return for `start`, whose only input is the local output `done`."""
     return MapOutputs(start.version, [owner], [0], [done.attempt.attempt], [done.token], [done.digest], [done.bytes])
 
 
 # --- attempts --------------------------------------------------------------------------------------------------------
 
-GAP_S = 1.0  # If two ticks are further apart, this process was stopped. The time does not count as a hang.
+GAP_S = 1.0  # A longer gap between ticks means that this process was suspended. It does not count toward timeouts.
 USER_KINDS = frozenset({TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE})
 
 
 class Attempts:
-    """All attempts of one worker. Only the agent's loop uses it."""
+    """All attempts of one worker. Used only from the agent's event loop."""
 
     def __init__(
         self,
@@ -133,15 +136,15 @@ class Attempts:
         self.slots_max = slots_max
         self.commit_slots_max = commit_slots_max
         self.slot_attempts_max = slot_attempts_max
-        self.gpus = gpus  # Names of this worker's GPUs, as in CUDA_VISIBLE_DEVICES.
+        self.gpus = gpus  # Device names, as in CUDA_VISIBLE_DEVICES.
         self.epoch = Epoch(0)
-        self.session = SessionId(0)  # 0: none.
-        self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted, or is void.
-        self._sequence_last = 0  # Number of the last accepted Instruct. Above `sequence` if an earlier one is missing.
+        self.session = SessionId(0)  # 0 if there is no session.
+        self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted or is void.
+        self._sequence_last = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.token_peak = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
-        self._ready: dict[bool, list[Token]] = {True: [], False: []}  # Heaps: of user code, and of commit tasks.
-        self._ended: set[Token] = set()  # Attempts that wait for a verdict.
+        self._ready: dict[bool, list[Token]] = {True: [], False: []}  # Heaps for user code and commit tasks.
+        self._ended: set[Token] = set()  # Attempts awaiting a verdict.
         self._slots: dict[int, Slot] = {}
         self._prefetch = prefetch or PrefetchPolicy()
         self._slot_last = 0
@@ -150,27 +153,27 @@ class Attempts:
     # --- from the masters --------------------------------------------------------------------------------------------
 
     def registered(self, session: SessionId, epoch: Epoch) -> None:
-        """The worker has a session. Instructions for any other one are refused from now on."""
+        """Record a successful registration. Instructions for other sessions are rejected from now on."""
         if session != self.session:
             self.session, self.sequence, self._sequence_last = session, 0, 0
         self.leader(epoch)
 
     def leader(self, epoch: Epoch) -> bool:
-        """There is a leader of `epoch`. Return True if no newer leader was known."""
+        """Record a leader of `epoch`. Return True if the epoch is new."""
         if epoch <= self.epoch:
             return False
         self.epoch, self.sequence, self._sequence_last = epoch, 0, 0
         return True
 
     def instruct(self, message: Instruct) -> list[Action]:
-        """Follow the leader's instruction, or refuse it."""
+        """Apply or reject an instruction from the leader."""
         if message.session != self.session:
-            return [Refuse(f"instruction for session {message.session}, ours is {self.session}")]
+            return [Refuse(f"instruction for session {message.session}, current session is {self.session}")]
         if message.epoch < self.epoch:
-            return [Refuse(f"instruction of epoch {message.epoch}, the leader's is {self.epoch}")]
+            return [Refuse(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
         self.leader(message.epoch)
         if message.sequence <= self._sequence_last:
-            return [Refuse(f"instruction {message.sequence} again, have had {self._sequence_last}")]
+            return [Refuse(f"duplicate instruction {message.sequence}, last was {self._sequence_last}")]
         self._sequence_last = message.sequence
         self.sequence = max(self.sequence, message.void)
         if message.sequence == self.sequence + 1:
@@ -186,42 +189,43 @@ class Attempts:
         return actions + self._fill_slots()
 
     def verdicts(self, reports: Iterable[Ended], verdicts: Iterable[Verdict]) -> list[Action]:
-        """The leader has answered these reports, each with its verdict."""
+        """Apply the leader's verdicts on these reports."""
         actions: list[Action] = []
         for report, verdict in zip(reports, verdicts, strict=True):
             attempt = self._attempts.get(report.token)
             if attempt is None or attempt.phase is not Phase.ENDED:
-                continue  # The job was forgotten meanwhile.
+                continue  # The job has since been forgotten.
             self._drop(report.token)
             if verdict in (Verdict.ACCEPTED, Verdict.WON):
                 actions.append(Accepted(report, verdict))
             if verdict is Verdict.REFUSED:
-                actions.append(Refuse(f"{report.attempt}: its token has sealed something else; its files stay"))
+                actions.append(Refuse(f"{report.attempt}: its token sealed a different result; keeping its files"))
             if verdict in (Verdict.LOST, Verdict.GONE) or isinstance(report, Failed):
                 actions.append(DeleteFiles(attempt.start))
         return actions
 
     def session_ended(self) -> list[Action]:
-        """The session is over: stop everything. A result that may be the winner is reported in the next session."""
+        """Stop everything after the session expires. Possible winners are kept and reported in the next session."""
         self.session, self.sequence, self._sequence_last = SessionId(0), 0, 0
         actions: list[Action] = []
         for token, attempt in list(self._attempts.items()):
             if attempt.phase is not Phase.ENDED:
-                actions += self._withdraw(token, "the session is over")
+                actions += self._withdraw(token, "session expired")
             elif not isinstance(attempt.report, OutputDone):
-                # Map output is offered to the masters after registering. A failure was lost with the session anyway.
+                # Map output is offered again after registration. Failures expire with the session.
                 self._drop(token)
                 if not isinstance(attempt.report, MapDone):
                     actions.append(DeleteFiles(attempt.start))
         for number, slot in self._slots.items():
             if not slot.is_dying:
-                actions += self._kill(number, "the session is over")
+                actions += self._kill(number, "session expired")
         return actions
 
-    # --- from this host ----------------------------------------------------------------------------------------------
+    # --- local events
+    # ----------------------------------------------------------------------------------------------------
 
     def prepared(self, token: Token, timeout_s: float, owner: SlotOwner | None = None) -> list[Action]:
-        """The attempt may run, for `timeout_s` without progress. Its job has the slots if no other owner is named."""
+        """Mark an attempt as ready, with a progress timeout of `timeout_s`. The slot owner defaults to its job."""
         attempt = self._attempts.get(token)
         if attempt is not None and attempt.phase is Phase.PREPARING:
             attempt.timeout_s, attempt.owner = timeout_s, owner or attempt.start.attempt.job
@@ -229,31 +233,31 @@ class Attempts:
         return self._fill_slots()
 
     def expect(self, owner: SlotOwner, count: int) -> list[Action]:
-        """Up to `count` maps may come soon. Start free slots for them, unless their owner has a slot."""
+        """Start free slots for up to `count` expected maps, unless the owner already has a slot."""
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
         free = 0 if any(slot.owner == owner for slot in slots) else self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner) for _ in range(min(count, free))]
 
     def end_idle(self, owner: SlotOwner) -> list[Action]:
-        """No attempt of this owner is here, or will be soon."""
+        """Kill the owner's idle slots."""
         slots = self._slots.items()
         idle = [number for number, slot in slots if slot.owner == owner and not (slot.queue or slot.is_dying)]
         return [action for number in idle for action in self._kill(number, "unused")]
 
     def progress(self, token: Token) -> None:
-        """The attempt has read or written a record."""
+        """Record that the attempt has made progress."""
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.progress_at = self._now or 0.0
 
     def fetched(self, token: Token) -> None:
-        """The attempt has all its input on this host."""
+        """Record that the attempt has fetched all of its input."""
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.has_input = True
 
     def ended(self, report: Ended, run_us: int = 0, *, spent: bool = False) -> list[Action]:
-        """An attempt reported its end, or could not be prepared. `spent`: its slot must run no other attempt."""
+        """Handle an attempt that finished or could not be prepared. If `spent`, its slot must not be reused."""
         attempt = self._attempts.get(report.token)
         if attempt is None or attempt.phase is Phase.ENDED:
             return []
@@ -262,9 +266,9 @@ class Attempts:
         if slot is not None:
             slot.remove(report.token)
             if slot.is_dying:
-                slot.end = None  # The attempt ended just before its slot was killed.
+                slot.end = None  # The attempt finished just before its slot was killed.
             elif spent or isinstance(report, Failed) or (slot.sent >= self.slot_attempts_max and not slot.queue):
-                actions += self._kill(attempt.slot, "a fresh process for the next attempt")
+                actions += self._kill(attempt.slot, "the next attempt needs a fresh process")
             else:
                 self._begin_first(slot)
         if attempt.withdrawn:
@@ -276,19 +280,19 @@ class Attempts:
             self._prefetch.disable(attempt.start)
         begun = self._end(attempt, report)
         if begun and attempt.start.kind in USER_KINDS:
-            return actions + begun  # They get the slot, before the attempts of other jobs.
+            return actions + begun  # Chained attempts get the slot ahead of other jobs.
         actions += begun
         if slot is not None and 2 * len(slot.queue) > self._prefetch.waiting_max(attempt.start):
-            return actions  # Its queue is long enough for now. Filling it seldom sends many attempts at once.
+            return actions  # The queue is still long enough. Refilling it less often batches the sends.
         return actions + self._fill_slots()
 
     def recalled(self, number: int, tokens: Iterable[Token]) -> list[Action]:
-        """The agent has taken these attempts back from a slot, and has passed on all that the slot had reported."""
+        """Handle attempts recalled from a slot. The agent must first deliver all of the slot's pending reports."""
         slot = self._slots.get(number)
         if slot is None:
             return []
         slot.step(SlotEvent.RECALLED)
-        self._take_back(slot, tokens)
+        self._requeue(slot, tokens)
         actions: list[Action] = []
         first = self._attempts[slot.queue[0]] if slot.queue else None
         if first is not None and first.withdrawn and not slot.is_dying:
@@ -298,14 +302,14 @@ class Attempts:
     def slot_exited(
         self, number: int, cause: EndCause, message: str, tail: str = "", not_begun: Iterable[Token] = ()
     ) -> list[Action]:
-        """A slot's process is gone. All that it had reported was passed to this object first.
+        """Handle the exit of a slot's process. The agent must first deliver all of the slot's pending reports.
 
-        `not_begun` are the attempts that the agent took back from its socket.
+        `not_begun` lists the attempts that the agent recalled from the slot's socket.
         """
         slot = self._slots.pop(number, None)
         if slot is None:
             return []
-        self._take_back(slot, not_begun)
+        self._requeue(slot, not_begun)
         if slot.end is not None:
             cause, message = slot.end
         actions: list[Action] = []
@@ -315,7 +319,7 @@ class Attempts:
                 self._drop(token)
                 actions.append(DeleteFiles(attempt.start))
             elif attempt.phase is Phase.RUNNING:
-                ran_ms = int(1000 * ((self._now or 0.0) - attempt.began_at))
+                ran_ms = int(1000 * ((self._now or 0.0) - attempt.started_at))
                 self._end(attempt, Failed(attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms))
             else:
                 self._make_ready(attempt)
@@ -324,7 +328,7 @@ class Attempts:
         return actions + self._fill_slots()
 
     def tick(self, now: float) -> list[Action]:
-        """It is `now` (monotonic seconds). Kill attempts that made no progress for too long."""
+        """Advance the clock to `now` (monotonic seconds), and kill attempts that exceeded their progress timeout."""
         gap = 0.0 if self._now is None else now - self._now
         self._now = now
         actions: list[Action] = []
@@ -344,7 +348,7 @@ class Attempts:
         return actions + self._fill_slots()
 
     def exceeded(self, number: int, token: Token, message: str) -> list[Action]:
-        """The attempt in a slot has too much memory, and did not stop when it was warned."""
+        """Kill an attempt that is still over its memory limit after a warning."""
         slot = self._slots.get(number)
         if slot is None or slot.is_dying or not slot.queue or slot.queue[0] != token:
             return []
@@ -354,17 +358,17 @@ class Attempts:
     # --- queries -----------------------------------------------------------------------------------------------------
 
     def held(self) -> list[HeldAttempt]:
-        """All attempts by token."""
+        """Return all attempts, ordered by token."""
         now = self._now or 0.0
         return [one.describe(now) for _, one in sorted(self._attempts.items())]
 
     def reports(self, count_max: int) -> list[Ended]:
-        """Ends that wait for a verdict, the oldest token first."""
+        """Return the reports awaiting a verdict, oldest token first."""
         reports = (self._attempts[token].report for token in sorted(self._ended)[:count_max])
         return [report for report in reports if report is not None]
 
     def run_us(self, reports: Iterable[Ended]) -> int:
-        """Total run time of those attempts among `reports` that ran user code."""
+        """Return the total run time of the attempts in `reports` that ran user code."""
         attempts = (self._attempts.get(report.token) for report in reports)
         return sum(attempt.run_us for attempt in attempts if attempt is not None and attempt.start.kind in USER_KINDS)
 
@@ -378,18 +382,18 @@ class Attempts:
 
     @property
     def report_delay_s(self) -> float:
-        """How long ends may wait to be reported. More may follow soon, and each report is an entry of the log."""
+        """The batching delay for pending reports. Batching matters because each Report becomes a log entry."""
         is_busy = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max
-        return max(GATHER_S if is_busy else 0.0, delay_of(self._attempts, self._ended))
+        return max(BATCH_DELAY_S if is_busy else 0.0, delay_of(self._attempts, self._ended))
 
     def running_on(self, number: int) -> Start | None:
-        """The attempt that a slot runs."""
+        """Return the attempt that a slot is running, if any."""
         slot = self._slots.get(number)
         attempt = self._attempts.get(slot.queue[0]) if slot is not None and slot.queue else None
         return attempt.start if attempt is not None else None
 
     def running(self) -> list[tuple[int, Start]]:
-        """Slots that run user code, each with its attempt."""
+        """Return the slots that are running user code, with their attempts."""
         running = ((number, self.running_on(number)) for number, slot in self._slots.items() if not slot.is_dying)
         return [(number, start) for number, start in running if start is not None and start.kind in USER_KINDS]
 
@@ -397,11 +401,11 @@ class Attempts:
         return token in self._attempts
 
     def jobs(self) -> set[JobId]:
-        """Jobs with an attempt here."""
+        """Return the jobs that have an attempt on this worker."""
         return {attempt.start.attempt.job for attempt in self._attempts.values()}
 
     def plans_to_run(self) -> set[Hash]:
-        """Plans of the jobs with an attempt here that runs user code and has not ended."""
+        """Return the plans of unfinished attempts that run user code."""
         some = (one for one in self._attempts.values() if one.phase is not Phase.ENDED)
         return {one.start.plan for one in some if one.start.kind in USER_KINDS}
 
@@ -416,12 +420,12 @@ class Attempts:
         self.token_peak = start.token
         before = self._attempts.get(start.after)
         if start.after and (before is None or (before.report is not None and not has_result(before.report))):
-            return [Refuse(f"{start.attempt}: the attempt before it has no result here")]
+            return [Refuse(f"{start.attempt}: its predecessor has no result on this worker")]
         attempt = self._attempts[start.token] = LocalAttempt(start)
         if before is not None:
-            before.followers += (start.token,)
+            before.successors += (start.token,)
             if before.report is None:
-                attempt.phase = Phase.FOLLOWING
+                attempt.phase = Phase.CHAINED
                 return []
         return [prepare(attempt, before)]
 
@@ -430,24 +434,24 @@ class Attempts:
         heappush(self._ready[attempt.start.kind in USER_KINDS], attempt.start.token)
 
     def _end(self, attempt: LocalAttempt, report: Ended) -> list[Action]:
-        """Keep the report until there is a verdict. Prepare the attempts that follow this one, or drop them."""
+        """Store the report until its verdict arrives, and prepare or drop the chained attempts."""
         attempt.phase, attempt.report = Phase.ENDED, report
         self._ended.add(attempt.start.token)
-        followers = chained_after(self._attempts, attempt)
+        successors = chained_after(self._attempts, attempt)
         if has_result(report):
-            return [prepare(one, attempt) for one in followers]
-        for one in followers:
+            return [prepare(one, attempt) for one in successors]
+        for one in successors:
             self._drop(one.start.token)
         return []
 
     def _drop(self, token: Token) -> None:
         self._ended.discard(token)
         for one in chained_after(self._attempts, self._attempts.pop(token, None)):
-            if one.phase is Phase.FOLLOWING:
+            if one.phase is Phase.CHAINED:
                 self._drop(one.start.token)
 
     def _withdraw(self, token: Token, why: str) -> list[Action]:
-        """Drop an attempt without a report. One that has ended stays: it may be the winner."""
+        """Drop an attempt without a report. A finished attempt is kept, because it may be the winner."""
         attempt = self._attempts.get(token)
         if attempt is None or attempt.phase is Phase.ENDED:
             return []
@@ -455,7 +459,7 @@ class Attempts:
         if slot is None:
             self._drop(token)
             return [Unprepare(token)]
-        if slot.waiting:  # The slot may be further than is known here. The recall tells whether it has begun this one.
+        if slot.waiting:  # The slot may be ahead of this state. A recall reveals whether the attempt has started.
             attempt.withdrawn = why
             return self._recall(attempt.slot)
         return self._stop_running(attempt, slot, why)
@@ -479,7 +483,7 @@ class Attempts:
                 actions += self._withdraw(token, "the job has ended")
                 if attempt.slot in self._slots and token in self._slots[attempt.slot].queue:
                     self._slots[attempt.slot].remove(token)
-                self._drop(token)  # No verdict on its report matters any more.
+                self._drop(token)  # Its verdict no longer matters.
         self._prefetch.keep_only(self.jobs())
         return [*actions, ForgetJob(item.job)]
 
@@ -491,7 +495,7 @@ class Attempts:
         return StartSlot(self._slot_last, owner)
 
     def _recall(self, number: int) -> list[Action]:
-        """Take back what the slot has not begun, unless this is under way."""
+        """Recall the slot's unstarted attempts, unless a recall is already in progress."""
         slot = self._slots[number]
         if slot.state is not SlotState.OPEN:
             return []
@@ -505,11 +509,11 @@ class Attempts:
         slot.step(SlotEvent.KILL)
         return [*recall, KillSlot(number, why)]
 
-    def _take_back(self, slot: Slot, tokens: Iterable[Token]) -> None:
-        """Make attempts that a slot has not begun ready for another slot."""
+    def _requeue(self, slot: Slot, tokens: Iterable[Token]) -> None:
+        """Return a slot's unstarted attempts to the ready queue."""
         for token in tokens:
             if token not in slot.queue:
-                continue  # The job was forgotten meanwhile.
+                continue  # The job has since been forgotten.
             slot.queue.remove(token)
             attempt = self._attempts[token]
             if attempt.withdrawn:
@@ -521,10 +525,10 @@ class Attempts:
         if slot.queue:
             attempt = self._attempts[slot.queue[0]]
             attempt.phase, slot.job = Phase.RUNNING, attempt.start.attempt.job
-            attempt.began_at = attempt.progress_at = self._now or 0.0
+            attempt.started_at = attempt.progress_at = self._now or 0.0
 
     def _fill_slots(self) -> list[Action]:
-        """Send ready attempts to slots, the oldest token first. If there is no slot for one, later ones wait too."""
+        """Dispatch ready attempts in token order, stopping at the first that cannot be placed."""
         actions: list[Action] = []
         for user, ready in self._ready.items():
             while ready:
@@ -537,24 +541,24 @@ class Attempts:
         return actions
 
     def _place(self, attempt: LocalAttempt, *, user: bool) -> list[Action]:
-        """Send an attempt to an idle slot of its owner, to a new slot, or to the queue of a busy one.
+        """Dispatch an attempt to an idle slot of its owner, a new slot, or the queue of a busy slot.
 
-        Idle slots of other owners are killed if there is no room for a new slot.
+        Idle slots of other owners are killed if there is no capacity for a new slot.
         """
         owner, size = attempt.owner if user else None, attempt.start.size
         slots_max = self.slots_max if user else self.commit_slots_max
         choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
         if not choice.idle and attempt.start.reads and (queued := self._queue(attempt)):
-            return queued  # It ends there sooner than in a slot that must be forked first.
-        actions = [action for idle in choice.to_end for action in self._kill(idle, "its slot goes to another job")]
-        if not choice.has_room:
+            return queued  # Queueing is faster than forking a new slot.
+        actions = [action for idle in choice.to_evict for action in self._kill(idle, "evicted for another job")]
+        if not choice.has_capacity:
             return actions or (self._queue(attempt) if user else [])
         if not choice.idle:
             actions.append(self._open_slot(owner, size.slots, choice.gpus))
         return [*actions, self._send(choice.idle or self._slot_last, attempt)]
 
     def _queue(self, attempt: LocalAttempt) -> list[Action]:
-        """Let an attempt wait at the slot of its owner with the shortest queue, if the policy allows that."""
+        """Queue an attempt at its owner's least loaded slot, if the prefetch policy allows it."""
         if attempt.start.size.slots > 1 or attempt.start.size.gpus:
             return []
         sent_max, waiting_max = self.slot_attempts_max, self._prefetch.waiting_max(attempt.start)

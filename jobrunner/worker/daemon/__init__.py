@@ -1,1 +1,1 @@
-"""The worker's long-lived process: event loop, master session, artifact cache and HTTP server."""
+"""The worker's long-lived process: `agent` (event loop), `master_session`, `artifact_cache` and `http_server`."""

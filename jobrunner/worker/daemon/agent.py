@@ -1,8 +1,8 @@
-"""The agent: the long-lived process of a worker, between the masters and its child processes.
+"""The agent: a worker's long-lived process, which mediates between the masters and the child processes.
 
-It does what `core/attempts.py` decides. It never runs or unpickles user code, and never blocks. Its one port serves
-block files and logs. If the agent is killed, its children die too. If it was stopped and wakes up, it first learns that
-its session has ended. The masters refuse results that its children finish late, and the agent deletes them.
+It performs the actions returned by `core/attempts.py`. It never blocks, and never runs or unpickles user code. A single
+port serves block files and logs. If the agent is killed, its children die too. If it resumes after a long suspension,
+it first learns that its session has expired. The masters reject late results, and the agent deletes them.
 """
 
 import asyncio
@@ -63,16 +63,16 @@ from jobrunner.worker.resources import MemoryWatch, Watched, memory_message, mem
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.1
-_COMMIT_TIMEOUT_S = 600.0  # At least, for commit tasks: attempt.timeout_ms is about the user's functions.
-_RETRY_S = 0.5  # Between attempts to fetch an artifact.
-_REFUSALS_MAX = 60  # Of such attempts. Unavailable does not count: without masters the session ends anyway.
-_EARLY_MAX = 64  # Instructions kept for a session that is about to begin. The leader repeats those that are lost.
-_LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # After them no user code of the job runs.
-_IDLE_MAX = 4  # Jobs that may keep processes here while they have nothing to run.
+_COMMIT_TIMEOUT_S = 600.0  # Minimum for commit tasks, since attempt.timeout_ms is meant for user code.
+_RETRY_S = 0.5  # Delay between artifact fetch retries.
+_REFUSALS_MAX = 60  # Maximum rejected fetches. Unavailable is not counted: without masters the session expires anyway.
+_EARLY_MAX = 64  # Instructions buffered for a session that is about to start. The leader resends dropped ones.
+_LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code of the job runs after these.
+_IDLE_MAX = 4  # Maximum number of idle jobs that may keep their processes.
 
 
 class Agent:
-    """One worker. Create it inside a running loop, then await `run`."""
+    """The main object of a worker. Create it inside a running event loop, then await `run`."""
 
     def __init__(self, config: AgentConfig, fork_server: ForkServerHandle) -> None:
         self.config = config
@@ -92,20 +92,20 @@ class Agent:
         self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._scratch: dict[int, str] = {}  # Directory of each slot that has run something.
+        self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._memory = MemoryWatch()
-        self._actions: deque[actions.Action] = deque()  # The first one is being performed.
+        self._actions: deque[actions.Action] = deque()  # The head is in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
         self._totals, self._log_store = WorkerTotals(), LogStore(config.settings, config.cluster_dir)
         self._server = make_server(
             config, self._totals, self._log_store, identity=self._directory.uuid, blocks=self._blocks
         )
 
-    # --- life --------------------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> int:
-        """Run until `stop` is called or something fatal happens. Return the exit status."""
+        """Run until `stop` is called or a fatal error occurs. Return the exit status."""
         config = self.config
         delete_leftovers(self._directory)
         host, port = split_address(bound := await self._server.start(config.listening, config.host, config.port))
@@ -138,12 +138,12 @@ class Agent:
         try:
             await self._session.run()
         except DirectoryCopied as error:
-            logger.warning("%s: this worker takes a new identity and starts again", error)
+            logger.warning("%s: restarting with a new identity", error)
             write_new_identity(self._directory.path, self.config.cluster_id, error.fields.get("number"))
             self.stop(error.exit_status)
 
     def stop(self, status: int = 0) -> None:
-        """End `run` with this exit status, unless it is already ending with another one."""
+        """Make `run` return this exit status, unless it is already stopping."""
         if not self._stopping.done():
             self._stopping.set_result(status)
 
@@ -190,7 +190,7 @@ class Agent:
             Watched(slot, start.token, self._pool.pid(slot), self._memory_limit(start))
             for slot, start in self._core.running()
         ]
-        for watched, size in self._memory.look(running, time.monotonic()):
+        for watched, size in self._memory.check(running, time.monotonic()):
             if size is None:
                 self._pool.warn_slot(watched.slot)
             else:
@@ -213,14 +213,14 @@ class Agent:
             self._masters.set_masters(message.index, [one.address for one in message.masters])
         elif isinstance(message, Instruct):
             if message.session > self._core.session:
-                self._early.append(message)  # It has overtaken the message that tells us our session.
+                self._early.append(message)  # It overtook the registration response.
             else:
                 self._instruct(message)
         else:
-            logger.warning("%s pushes %s to a worker", connection.peer, type(message).__name__)
+            logger.warning("%s pushed an unexpected %s", connection.peer, type(message).__name__)
 
     async def _on_request(self, message: msgspec.Struct) -> msgspec.Struct:
-        from jobrunner.worker.doctor import run_check  # Most workers are never asked.
+        from jobrunner.worker.doctor import run_check  # Lazy: most workers never run a check.
 
         return await run_check(self.config, self._directory.uuid, message)
 
@@ -244,13 +244,13 @@ class Agent:
     # --- actions -----------------------------------------------------------------------------------------------------
 
     def perform(self, decided: Sequence[actions.Action]) -> None:
-        """Perform the core's actions in their order, and then those that follow from them.
+        """Perform the core's actions in order, followed by any actions that they trigger.
 
-        If one fails, this is a bug and the agent stops: the core would be wrong about what runs.
+        A failed action is a bug and stops the agent, because the core's state would no longer be accurate.
         """
         self._actions += decided
         if len(self._actions) > len(decided):
-            return  # An outer call of this method is performing them.
+            return  # Reentrant call: the outer call performs them.
         try:
             while self._actions:
                 self._perform(self._actions[0])
@@ -292,7 +292,7 @@ class Agent:
             case actions.Refuse(why):
                 logger.info("refused: %s", why)
 
-    # --- preparing ---------------------------------------------------------------------------------------------------
+    # --- preparation -------------------------------------------------------------------------------------------------
 
     def _prepare(self, start: Start) -> None:
         if start.kind in _LAST_TASKS:
@@ -303,7 +303,7 @@ class Agent:
             and (start.kind not in USER_KINDS or self._pool.has_imported(self._owners.owner(plan)))
             and self._artifacts.cached_outputs(start) is not None
         ):
-            # Nothing to wait for: thousands of short tasks should not cost an asyncio task each.
+            # Fast path: avoid creating an asyncio task for each of thousands of short attempts.
             asyncio.get_running_loop().call_soon(self._on_prepared, start, plan)
             return
         task = asyncio.create_task(self._fetch_artifacts(start))
@@ -320,7 +320,7 @@ class Agent:
         self.perform(self._core.prepared(start.token, timeout_s, owner))
 
     async def _fetch_artifacts(self, start: Start) -> None:
-        """Fetch all that the attempt needs. End the attempt only for errors that another try would not change."""
+        """Fetch the attempt's artifacts, retrying transient errors. Other errors fail the attempt."""
         refusals = 0
         while True:
             try:
@@ -336,26 +336,26 @@ class Agent:
                 return self._fail(start, failure.cause, failure.message, failure.traceback)
             except (UnknownJob, JobEnded) as error:
                 return self._fail(start, EndCause.OPERATOR, str(error))
-            except (Unavailable, CorruptData, Refused) as error:  # Another master may have an undamaged copy.
+            except (Unavailable, CorruptData, Refused) as error:  # Another master may have an intact copy.
                 refusals += not isinstance(error, Unavailable)
                 if refusals > _REFUSALS_MAX:
-                    return self._fail(start, EndCause.STORAGE, f"cannot fetch what the attempt needs: {error}")
-                logger.warning("%s waits: %s", start.attempt, error)
+                    return self._fail(start, EndCause.STORAGE, f"cannot fetch the attempt's artifacts: {error}")
+                logger.warning("%s: retrying fetch: %s", start.attempt, error)
                 await asyncio.sleep(_RETRY_S)
             except (OSError, JobrunnerError) as error:
                 return self._fail(start, EndCause.STORAGE, str(error))
-            except Exception as error:  # A bug. The attempt must end: nobody else would report that it cannot run.
-                logger.exception("%s: preparing it failed", start.attempt)
+            except Exception as error:  # A bug. Fail the attempt, or it would never be reported.
+                logger.exception("%s: preparation failed", start.attempt)
                 return self._fail(start, EndCause.STORAGE, f"{type(error).__name__}: {error}")
 
     async def _import_early(self, start: Start, plan: JobPlan) -> None:
-        """Import the job's modules and start slots while the job is set up, so that its first maps need not wait.
+        """Import the job's modules and start slots during setup, so that the first maps do not have to wait.
 
-        Only a few jobs may do this at once. If it fails, the first attempt tries again and reports the error.
+        Only a few jobs may do this at a time. On failure, the first attempt retries and reports the error.
         """
         with contextlib.suppress(ImportFailure, JobrunnerError, OSError):
             await self._artifacts.blob(plan.code)
-            is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has ended meanwhile.
+            is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has since finished.
             if is_known and len(self._idle_owners()) < _IDLE_MAX:
                 await self._import_modules(start, plan)
                 if self._pool.can_fork(owner := self._owners.owner(plan)):
@@ -377,12 +377,12 @@ class Agent:
         await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
 
     def _busy_owners(self) -> set[SlotOwner]:
-        """Owners with something to run."""
+        """Return the owners with unfinished attempts."""
         plans = map(self._artifacts.cached_plan, self._core.plans_to_run())
         return {self._owners.owner(plan) for plan in plans if plan is not None}
 
     def _idle_owners(self) -> list[SlotOwner]:
-        """Owners that have processes here but nothing to run, the longest known first."""
+        """Return the owners that have processes but no work, oldest first."""
         busy = self._busy_owners()
         return [owner for owner in self._pool.owners() if owner not in busy]
 
@@ -426,7 +426,7 @@ class Agent:
         )
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None:
-        """A slot reports something about an attempt. The core ignores tokens of attempts that it has dropped."""
+        """Handle an attempt event from a slot. The core ignores tokens of dropped attempts."""
         self._totals.add(message)
         if isinstance(message, ipc.ProgressMade):
             self._core.progress(message.token)
@@ -461,7 +461,7 @@ class Agent:
         self.perform(self._core.slot_exited(slot, cause, message, self._pool.tail(slot), not_begun))
 
     def on_fork_server_lost(self) -> None:
-        logger.error("the fork server is gone; a worker cannot go on without it")
+        logger.error("the fork server exited; the worker cannot continue")
         self.stop(1)
 
     def warn(self, text: str) -> None:
@@ -477,18 +477,18 @@ class Agent:
         plan = self._artifacts.cached_plan(start.plan) if start is not None and start.kind in USER_KINDS else None
         if start is not None and plan is not None:
             files = {"plan": blob_file(self._directory, start.plan), "code": blob_file(self._directory, plan.code)}
-            with contextlib.suppress(OSError):  # Then there is no replay, but the job goes on.
+            with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
                 keep_for_replay(self.config.cluster_dir, plan.job, **files)
 
     # --- files -------------------------------------------------------------------------------------------------------
 
     def _delete_files(self, start: Start) -> None:
-        """Delete the files of an attempt that does not count, in the background."""
+        """Delete the files of a discarded attempt in the background."""
         plan = self._artifacts.cached_plan(start.plan)
         self._spawn(asyncio.to_thread(delete_attempt, self._directory, start, plan))
         if plan is None:
             return
-        # These tasks may still write to the staging directory. On a disk a publication cannot, once that is deleted.
+        # These tasks may still write to the staging directory. A local publish cannot once that is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
             self._spawn(self._session.clean_up_late(plan))
 
@@ -517,13 +517,12 @@ class Agent:
 
 
 # --- main ------------------------------------------------------------------------------------------------------------
-# Runs a worker process, from its start to its exit status.
 
 
 def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle) -> int:
-    """Run the agent until SIGTERM, or SIGINT unless that is ignored. Return the exit status. The fork server ends too.
+    """Run the agent until SIGTERM, or SIGINT unless ignored, and return the exit status. The fork server exits too.
 
-    `fork_server` comes from `start_fork_server`, called in this process or in the one from which it was forked.
+    `fork_server` comes from `start_fork_server`, called in this process or in the process that forked it.
     """
     gc.freeze()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:

@@ -1,9 +1,9 @@
-"""Fetches what attempts need before they can run, each thing once for all attempts.
+"""A cache of the artifacts that attempts need. Each artifact is fetched once for all attempts.
 
-    plan, code           ── GET /blobs/<hash> from a master ──► a file, checked against its hash
-    MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or a part of their message
+    plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
+    MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
 
-Small ones come with the instruction and are not fetched.
+Small artifacts are piggybacked on the instruction instead.
 """
 
 import asyncio
@@ -36,13 +36,13 @@ from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_out
 T = TypeVar("T")
 Key = tuple[str, ...]  # Kind and name.
 
-_FETCHES_MAX = 8  # At the same time. Each one has a connection of its own.
+_FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
 
 
 class ArtifactCache:
-    """Keeps plans and short outputs in memory, and all else in files.
+    """A cache that holds plans and small outputs in memory, and everything else in files.
 
-    Its methods raise the errors of MasterClient, OSError if the disk fails, and CorruptData.
+    Methods raise MasterClient's errors, OSError on disk failure, and CorruptData.
     """
 
     def __init__(self, directory: Directory, masters: MasterClient, settings: Settings) -> None:
@@ -50,7 +50,7 @@ class ArtifactCache:
         self._masters = masters
         self._bytes_max = settings.limits.job_bytes_max
         self._plans: dict[Hash, JobPlan] = {}
-        self._files: dict[Key, str] = {}  # Of blobs.
+        self._files: dict[Key, str] = {}  # Blob paths.
         self._outputs: dict[Key, Outputs] = {}
         self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
         self._fetching: dict[Key, asyncio.Task[Any]] = {}
@@ -66,11 +66,11 @@ class ArtifactCache:
         return cached
 
     async def blob(self, blob: Hash) -> str:
-        """Return the file of a blob."""
+        """Return the path of a blob, fetching it if necessary."""
         return await self._once(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
     def cached_outputs(self, start: Start) -> Outputs | None:
-        """Return the same as `outputs` if no fetch is necessary, else None."""
+        """Return the result of `outputs` if it needs no fetch, else None."""
         key = _outputs_key(start)
         return Outputs() if key is None else self._outputs.get(key)
 
@@ -81,13 +81,13 @@ class ArtifactCache:
             return Outputs()
         job = start.attempt.job
         if start.reads:
-            question: GetMapOutputs | GetWinners = GetMapOutputs(job, start.reads, start.version)
+            request: GetMapOutputs | GetWinners = GetMapOutputs(job, start.reads, start.version)
         else:
-            question = GetWinners(job)
-        return await self._once(self._outputs, key, lambda: self._fetch_outputs(key, question))
+            request = GetWinners(job)
+        return await self._once(self._outputs, key, lambda: self._fetch_outputs(key, request))
 
     def keep_piggyback(self, message: Instruct) -> None:
-        """Keep what came with an instruction. If the disk fails, it is fetched later."""
+        """Cache the artifacts piggybacked on an instruction. After a disk error, they are fetched later."""
         with contextlib.suppress(OSError):
             for blob in message.blobs:
                 name = blob_hash(blob)
@@ -98,22 +98,22 @@ class ArtifactCache:
                     self._outputs[key] = self._keep_outputs(key, message.answers[start.token])
 
     def keep_source(self, start: Start, done: MapDone, session: SessionId, address: str) -> None:
-        """Keep where an attempt finds its input, which was made here. If the disk fails, it is fetched later."""
+        """Cache the location of an attempt's locally produced input. After a disk error, it is fetched later."""
         key, owner = _outputs_key(start), BlockOwner(session, self._directory.uuid, address)
         if key is not None:
             with contextlib.suppress(OSError):
                 self._outputs[key] = self._keep_outputs(key, outputs_here(start, done, owner))
 
     def jobs(self) -> set[JobId]:
-        """Jobs whose plans are here."""
+        """Return the jobs whose plans are cached."""
         return {plan.job for plan in self._plans.values()}
 
     def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
-        """Drop a job's artifacts. Return the blobs that no other job here uses. `running`: the jobs with attempts."""
+        """Evict a job's artifacts and return the blobs that are now unused. `running` is the jobs with attempts."""
         dropped: set[Hash] = set()
         for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
-        if running <= self.jobs():  # All needed blobs are known. Others came for attempts that never read them.
+        if running <= self.jobs():  # All needed blobs are known, so the rest were piggybacked but never used.
             dropped |= {Hash(name) for _, name in self._files}
         used = {kept.code for kept in self._plans.values()} | set(self._plans)
         for blob in dropped - used:
@@ -129,10 +129,10 @@ class ArtifactCache:
             data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
         return keep_blob(self._directory, blob, data)
 
-    async def _fetch_outputs(self, key: Key, question: GetMapOutputs | GetWinners) -> Outputs:
-        page = whole = await self._masters.call(question)
+    async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> Outputs:
+        page = whole = await self._masters.call(request)
         while isinstance(page, MapOutputs | Winners) and page.more:
-            page = await self._masters.call(msgspec.structs.replace(question, offset=_rows(whole)))
+            page = await self._masters.call(msgspec.structs.replace(request, offset=_rows(whole)))
             whole = _join(whole, page)
         return self._keep_outputs(key, whole)
 
@@ -140,13 +140,13 @@ class ArtifactCache:
         return keep_outputs(self._directory, JobId(key[1]), "-".join((key[0], *key[2:])), outputs)
 
     async def _once(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return an artifact, fetched once for all callers. If the fetch fails, all present callers get the error."""
+        """Return an artifact, coalescing concurrent fetches. If the fetch fails, all waiters get the error."""
         if key in kept:
             return kept[key]
         task: asyncio.Task[T] | None = self._fetching.get(key)
         if task is None:
             task = self._fetching[key] = asyncio.create_task(self._fetch(kept, key, fetch))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # No caller may be left.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # There may be no waiter left.
         return await asyncio.shield(task)
 
     async def _fetch(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -166,19 +166,19 @@ def _outputs_key(start: Start) -> Key | None:
     return None
 
 
-def _rows(answer: msgspec.Struct) -> int:
-    if isinstance(answer, MapOutputs):
-        return len(answer.owner)
-    return len(answer.winners) if isinstance(answer, Winners) else 0
+def _rows(response: msgspec.Struct) -> int:
+    if isinstance(response, MapOutputs):
+        return len(response.owner)
+    return len(response.winners) if isinstance(response, Winners) else 0
 
 
 def _join(whole: msgspec.Struct, page: msgspec.Struct) -> msgspec.Struct:
-    """Join an answer and its next page. Raises Unavailable, so that the agent asks again, if it has changed between."""
+    """Append the next page to a response. Raises Unavailable, so that the agent retries, if the version changed."""
     if isinstance(whole, Winners) and isinstance(page, Winners):
         return Winners(whole.winners + page.winners, whole.counters, page.more)
     assert isinstance(whole, MapOutputs) and isinstance(page, MapOutputs), page
     if page.version != whole.version:
-        raise Unavailable("map outputs changed while they were asked for")
+        raise Unavailable("map outputs changed while they were being fetched")
     numbers = {owner: number for number, owner in enumerate(whole.owners)}
     of_page = [numbers.setdefault(owner, len(numbers)) for owner in page.owners]
     return MapOutputs(

@@ -1,11 +1,11 @@
-"""The HTTP server of an agent.
+"""The agent's HTTP server, and the totals that it exposes as metrics.
 
     POST /blocks                          partitions of map outputs (shuffle/files/blocks.py)
-    GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at its end;
-                                          a negative offset counts from the end
-    GET /jobs/JOB/plan, /jobs/JOB/code    for `jobrunner replay`, if an attempt of the job has failed here
+    GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
+                                          a negative offset is relative to the end
+    GET /jobs/JOB/plan, /jobs/JOB/code    for `jobrunner replay`, if an attempt of the job failed on this host
 
-An agent takes no requests over /rpc. Instructions come on the connections that it has opened to the masters.
+The agent accepts no requests on /rpc. Instructions arrive on its outgoing connections to the masters.
 """
 
 import asyncio
@@ -32,14 +32,14 @@ from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import REPLAY_FILES, STREAMS, LogRead, LogStore, read_log, read_replay_file
 
 # --- totals ----------------------------------------------------------------------------------------------------------
-# Counts what this worker has done since it started, for metrics.
+# Cumulative metrics since the worker started.
 
 
 class WorkerTotals:
     def __init__(self) -> None:
-        self.session_began = 0.0  # Unix seconds. Each time the masters give up this worker, it gets another session.
-        self.served_bytes = 0  # Map output that others have read here.
-        self.phases: dict[str, int] = {}  # Microseconds and bytes by the names of protocol/client.py, without PREFIX.
+        self.session_began = 0.0  # Unix seconds. The worker gets a new session whenever its session expires.
+        self.served_bytes = 0  # Bytes of map output served.
+        self.phases: dict[str, int] = {}  # Microseconds and bytes, by phase counter name without PREFIX.
         self.lost_inputs: dict[str, int] = {}  # Attempts that could not read map output, by LossKind.
 
     def begin_session(self) -> None:
@@ -49,7 +49,7 @@ class WorkerTotals:
         self.served_bytes += count
 
     def add(self, message: ipc.AttemptEvent) -> None:
-        """Take in what a slot says about an attempt."""
+        """Update the totals from an attempt event."""
         if isinstance(message, ipc.LostInput):
             self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
         elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
@@ -69,7 +69,7 @@ _OFFSET = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 
 
 class WorkerParts(msgspec.Struct, frozen=True):
-    """A worker, as probes and metrics see it."""
+    """The worker components that probes and metrics read."""
 
     config: AgentConfig
     core: Attempts
@@ -79,13 +79,13 @@ class WorkerParts(msgspec.Struct, frozen=True):
 
 
 class _NoRequests:
-    """The handler of /rpc: refuses everything."""
+    """An /rpc handler that rejects every request."""
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        raise Refused("a worker takes no requests")
+        raise Refused("workers do not accept requests")
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        raise Refused("a worker takes no requests")
+        raise Refused("workers do not accept requests")
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
         pass
@@ -100,7 +100,7 @@ class _NoRequests:
 def make_server(
     config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path
 ) -> RpcServer:
-    """Make the agent's server. The caller starts it."""
+    """Create the agent's server without starting it."""
     server = RpcServer(
         cluster_id=config.cluster_id,
         cluster_token=config.cluster_token,
@@ -146,13 +146,13 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogStore) ->
 def _read_log(
     cluster_dir: str, store: LogStore, attempt: AttemptId, stream: str, offset: int
 ) -> tuple[LogRead | None, str]:
-    """Read a log from this host's disk, or else from the store. Return what was found, and where."""
+    """Read a log from local disk, falling back to the log store. Return the data and its origin."""
     found = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
     if found is None or not found.total:  # The attempt may have run on another host.
         try:
             stored = store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
-        except Exception as error:  # Each library of a store has errors of its own.
-            logger.warning("%s: its log cannot be read from the store: %s", attempt, error)
+        except Exception as error:  # Each storage library raises its own exception types.
+            logger.warning("%s: cannot read its log from the store: %s", attempt, error)
             stored = None
         if stored is not None:
             return stored, "store"

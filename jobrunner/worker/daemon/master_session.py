@@ -1,7 +1,8 @@
-"""The worker's session with the masters: registers, sends heartbeats and reports, and registers again when it is over.
+"""The worker's session with the masters: registration, heartbeats, reports, and host load measurement.
 
-A heartbeat lists all attempts of the worker, and waits for nothing but the leader. Reports are repeated until a master
-gives a verdict. Without a leader the attempts go on. Only the answer "session ended" stops them.
+A heartbeat lists all of the worker's attempts and blocks only on the leader. Reports are retried until a master returns
+a verdict. Attempts keep running while there is no leader. Only a SessionEnded response stops them, after which the
+worker registers again.
 """
 
 import asyncio
@@ -54,18 +55,18 @@ _LEAVE_S = 1.0
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
 _CHAR_BYTES_MAX = 4
-_ENVELOPE_BYTES = 2_048  # Around a single report, in a frame or in a log entry.
+_ENVELOPE_BYTES = 2_048  # Overhead for a single report in a frame or log entry.
 _Reply = TypeVar("_Reply", bound=msgspec.Struct)
 _Row = TypeVar("_Row", Ended, BlockOffer, AttemptId)
 
 
 class SessionOwner(Protocol):
-    """The agent, as its session sees it."""
+    """The agent interface that the session depends on."""
 
     def perform(self, actions: Sequence[Action]) -> None: ...
 
     def on_session_begun(self) -> None:
-        """Follow the instructions that came before the answer to the registration."""
+        """Apply the instructions that arrived before the registration response."""
         ...
 
     async def wait_for_slots(self) -> None:
@@ -73,18 +74,18 @@ class SessionOwner(Protocol):
         ...
 
     async def find_blocks(self) -> list[BlockOffer]:
-        """List the block files on disk. Nothing runs meanwhile."""
+        """List the block files on disk. Called only while no attempt is running."""
         ...
 
     async def delete_blocks(self, blocks: Sequence[BlockOffer]) -> None: ...
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
-        """Forget every other job that has left something here: no master knows that this worker has it."""
+        """Delete the local state of all other jobs, since no master knows that this worker has it."""
         ...
 
 
 class MasterSession:
-    """The sessions of one worker, one after another. Runs in the agent's loop."""
+    """The successive sessions of one worker. Runs in the agent's event loop."""
 
     def __init__(
         self,
@@ -95,70 +96,70 @@ class MasterSession:
         settings: Settings,
         check_directory: Callable[[], None] = lambda: None,
     ) -> None:
-        """`check_directory` raises CorruptData if the worker's directory is gone.
+        """`check_directory` raises CorruptData if the worker's directory is missing.
 
-        Then the worker reports nothing more: attempts that failed without the directory are not to blame.
+        The worker then stops reporting, so that the resulting failures are not charged to their tasks.
         """
         self._owner = owner
         self._check_directory = check_directory
         self._core = core
         self._masters = masters
         self._hello = hello
-        # A report must fit into a frame and into a log entry. A larger one would be refused and sent again for ever.
+        # A report must fit in a frame and a log entry. A larger one would be rejected and retried forever.
         self._bytes_max = min(settings.limits.frame_bytes_max, settings.raft.bulk_bytes_max) // 2
         self._heartbeat_s = settings.session.beat_ms / 1000
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
-        self._gathering: asyncio.TimerHandle | None = None
-        self._gathering_since = 0.0
+        self._batching: asyncio.TimerHandle | None = None
+        self._batching_since = 0.0
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
-        self.load: WorkerLoad | None = None  # For the next heartbeat.
+        self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
 
     def send_heartbeat(self) -> None:
-        """Send a heartbeat now: there is a new leader, or the leader asks for one."""
+        """Send a heartbeat immediately, after a leader change or at the leader's request."""
         self._heartbeat_due.set()
 
     def send_reports(self) -> None:
-        """Report ended attempts, a little later if others will end soon: then one report has many."""
+        """Report finished attempts, after a short batching delay if others will finish soon."""
         delay_s, loop = self._core.report_delay_s, asyncio.get_running_loop()
-        if self._gathering is None:
-            self._gathering_since = loop.time()
+        if self._batching is None:
+            self._batching_since = loop.time()
         else:
-            self._gathering.cancel()
-        self._gathering = loop.call_at(self._gathering_since + delay_s, self._end_gathering) if delay_s else None
+            self._batching.cancel()
+        self._batching = loop.call_at(self._batching_since + delay_s, self._end_batching) if delay_s else None
         if not delay_s:
             self._report_due.set()
 
-    def _end_gathering(self) -> None:
-        self._gathering = None
+    def _end_batching(self) -> None:
+        self._batching = None
         self._report_due.set()
 
     def report_lost(self, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
-        """Report map outputs that an attempt could not read, before the end of this attempt.
+        """Report map outputs that an attempt could not read. This is sent before the attempt's own report.
 
-        If they do not fit into one message, only the first ones are reported: the next reader will find the others.
+        The list is truncated to fit in one message. The next reader will detect the rest.
         """
         self._lost.append((reader, self._fitting(lost), kind))
         self._report_due.set()
 
     async def run(self) -> None:
-        """Run for ever. Raises Denied or DirectoryCopied if the masters refuse, CorruptData without a directory."""
+        """Run forever. Raises Denied or DirectoryCopied if rejected, or CorruptData if the directory is missing."""
         while True:
             blocks = await self._owner.find_blocks()
-            registered = await self._ask(self._hello, Registered)
+            registered = await self._call(self._hello, Registered)
             self._core.registered(registered.session, registered.epoch)
             self._heartbeat_s = registered.beat_ms / 1000
             logger.info("session %d of epoch %d", registered.session, registered.epoch)
             failpoint("worker.registered")
             self._owner.on_session_begun()
             await self._run_session(blocks)
-            logger.warning("session %d is over: its attempts end here", registered.session)
+            logger.warning("session %d expired: stopping its attempts", registered.session)
             self._lost.clear()
             self._owner.perform(self._core.session_ended())
             await self._owner.wait_for_slots()
 
     async def _run_session(self, blocks: list[BlockOffer]) -> None:
-        """Run until the session is over."""
+        """Run until the session expires."""
         try:
             await self._offer_blocks(blocks)
         except SessionEnded:
@@ -183,31 +184,33 @@ class MasterSession:
             heartbeat = WorkerHeartbeat(core.session, core.epoch, core.sequence, core.held(), self.load)
             self.load = None
             try:
-                answer = await self._masters.call(heartbeat, deadline_s=self._heartbeat_s, timeout_s=self._heartbeat_s)
+                response = await self._masters.call(
+                    heartbeat, deadline_s=self._heartbeat_s, timeout_s=self._heartbeat_s
+                )
             except (SessionEnded, Denied):
                 raise
             except (Unavailable, Refused) as error:
                 logger.debug("heartbeat: %s", error)
             else:
-                assert isinstance(answer, WorkerHeartbeatAck), answer
-                core.leader(answer.epoch)
-                self._heartbeat_s = answer.beat_ms / 1000 or self._heartbeat_s
-            # Not asyncio.wait_for: in Python 3.11 it may lose a cancellation that comes together with the event.
+                assert isinstance(response, WorkerHeartbeatAck), response
+                core.leader(response.epoch)
+                self._heartbeat_s = response.beat_ms / 1000 or self._heartbeat_s
+            # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_s):
                     await self._heartbeat_due.wait()
 
     async def _offer_blocks(self, blocks: list[BlockOffer]) -> None:
-        """Offer the results of earlier sessions to the masters, and delete those that they do not need.
+        """Offer results from earlier sessions to the masters, and delete those that they do not need.
 
-        This comes before the first heartbeat, which brings tasks: those with accepted output need not run again.
+        This precedes the first heartbeat, which triggers assignments, so that tasks with accepted output are not rerun.
         """
         kept: set[JobId] = set()
         session = self._core.session
         while blocks:
             some = self._fitting(blocks[:_OFFER_COUNT_MAX])
             blocks = blocks[len(some) :]
-            offered = await self._ask(OfferBlocks(session, some), Offered)
+            offered = await self._call(OfferBlocks(session, some), Offered)
             await self._owner.delete_blocks([block for block, keep in zip(some, offered.keep, strict=True) if not keep])
             kept |= {block.attempt.job for block, keep in zip(some, offered.keep, strict=True) if keep}
         while self._core.has_reports:
@@ -228,33 +231,33 @@ class MasterSession:
     async def _report(self) -> None:
         while self._lost:
             reader, lost, kind = self._lost[0]
-            await self._ask(ReportLostOutput(self._core.session, reader, lost, kind), Ack)
+            await self._call(ReportLostOutput(self._core.session, reader, lost, kind), Ack)
             self._lost.popleft()
         reports = self._fitting(self._core.reports(_REPORT_COUNT_MAX))
-        if len(reports) == 1:  # A single one may be too large.
+        if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(self._shorten_tail(reports[0]))]
         if reports:
             if any(isinstance(report, Failed) for report in reports):
                 self._check_directory()
             report = Report(self._core.session, reports, self._core.run_us(reports))
-            answer = await self._ask(report, Reported)
-            self._owner.perform(self._core.verdicts(reports, answer.verdicts))
+            response = await self._call(report, Reported)
+            self._owner.perform(self._core.verdicts(reports, response.verdicts))
 
     async def leave(self) -> None:
-        """Tell the leader that this worker stops, so that the loss counts against none of its tasks."""
+        """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
         if self._core.session and self._core.has_unfinished:
-            with contextlib.suppress(JobrunnerError):  # The masters may have been stopped too.
+            with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
                 await self._masters.call(LeaveCluster(self._core.session), deadline_s=_LEAVE_S, timeout_s=_LEAVE_S)
 
     async def clean_up_late(self, plan: JobPlan) -> None:
-        """Clean up again if the job is over: the attempt may have written files after the job's own clean-up."""
+        """Repeat the cleanup of a finished job, because an attempt may have written files after the first one."""
         while True:
             try:
                 status = await self._masters.call(GetJob(plan.job))
-            except UnknownJob:  # The job ended long ago.
+            except UnknownJob:  # The job finished long ago.
                 break
             except (Unavailable, Refused) as error:
-                logger.warning("%s: its staging directory may stay: %s", plan.job, error)
+                logger.warning("%s: its staging directory may be left behind: %s", plan.job, error)
                 return
             assert isinstance(status, JobStatus), status
             if status.cleaned_up:
@@ -266,16 +269,16 @@ class MasterSession:
             use_config_dir(plan.storage_config_dir)
             await asyncio.to_thread(lambda: committer_for(plan).clean_up())
         except (JobrunnerError, OSError) as error:
-            logger.warning("%s: its staging directory stays: %s", plan.job, error)
+            logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)
 
     def _shorten_tail(self, report: Ended) -> Ended:
-        """Cut the end of a failed attempt's log so that the report fits, whatever attempt.tail_bytes_max is."""
+        """Truncate a failed attempt's log tail so that the report fits, regardless of attempt.tail_bytes_max."""
         if not isinstance(report, Failed) or len(report.tail) <= self._bytes_max // _CHAR_BYTES_MAX:
             return report
         return msgspec.structs.replace(report, tail=report.tail[-(self._bytes_max // _CHAR_BYTES_MAX) :])
 
     def _fail_if_too_large(self, report: Ended) -> Ended:
-        """Turn a result that no master would take into a failure of its job. Otherwise it would be sent for ever."""
+        """Replace an oversized result with a fatal failure. Otherwise it would be retried forever."""
         size, size_max = len(msgspec.msgpack.encode(report)), 2 * self._bytes_max - _ENVELOPE_BYTES
         if size <= size_max:
             return report
@@ -286,7 +289,7 @@ class MasterSession:
         return Failed(report.attempt, report.token, EndCause.FATAL, message)
 
     def _fitting(self, rows: list[_Row]) -> list[_Row]:
-        """Return the first of `rows` that fit into one message, and at least one."""
+        """Return the longest prefix of `rows` that fits in one message, but at least one row."""
         size = 0
         for count, row in enumerate(rows):
             size += len(msgspec.msgpack.encode(row))
@@ -294,11 +297,11 @@ class MasterSession:
                 return rows[:count]
         return rows
 
-    async def _ask(self, message: msgspec.Struct, kind: type[_Reply]) -> _Reply:
-        """Ask the leader until there is an answer. Raises SessionEnded, Denied, DirectoryCopied, CorruptData."""
+    async def _call(self, message: msgspec.Struct, kind: type[_Reply]) -> _Reply:
+        """Call the leader until it responds. Raises SessionEnded, Denied, DirectoryCopied or CorruptData."""
         while True:
             try:
-                answer = await self._masters.call(message)
+                response = await self._masters.call(message)
             except (SessionEnded, Denied, DirectoryCopied):
                 raise
             except (Unavailable, Refused) as error:
@@ -306,27 +309,26 @@ class MasterSession:
                 self._check_directory()
                 await asyncio.sleep(_RETRY_S)
             else:
-                assert isinstance(answer, kind), answer
-                return answer
+                assert isinstance(response, kind), response
+                return response
 
 
-# --- load ------------------------------------------------------------------------------------------------------------
-# Measures what a worker's host has left: memory, disk and processors.
+# --- host load -------------------------------------------------------------------------------------------------------
 
-_PAUSE_S = 5.0  # Between measurements.
+_PAUSE_S = 5.0  # Interval between measurements.
 
 
 async def watch_load(session: MasterSession, directory: str, memory_max_bytes: int) -> None:
-    """Send the load of this host with some heartbeats, for ever. No heartbeat waits for it."""
+    """Periodically measure the host load and attach it to the next heartbeat, without ever delaying a heartbeat."""
     while True:
         session.load = await asyncio.to_thread(measure_load, directory, memory_max_bytes)
         await asyncio.sleep(_PAUSE_S)
 
 
 def measure_load(directory: str, memory_max_bytes: int) -> WorkerLoad:
-    """Return the load of this process's host. `directory` is the worker's. A value that is not known is 0.
+    """Return the host load, with 0 for unknown values. `directory` is the worker directory.
 
-    This may take long if the disk does not answer. So the agent's loop must not call it.
+    This blocks if the disk is unresponsive, so it must not be called from the agent's event loop.
     """
     try:
         disk = shutil.disk_usage(directory)

@@ -1,1 +1,7 @@
-"""The worker's child processes (fork servers and slots), and the pool that supervises them."""
+"""The worker's child processes and their supervision.
+
+pool, child_io       the agent's side: supervision, sockets and pipes
+forkserver, slot     the child processes
+commit_task          commit tasks and path access checks, which run in slots
+processes            low-level fork, kill and reap helpers
+"""

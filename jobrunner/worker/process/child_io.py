@@ -1,9 +1,9 @@
-"""The agent's ends of the sockets and pipes to its children. They never block the agent's loop.
+"""The agent's non-blocking ends of the sockets and pipes to its children.
 
-Each byte that a child writes to stdout or stderr goes into the log of the attempt that wrote it. A slot with prefetched
-attempts does not wait for the agent between two attempts. But the slot reports the end of an attempt only when all its
-output is read. So while there is output to read, its writer is the first attempt whose end has not been received. If
-such an end arrives just before the read, the agent looks at the pipe again.
+Every byte that a child writes to stdout or stderr goes to the log of the attempt that wrote it. A slot with prefetched
+attempts does not wait for the agent between attempts, but it reports an attempt only after its output is drained.
+Unread output therefore belongs to the first attempt whose report has not been received. If a report arrives just before
+a read, the agent checks the pipe again.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ from jobrunner.runtime import ipc
 from jobrunner.worker.logs import AttemptLog, StreamLog
 
 _READ_BYTES = 262_144
-_DRAIN_BYTES_MAX = 16 * 1_048_576  # More than the kernel holds for one socket or pipe.
+_DRAIN_BYTES_MAX = 16 * 1_048_576  # Exceeds the kernel buffer of any socket or pipe.
 _T = TypeVar("_T")
 
 MakeLog = Callable[[], AttemptLog]
 
 
 class Link(Generic[_T]):
-    """A message socket to a fork server or slot. The loop, or `drain`, calls the callbacks."""
+    """A message socket to a fork server or slot. Callbacks are invoked by the event loop or by `drain`."""
 
     def __init__(
         self, sock: socket.socket, kind: Any, on_message: Callable[[_T], None], on_closed: Callable[[], None]
@@ -48,7 +48,7 @@ class Link(Generic[_T]):
         self.open = True
 
     def send(self, message: ipc.IpcMessage, fds: Sequence[int] = ()) -> None:
-        """Send a message, or queue it until the other end reads. Closes `fds` here once they are sent."""
+        """Send a message, buffering it if the socket is full. Close `fds` once they are sent."""
         if not self.open:
             _close(fds)
             return
@@ -57,12 +57,12 @@ class Link(Generic[_T]):
             self._write()
 
     def drain(self) -> None:
-        """Read all that the other end has sent. If it is dead, nothing can follow."""
+        """Read everything that the peer has sent so far."""
         while self.open and self._read():
             pass
 
     def listen(self, on: bool) -> None:
-        """Read messages as they arrive, or only in `drain`, which saves turns of the loop."""
+        """Choose between reading messages as they arrive and only in `drain`, which saves loop iterations."""
         if self.open and on != self._listens:
             self._listens = on
             if on:
@@ -71,7 +71,7 @@ class Link(Generic[_T]):
                 self._loop.remove_reader(self._socket.fileno())
 
     def finish(self) -> None:
-        """Send nothing more. The other end reads what was sent, then the end of the stream. It may still answer."""
+        """Half-close the socket. The peer reads the pending data, then EOF, and may still respond."""
         if self.open:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_WR)
@@ -88,7 +88,7 @@ class Link(Generic[_T]):
         self._unsent.clear()
 
     def _read(self) -> bool:
-        """Return whether there may be more to read."""
+        """Read and dispatch messages. Return whether there may be more."""
         try:
             data = self._socket.recv(_READ_BYTES)
         except (BlockingIOError, InterruptedError):
@@ -96,7 +96,7 @@ class Link(Generic[_T]):
         except OSError:
             data = b""
         self._received += self._frames.feed(data)
-        while self._received:  # A callback may call `drain`. The order of messages stays the same.
+        while self._received:  # Callbacks may call `drain`. The queue preserves message order.
             self._on_message(self._received.popleft())
         if not data and self.open:
             self.close()
@@ -111,7 +111,7 @@ class Link(Generic[_T]):
             except (BlockingIOError, InterruptedError):
                 self._loop.add_writer(self._socket.fileno(), self._write)
                 return
-            except OSError:  # The other end is gone. The next read finds this out.
+            except OSError:  # The peer is gone, which the next read will detect.
                 _close(fds)
                 self._unsent.popleft()
                 continue
@@ -124,20 +124,20 @@ class Link(Generic[_T]):
 
 
 class AttemptQueue:
-    """A socket that brings attempts to a slot, which takes one at a time.
+    """A socket that delivers attempts to a slot, one at a time.
 
-    The agent keeps the slot's end too, so it can take back what the slot has not taken.
+    The agent also holds the slot's end, so that it can recall attempts that the slot has not read.
     """
 
     def __init__(self) -> None:
         self._ours, self._theirs = system.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
         self._ours.setblocking(False)
-        self._unsent: deque[bytes] = deque()  # Does not fit into the socket yet.
+        self._unsent: deque[bytes] = deque()  # Attempts that do not fit in the socket buffer yet.
         self._loop = asyncio.get_running_loop()
         self._decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
 
     def other_end(self) -> int:
-        """Return a new descriptor of the slot's end."""
+        """Return a duplicate descriptor for the slot's end."""
         return os.dup(self._theirs.fileno())
 
     def send(self, run: ipc.ExecuteAttempt) -> None:
@@ -145,8 +145,8 @@ class AttemptQueue:
         if len(self._unsent) == 1:
             self._write()
 
-    def take_back(self) -> list[Token]:
-        """Take back the attempts that the slot has not taken."""
+    def recall(self) -> list[Token]:
+        """Remove the attempts that the slot has not read, and return their tokens."""
         taken: list[bytes] = []
         with contextlib.suppress(BlockingIOError):
             while True:
@@ -178,7 +178,7 @@ class LogPipe:
     """The read end of a child's stdout or stderr."""
 
     def __init__(self, fd: int, take: Callable[[bytes], None], writer_is_known: Callable[[], bool]) -> None:
-        """`writer_is_known` is asked, before each read, whether it is certain which attempt wrote the bytes."""
+        """`writer_is_known` is called before each read to check that the bytes can be attributed to an attempt."""
         os.set_blocking(fd, False)
         self._fd = fd
         self._take = take
@@ -188,7 +188,7 @@ class LogPipe:
         self._open = True
 
     def drain(self) -> None:
-        """Read all that is in the pipe. The caller knows who wrote it."""
+        """Read everything in the pipe. The caller must know which attempt wrote it."""
         taken = 0
         while self._open and taken < _DRAIN_BYTES_MAX:
             count = self._read()
@@ -203,7 +203,7 @@ class LogPipe:
             os.close(self._fd)
 
     def _readable(self) -> None:
-        """Look for bytes first, then ask who wrote them: until they are read, their writer cannot report its end."""
+        """Check for data before identifying the writer, which cannot report completion until the data is read."""
         while self._open and ipc.has_unread_bytes(self._fd):
             if self._writer_is_known():
                 self._read()
@@ -226,34 +226,34 @@ class LogPipe:
 
 
 class ChildOutput:
-    """A child's stdout and stderr, and the logs of the attempts that it was sent, in order.
+    """A child's stdout and stderr, and the logs of the attempts dispatched to it, in order.
 
-    A log is made when its attempt first writes something.
+    Each log is created on its attempt's first write.
     """
 
     def __init__(self, out: int, err: int) -> None:
-        self.read_messages: Callable[[], None] = lambda: None  # Reads the child's messages, which may end attempts.
+        self.read_messages: Callable[[], None] = lambda: None  # Reads the child's messages, which may finish attempts.
         self._logs: deque[MakeLog] = deque()
-        self._log: AttemptLog | None = None  # Of the first attempt.
-        self._first_ended = False  # Nothing follows the first attempt yet. Late output still belongs to it.
+        self._log: AttemptLog | None = None  # Log of the first attempt.
+        self._first_ended = False  # The first attempt finished with no successor, so late output is still its own.
         self._ended = 0
         self._out = LogPipe(out, lambda data: self._write(data, lambda log: log.stdout), self._writer_is_known)
         self._err = LogPipe(err, lambda data: self._write(data, lambda log: log.stderr), self._writer_is_known)
 
     @property
     def attempts(self) -> int:
-        """Number of attempts that have not ended."""
+        """Number of unfinished attempts."""
         return len(self._logs) - self._first_ended
 
     def add_attempt(self, make_log: MakeLog) -> None:
-        """The child will run another attempt, after those it already has."""
+        """Append an attempt to the child's queue."""
         if self._first_ended:
             self.drain()
             self._drop_first()
         self._logs.append(make_log)
 
     def end_attempt(self) -> None:
-        """The first attempt has ended."""
+        """Mark the first attempt as finished."""
         self._ended += 1
         if len(self._logs) > 1:
             self._drop_first()
@@ -261,23 +261,23 @@ class ChildOutput:
             self._first_ended = True
 
     def remove_last(self, count: int) -> None:
-        """The child will not run the last `count` attempts."""
+        """Remove the last `count` attempts, which the child will not run."""
         for _ in range(min(count, self.attempts)):
             self._logs.pop()
 
     def log(self) -> AttemptLog | None:
-        """The log of the first attempt."""
+        """Return the log of the first attempt."""
         if self._log is None and self._logs:
             self._log = self._logs[0]()
         return self._log
 
     def tail(self) -> str:
-        """The end of what the first attempt has written."""
+        """Return the tail of the first attempt's output."""
         self.drain()
         return self._log.tail.text() if self._log is not None else ""
 
     def drain(self) -> None:
-        """Read what is in the pipes. All of it belongs to the first attempt."""
+        """Drain both pipes into the first attempt's log."""
         self._out.drain()
         self._err.drain()
 
@@ -306,16 +306,16 @@ class ChildOutput:
         if log is not None:
             try:
                 stream(log).write(data)
-            except OSError:  # A full disk costs the log, not the attempt.
+            except OSError:  # A full disk loses log output but does not fail the attempt.
                 return
 
 
 def _is_at_end(pipe: int) -> bool:
-    """Return whether everything is read and nobody can write any more."""
+    """Return whether the pipe is empty and all writers have closed it."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
     is_closed = any(events & select.POLLHUP for _, events in poll.poll(0))
-    return is_closed and not ipc.has_unread_bytes(pipe)  # macOS sets POLLIN at the end too.
+    return is_closed and not ipc.has_unread_bytes(pipe)  # macOS also sets POLLIN at EOF.
 
 
 def _close(fds: Sequence[int]) -> None:

@@ -1,7 +1,7 @@
-"""Runs commit tasks: set up, publish, retract and clean up a job's output. They run no user code.
+"""Commit tasks (set up, publish, retract and clean up a job's output) and path access checks. No user code runs here.
 
-A worker that was thought dead may repeat a commit task, even while another worker runs it. The output committer allows
-this.
+A worker that was presumed dead may repeat a commit task, even concurrently with another worker. The output committer
+tolerates this.
 """
 
 import errno
@@ -30,7 +30,7 @@ _OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may r
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
-    """Run one commit task. Raises StorageFailed, CorruptData or OSError if it may succeed when it is tried again."""
+    """Run one commit task. Raises StorageFailed, CorruptData or OSError for retryable failures."""
     start = run.start
     committer = committer_for(plan)
     outcome, detail = "done", ""
@@ -53,9 +53,9 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
 
 
 class ProgressTicker:
-    """Reports progress all the time. A commit task may work long on many files, and the committer has its own limits.
+    """A thread that reports progress periodically, since commit tasks can be long and the committer has its own limits.
 
-    One thread serves all tasks of a slot: to start one takes as long as a short task.
+    All tasks of a slot share one thread, because starting a thread takes as long as a short task.
     """
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class ProgressTicker:
 
     @contextmanager
     def calling(self, progress: Callable[[], None]) -> Iterator[None]:
-        """Call `progress` every few seconds, and never after the context has ended."""
+        """Call `progress` every few seconds until the context exits."""
         self._progress = progress
         try:
             yield
@@ -81,15 +81,15 @@ class ProgressTicker:
                     self._progress()
 
 
-# --- access ----------------------------------------------------------------------------------------------------------
-# Checks that this host can access a job's paths. Runs in slots, before an attempt and after one that has failed.
+# --- access checks ---------------------------------------------------------------------------------------------------
+# Slots check that this host can access a job's paths, before an attempt and after a failure.
 #
-# Path 0 is the output, and path N is `plan.input_paths[N - 1]`. For the output, the committer proves access. For an
-# input, one file must have the size and version that the submitter saw: the same name alone might be a stale copy.
+# Path 0 is the output, and path N is `plan.input_paths[N - 1]`. The committer verifies access to the output. For an
+# input, one file must have the size and version that the submitter saw, since a file of the same name may be stale.
 
-HANG_S = 20.0  # A mount that does not answer for this long counts as missing.
-_FULL = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and another worker would do no better.
-_Check = tuple[int, str, Callable[[], None]]  # The number of the path, a URL in it, and a function that raises.
+HANG_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
+_FULL = (errno.ENOSPC, errno.EDQUOT)  # The storage is accessible, and would be full for other workers too.
+_Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
 
 
 def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
@@ -106,7 +106,7 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 
 
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
-    """Return the paths of a failed attempt that this host cannot access. If there are none, the task is to blame."""
+    """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = next((spec for spec in plan.stages if spec.name == start.attempt.stage), None)
     files = [piece.file for piece in plan.splits[start.attempt.partition]] if spec and not spec.reads else []
     if isinstance(error, InputChanged):
@@ -122,7 +122,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
 
 
 def _can_prove(start: Start, plan: JobPlan) -> bool:
-    """Without a sentinel the proof is the staging directory, which may be absent at set-up and at clean-up."""
+    """Return whether output access is verifiable. Without a sentinel, this needs the staging directory to exist."""
     return plan.output.has_sentinel or start.kind not in (TaskKind.SETUP, TaskKind.CLEANUP)
 
 
@@ -147,9 +147,9 @@ def _input_check(path: int, file: InputFile) -> _Check:
 
 
 def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
-    """Run checks of network mounts in threads, because a system call on a dead mount never returns.
+    """Run the checks, using threads for network mounts because a system call on a dead mount never returns.
 
-    The others run in this thread: stores have timeouts, and fsspec would open a new session per thread.
+    Other checks run in this thread: object stores have timeouts, and fsspec would open a new session per thread.
     """
     results: dict[int, Denial | None] = {}
 
@@ -167,17 +167,17 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
             run(path, check, 1 if is_local(url) else plan.publish_tries_max)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no answer for {HANG_S:g} s") for path, url, _ in checks}
+    hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}
     return tuple(denial for _, denial in sorted((hung | results).items()) if denial is not None)
 
 
 def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> Denial | None:
-    """Run a check, and retry it after errors that may be temporary."""
+    """Run a check, retrying transient errors."""
     while True:
         try:
             check()
             return None
-        except Exception as error:  # Each store has errors of its own.
+        except Exception as error:  # Each storage library raises its own exception types.
             if isinstance(error, OSError) and error.errno in _FULL:
                 return None
             denial, tries = _denial(path, error), tries - 1

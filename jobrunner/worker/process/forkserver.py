@@ -1,13 +1,13 @@
-"""Fork servers: processes that have imported modules already, so that a slot starts within milliseconds.
+"""Fork servers: processes with preloaded modules, from which a slot starts within milliseconds.
 
-    worker ─fork, before it has a loop or thread─► base fork server: imports jobrunner and Arrow
+    worker ─fork, before any event loop or thread─► base fork server: imports jobrunner and Arrow
                                                        ├─fork─► slots for commit tasks
                                                        ├─fork─► slots that import a job's modules themselves
                                                        └─fork─► a job's fork server: imports its modules ─fork─► slots
 
-A fork server has one thread. It does what the agent asks for, and reports which children have exited.
-When the agent is gone, a fork server kills all its descendants and exits. When a fork server dies, its children are
-killed. User code never runs in the base fork server.
+A fork server is single-threaded. It handles the agent's requests and reports child exits. When the agent exits, a fork
+server kills all its descendants and exits. When a fork server dies, its children are killed. User code never runs in
+the base fork server.
 """
 
 import contextlib
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from jobrunner.runtime.job_code import JobCode
 
 _NO_FORK_S = 0.2
-_POLL_S = 5.0  # The loop also wakes when a child dies. This is for user code that has replaced our SIGCHLD handler.
+_POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
 _ENVIRONMENT = {
     "OPENBLAS_NUM_THREADS": "1",
     "OMP_NUM_THREADS": "1",
@@ -47,7 +47,7 @@ _ENVIRONMENT = {
 
 
 class ForkServerHandle(msgspec.Struct, frozen=True):
-    """The agent's end of the base fork server. Any other process that inherits it by a fork must call `close`."""
+    """The agent's handle to the base fork server. Any other process that inherits it must call `close`."""
 
     socket: socket.socket
     pid: int
@@ -58,10 +58,10 @@ class ForkServerHandle(msgspec.Struct, frozen=True):
 
 
 def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
-    """Fork the base fork server, which imports its modules while the caller goes on.
+    """Fork the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has a loop or a thread. With `one_job`, slots import what only some jobs need.
-    Raises SpecError if the installed pyarrow and numpy do not work together.
+    Call this before the process has an event loop or threads. With `one_job`, rarely needed modules are not preloaded.
+    Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     ours, theirs = socket.socketpair()
@@ -71,10 +71,10 @@ def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
 
 
 def _check_numpy() -> None:
-    """From version 26 on, pyarrow cannot be imported beside numpy 1, but does not tell installers so."""
+    """Reject pyarrow 26 or later with numpy 1. That import fails, but pyarrow's metadata does not declare it."""
     numpy = find_spec("numpy")
     if numpy is None or os.path.isdir(os.path.join(os.path.dirname(numpy.origin or ""), "strings")):
-        return  # Only numpy 2 has this package. The import below would slow down every start.
+        return  # Only numpy 2 has this package. The import below would slow down every startup.
     from importlib.metadata import PackageNotFoundError, version
 
     with contextlib.suppress(PackageNotFoundError):
@@ -86,7 +86,7 @@ def _check_numpy() -> None:
 
 
 def take_stdio(out: int, err: int) -> None:
-    """Make `out` and `err` the stdout and stderr of this process, and /dev/null its stdin."""
+    """Redirect stdout to `out`, stderr to `err`, and stdin to /dev/null."""
     null = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null, 0)
     os.dup2(out, 1)
@@ -96,9 +96,9 @@ def take_stdio(out: int, err: int) -> None:
 
 
 def open_stdio() -> None:
-    """Open new stream objects on descriptors 0, 1 and 2: those of the parent may hold text that is not written yet.
+    """Open new stream objects on descriptors 0, 1 and 2, because the inherited ones may hold buffered text.
 
-    They are flushed at each line, so a crash loses no line.
+    The streams are line-buffered, so a crash loses no complete line.
     """
     sys.stdin = io.TextIOWrapper(io.BufferedReader(io.FileIO(0, closefd=False)), encoding="utf-8")
     for fd, name in ((1, "stdout"), (2, "stderr")):
@@ -107,23 +107,23 @@ def open_stdio() -> None:
 
 
 class ForkServer:
-    """The loop of a fork server."""
+    """The main loop of a fork server."""
 
     def __init__(
         self, agent: ipc.MessageSocket[ipc.ToForkServer], handle: Callable[["ForkServer", ipc.ForkServerRequest], None]
     ) -> None:
-        """`handle` gets each request to fork or import."""
+        """`handle` is called for each fork or import request."""
         self.agent = agent
         self._handle = handle
-        self._pids: dict[int, int] = {}  # By the number that the agent gave the child.
-        self._orphan_sources: set[int] = set()  # Living children whose orphans come to this process.
-        self._helpers: frozenset[int] = frozenset()  # Processes that the job's modules have started at import.
+        self._pids: dict[int, int] = {}  # By child id.
+        self._orphan_sources: set[int] = set()  # Live children whose orphans are reparented to this process.
+        self._helpers: frozenset[int] = frozenset()  # Processes started by the job's modules at import.
         self._wake, self._waker = socket.socketpair()
         self._wake.setblocking(False)
         self._waker.setblocking(False)
 
     def serve(self, agent_pid: int) -> None:
-        """Serve until the agent is gone, then kill all descendants."""
+        """Serve until the agent exits, then kill all descendants."""
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
         selector = selectors.DefaultSelector()
@@ -141,20 +141,20 @@ class ForkServer:
             self._kill_all()
 
     def fork(self, child: int, main: Callable[[], None], fds: Sequence[int], *, leaves_orphans: bool) -> None:
-        """Run `main` in a fork, with the agent's number `child`. Closes `fds` here: they are the child's.
+        """Run `main` in a child process with the id `child`, and close the parent's copies of `fds`.
 
-        `leaves_orphans`: the child runs user code, and processes that this code leaves behind come to this process.
+        `leaves_orphans` means that the child runs user code whose orphans are reparented to this process.
         """
         try:
             die_with_parent = system.parent_death_hook()
             pid = os.fork()
-        except OSError as error:  # The machine or container has reached its limit of processes.
+        except OSError as error:  # The machine or container has reached its process limit.
             failure = ipc.ChildExited(child, 1, 0, f"no process could be started: {error}")
             with contextlib.suppress(OSError):
                 self.agent.send(failure)
             for fd in fds:
                 os.close(fd)
-            time.sleep(_NO_FORK_S)  # The agent will soon try again.
+            time.sleep(_NO_FORK_S)  # Back off, because the agent retries immediately.
             return
         if pid == 0:
 
@@ -168,17 +168,17 @@ class ForkServer:
         self._pids[child] = pid
         if leaves_orphans:
             self._orphan_sources.add(child)
-        with contextlib.suppress(OSError):  # The agent has gone, and the loop is about to notice.
+        with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
             self.agent.send(ipc.ChildForked(child, pid))
         for fd in fds:
             os.close(fd)
 
     def keep_helpers(self) -> None:
-        """Let the processes live that the job's modules have started: they belong to the job, not to a slot."""
+        """Exempt processes started at import from orphan cleanup, because they belong to the job, not to a slot."""
         self._helpers = frozenset(system.children()) - set(self._pids.values())
 
     def _handle_requests(self) -> bool:
-        """Handle what the agent has sent. Return False if the agent is gone."""
+        """Handle the agent's requests. Return False if the agent has exited."""
         try:
             requests = self.agent.receive()
         except ConnectionError:
@@ -201,10 +201,10 @@ class ForkServer:
         return True
 
     def _reap(self) -> None:
-        """Report exits, and kill orphans of dead children.
+        """Report exits, and kill the orphans of dead children.
 
-        An orphan does not tell whose it was. So orphans are killed when no living child can be their origin. Their own
-        deaths wake this loop again, for the processes that they leave.
+        An orphan's original parent is unknown, so orphans are killed only when no live child could have created them.
+        Their deaths wake the loop again, which then handles their own orphans.
         """
         exits = processes.reap()
         for exit_ in exits:
@@ -212,7 +212,7 @@ class ForkServer:
             if child is not None:
                 del self._pids[child]
                 self._orphan_sources.discard(child)
-                with contextlib.suppress(OSError):  # The agent has gone, and the loop is about to notice.
+                with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
             _kill(set(system.children()) - self._helpers - set(self._pids.values()))
@@ -220,7 +220,7 @@ class ForkServer:
     def _kill_all(self) -> None:
         for pid in self._pids.values():
             system.kill_group(pid)
-        for _ in range(100):  # The orphans of killed processes become children of this one, and may have children too.
+        for _ in range(100):  # Orphans of killed processes are reparented here and may have children too.
             processes.reap()
             rest = system.children()
             if not rest:
@@ -256,7 +256,7 @@ def _base_main(sock: socket.socket, *, one_job: bool) -> None:
 
 
 def _import_modules() -> None:
-    """Import what slots and users' modules need, and call once what is slow at its first call in a process."""
+    """Preload the modules that slots and jobs need, and warm up functions whose first call is slow."""
     import gc
 
     import msgspec
@@ -272,8 +272,8 @@ def _import_modules() -> None:
     import jobrunner.worker.process.slot
     from jobrunner.protocol.worker import MapOutputs, Winners
 
-    assert jobrunner.Job is not None  # This access imports it. Nearly every job's module does the same.
-    numbers = jobrunner.arrow.number_column(numpy.array([1, 2, 3]))  # From a list, pyarrow would try to import pandas.
+    assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
+    numbers = jobrunner.arrow.number_column(numpy.array([1, 2, 3]))  # Given a list, pyarrow would try to import pandas.
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
     jobrunner.arrow.aggregate(table, [("value", "sum")])
     pyarrow.compute.cast(table["value"], pyarrow.float64())
@@ -339,7 +339,7 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
 
 
 def _limit_time(seconds: float) -> None:
-    """Have SIGALRM kill this process after `seconds`, with a traceback on stderr. 0 removes the limit."""
+    """Arm SIGALRM to kill this process after `seconds`, with a traceback on stderr. 0 disarms it."""
     if seconds:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         faulthandler.register(signal.SIGALRM, file=2, all_threads=False, chain=True)
@@ -352,17 +352,17 @@ def _limit_time(seconds: float) -> None:
 
 
 def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
-    """Run a slot that waits for a job and then imports the job's modules itself."""
+    """Run a spare slot, which waits for a job and then imports its modules."""
     from jobrunner.worker.process.slot import SlotProcess, warm_up
 
     sock, attempts = _begin_slot(fds)
-    system.adopt_orphans()  # They die with the slot, and the base fork server need not ask whose they are.
+    system.adopt_orphans()  # Orphans die with the slot, so the base fork server need not track them.
     open_stdio()
     if request.warm_up_directory:
         warm_up(request.warm_up_directory)
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     job = agent.receive_one()
-    if job is None:  # The agent needs it no more.
+    if job is None:  # The agent no longer needs this slot.
         return
     assert isinstance(job, ipc.ImportModules), job
     code = _import_job(agent, job)
@@ -371,7 +371,7 @@ def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
 
 
 def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = None, *, fresh: bool = False) -> None:
-    """Run a slot. `fresh`: the parent has not opened its own stream objects, as a job's fork server has."""
+    """Run a slot. If `fresh`, open new stream objects. A job's fork server has already done so for its slots."""
     from jobrunner.worker.process.slot import SlotProcess
 
     sock, attempts = _begin_slot(fds)
@@ -381,7 +381,7 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
 
 
 def _begin_slot(fds: list[int]) -> tuple[socket.socket, socket.socket]:
-    """Return the slot's sockets: to the agent, and the one that brings attempts."""
+    """Initialize a slot process and return its agent socket and attempt socket."""
     sock, attempts = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[3])
     take_stdio(fds[1], fds[2])
     processes.begin_child([sock.fileno(), attempts.fileno()])

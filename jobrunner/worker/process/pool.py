@@ -1,12 +1,12 @@
-"""The agent's child processes: forks them, talks to them, kills them, and notices when they have exited.
+"""Supervision of the agent's child processes: forking, messaging, killing and exit detection.
 
     base fork server ─┬─► spare fork server ─► a job's fork server ─► slots of the job
-                      ├─► spare slot ─► slot of tiny jobs with the same code, which imports their modules itself
+                      ├─► spare slot ─► slot for tiny jobs with the same code, which imports their modules itself
                       └─► slots for commit tasks
 
-A spare process waits for the next job, so no job has to wait for its fork.
-A slot counts as gone when its fork server has reported its exit, and all that the slot had sent is read: a result that
-was sent just before the exit still counts. When a fork server dies, its slots are killed.
+Spare processes are forked in advance, so that a new job does not have to wait for a fork.
+A slot is considered dead once its fork server has reported the exit and its messages are drained, so a result sent just
+before the exit is not lost. When a fork server dies, its slots are killed.
 """
 
 import asyncio
@@ -27,14 +27,14 @@ from jobrunner.worker.process import processes
 from jobrunner.worker.process.child_io import AttemptQueue, ChildOutput, Link, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
 
-_SPARE_SERVER_S = 0.05  # Delay before the next spare fork server: a job has just begun and needs the processor.
-_SPARE_SLOT_S = 0.15  # Delay after the last one was used: while jobs follow each other, another one slows them down.
-_IMPORT_ALONE_S = 0.5  # After this time a fork server imports the modules too, for the next slots.
-_POLL_S = 0.003  # Between reads of the messages of slots with prefetched attempts.
+_SPARE_SERVER_S = 0.05  # Delay before replacing the spare fork server, to leave the CPU to the job that just started.
+_SPARE_SLOT_S = 0.15  # Delay before replacing the spare slot. Forking it earlier slows down back-to-back jobs.
+_IMPORT_ALONE_S = 0.5  # If a slot's import takes longer, a fork server also imports the modules, for later slots.
+_POLL_S = 0.003  # Polling interval for slots with prefetched attempts.
 
 
 class PoolEvents(Protocol):
-    """The agent, as the pool sees it. All calls come from the loop."""
+    """The agent interface that the pool depends on. All calls are made from the event loop."""
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None: ...
 
@@ -46,7 +46,7 @@ class PoolEvents(Protocol):
 
 
 class ImportFailure(Exception):
-    """A job's modules could not be imported here."""
+    """A job's modules could not be imported on this worker."""
 
     def __init__(self, cause: EndCause, message: str, traceback: str = "") -> None:
         super().__init__(message)
@@ -56,20 +56,20 @@ class ImportFailure(Exception):
 
 
 class ForkServerState(Enum):
-    SPARE = 0  # Waits for a job.
+    SPARE = 0  # Waiting for a job.
     IMPORTING = 1
     READY = 2  # Slots can be forked from it.
-    UNUSABLE = 3  # The import failed or started threads, which a fork does not copy, or the system cannot fork safely.
+    UNUSABLE = 3  # The import failed or left threads or open files, or the platform cannot fork safely.
 
 
 class _SlotChild(msgspec.Struct, eq=False):
-    child: int  # The number by which its fork server knows it.
-    owner: Link[ipc.FromForkServer]  # To the fork server that forked it. Only that one can kill it.
+    child: int  # Its id in fork server messages.
+    owner: Link[ipc.FromForkServer]  # Link to its parent fork server, the only one that can kill it.
     link: Link[ipc.FromSlot]
     output: ChildOutput
     attempts: AttemptQueue
-    number: int | None = None  # The agent's number of the slot. None: no attempt was planned for it yet.
-    pid: int | None = None  # None: not yet known.
+    number: int | None = None  # The agent's slot number, or None if not yet assigned.
+    pid: int | None = None  # None until reported.
     exited: bool = False
 
     def close(self) -> None:
@@ -91,12 +91,12 @@ class _ForkServerChild(msgspec.Struct, eq=False):
 
 
 class _LoadedCode(msgspec.Struct, eq=False):
-    """Code whose modules are imported, or being imported, by its own slot, by its fork server, or by both."""
+    """Job code that is imported, or being imported, by a dedicated slot, a fork server, or both."""
 
     owner: SlotOwner
     request: ipc.ImportModules
     log: AttemptLog
-    imported: asyncio.Future[None]  # Done when the first of the two has imported them.
+    imported: asyncio.Future[None]  # Resolved when the first import completes.
     own_slot: _SlotChild | None = None
     fork_server: _ForkServerChild | None = None
 
@@ -107,9 +107,9 @@ class Pool:
     def __init__(self, base: ForkServerHandle, events: PoolEvents, trash: str) -> None:
         self._events = events
         self._trash = trash
-        self._children: dict[int, _SlotChild | _ForkServerChild] = {}  # By the number in messages.
+        self._children: dict[int, _SlotChild | _ForkServerChild] = {}  # By child id.
         self._child_last = 0
-        self._slots: dict[int, _SlotChild] = {}  # By the agent's number.
+        self._slots: dict[int, _SlotChild] = {}  # By slot number.
         self._loaded: dict[SlotOwner, _LoadedCode] = {}
         self._spare_server: _ForkServerChild | None = None
         self._spare_server_timer: asyncio.TimerHandle | None = None
@@ -131,9 +131,9 @@ class Pool:
     async def import_modules(
         self, owner: SlotOwner, request: ipc.ImportModules, log: AttemptLog, *, tiny: bool
     ) -> None:
-        """Wait until the owner's modules are imported. A `tiny` job needs only one slot, which imports them itself.
+        """Wait until the owner's modules are imported. A `tiny` job uses a single slot, which imports them itself.
 
-        Raises ImportFailure. The next call then tries again.
+        Raises ImportFailure, in which case the next call retries.
         """
         loaded = self._loaded.get(owner)
         if loaded is None:
@@ -146,7 +146,7 @@ class Pool:
         await asyncio.shield(loaded.imported)
 
     def forget(self, owner: SlotOwner) -> None:
-        """End the owner's processes, and with them all processes that its user code has left."""
+        """Terminate the owner's processes, including any that its user code left behind."""
         loaded = self._loaded.pop(owner, None)
         if loaded is None:
             return
@@ -159,7 +159,7 @@ class Pool:
             server.link.finish()  # It kills all its children, then exits.
 
     def use_plan(self, owner: SlotOwner, plan: str) -> None:
-        """Import with this plan from now on: the file of the last job's plan will go with the job."""
+        """Use this plan for future imports, because the previous job's plan file is deleted with that job."""
         loaded = self._loaded.get(owner)
         if loaded is not None:
             loaded.request = msgspec.structs.replace(loaded.request, plan=plan)
@@ -175,7 +175,7 @@ class Pool:
         return server is not None and server.state is ForkServerState.READY
 
     def owners(self) -> list[SlotOwner]:
-        """Owners that have processes here, the longest known first."""
+        """Return the owners that have processes, oldest first."""
         return list(self._loaded)
 
     def _import_in_slot(self, job: _LoadedCode) -> None:
@@ -189,15 +189,15 @@ class Pool:
         self._spare_slot_timer = loop.call_later(_SPARE_SLOT_S, self._add_spare_slot)
 
     def _help_importing(self, job: _LoadedCode) -> None:
-        """Import in a fork server too, if the import takes long: the next slot should not take as long again.
+        """Also import in a fork server if the import is slow, so that later slots start quickly.
 
-        The log has the output of the slot's import. Of the second import only the end is kept, to tell why it failed.
+        The log has the output of the slot's import. Only the tail of the second import is kept, to explain a failure.
         """
         if self._loaded.get(job.owner) is job and not job.imported.done():
             self._import_in_fork_server(job, job.log.tail_only)
 
     def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
-        """Give the job a fork server, unless it has one."""
+        """Assign a fork server to the job, unless it already has one."""
         if job.fork_server is not None:
             return
         job.fork_server, self._spare_server = self._spare_server or self._fork_server(), None
@@ -219,7 +219,7 @@ class Pool:
             elif system.CAN_FORK_USER_CODE:
                 threads = f"start threads at import ({message.threads} run)"
                 what = threads if message.threads > 1 else "leave files or connections open at import"
-                self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports for itself")
+                self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports them separately")
         server.output.drain()
         self._end_import(server.job, message)
 
@@ -291,35 +291,35 @@ class Pool:
         elif loaded.fork_server is not None and loaded.fork_server.state is ForkServerState.READY:
             slot = self._fork_slot(loaded.fork_server.link)
         else:
-            self._import_in_fork_server(loaded, loaded.log.tail_only)  # For the slots after this one.
+            self._import_in_fork_server(loaded, loaded.log.tail_only)  # For later slots.
             slot = self._fork_slot(self._base, code=loaded.request.code)
         slot.number, self._slots[number] = number, slot
         if not slot.owner.open:
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._bury_slots_of, slot.owner, "its fork server was gone")
+            loop.call_soon(self._report_exits_of, slot.owner, "its fork server had exited")
 
     def run(self, number: int, run: ipc.ExecuteAttempt, make_log: MakeLog) -> None:
-        """Send an attempt to a slot, which runs it after those that it already has."""
+        """Append an attempt to a slot's queue."""
         slot = self._slots[number]
         slot.output.add_attempt(make_log)
         slot.attempts.send(run)
-        if slot.output.attempts > 1 and not run.start.reads:  # Short maps: read many ends at once, a little late.
+        if slot.output.attempts > 1 and not run.start.reads:  # Short maps: poll to read reports in batches.
             slot.link.listen(False)
             if self._poll_timer is None:
                 self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
 
     def recall(self, number: int) -> list[Token]:
-        """Take back the attempts that a slot has not begun, then read its messages. At most one attempt is left."""
+        """Recall a slot's unstarted attempts, then drain its messages. At most one attempt remains."""
         slot = self._slots.get(number)
         if slot is None:
             return []
-        tokens = slot.attempts.take_back()
+        tokens = slot.attempts.recall()
         slot.output.remove_last(len(tokens))
         slot.link.drain()
         return tokens
 
     def read_messages(self) -> None:
-        """Read the messages of slots that have prefetched attempts. Those of other slots are read as they arrive."""
+        """Poll the slots that have prefetched attempts. Messages from other slots are read as they arrive."""
         for slot in list(self._slots.values()):
             if slot.output.attempts > 1:
                 slot.link.drain()
@@ -327,16 +327,16 @@ class Pool:
                 slot.link.listen(True)
 
     def slot_count(self) -> int:
-        """Number of slots whose process has not exited."""
+        """Return the number of slots whose process has not exited."""
         return len(self._slots)
 
     def log(self, number: int) -> AttemptLog | None:
-        """The log of the attempt that a slot runs."""
+        """Return the log of the slot's current attempt."""
         slot = self._slots.get(number)
         return slot.output.log() if slot is not None else None
 
     def tail(self, number: int) -> str:
-        """The end of that log."""
+        """Return the log tail of the slot's current attempt."""
         return self._slots[number].output.tail()
 
     def pid(self, number: int) -> int | None:
@@ -349,7 +349,7 @@ class Pool:
             slot.owner.send(ipc.KillChild(slot.child))
 
     def warn_slot(self, number: int) -> None:
-        """Tell a slot's attempt that it has too much memory."""
+        """Signal a slot that its attempt has exceeded its memory limit."""
         slot = self._slots.get(number)
         if slot is not None:
             slot.owner.send(ipc.WarnChild(slot.child))
@@ -372,12 +372,12 @@ class Pool:
             slot.output.end_attempt()
 
     def _on_slot_closed(self, slot: _SlotChild) -> None:
-        """The slot is dead, or its user code has closed our socket: then it can report nothing any more."""
+        """Kill a slot that can no longer report, because it died or user code closed its socket."""
         if slot.number is not None:
             self.kill_slot(slot.number)
 
     def _job_of(self, slot: _SlotChild) -> _LoadedCode | None:
-        """The job that imports its modules in this slot."""
+        """Return the job that imports its modules in this slot, if any."""
         return next((job for job in self._loaded.values() if job.own_slot is slot), None)
 
     # --- exits -------------------------------------------------------------------------------------------------------
@@ -385,7 +385,7 @@ class Pool:
     def _on_child_message(self, message: ipc.FromForkServer) -> None:
         assert isinstance(message, ipc.ChildForked | ipc.ChildExited), message
         child = self._children.get(message.child)
-        if child is None:  # A slot whose fork server has died meanwhile.
+        if child is None:  # A slot whose fork server has since died.
             return
         if isinstance(message, ipc.ChildExited):
             del self._children[message.child]
@@ -399,14 +399,14 @@ class Pool:
     def _on_fork_server_exited(self, server: _ForkServerChild, exit_: ipc.ChildExited) -> None:
         if self._spare_server is server:
             self._spare_server = None
-        server.link.drain()  # It may have reported a failed import, or how slots ended.
+        server.link.drain()  # It may have reported a failed import or slot exits.
         tail = server.output.tail()
         server.close()
         if server.job is not None:
             server.job.fork_server = None
-            if server.job.own_slot is None:  # Else the slot tells how the import ended, and the log has its output.
+            if server.job.own_slot is None:  # Otherwise the slot reports the import's result.
                 self._fail_import(server.job, _import_failure(exit_, tail))
-        self._bury_slots_of(server.link, "its fork server was killed")
+        self._report_exits_of(server.link, "its fork server was killed")
 
     def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
         if self._spare_slot is slot:
@@ -419,29 +419,29 @@ class Pool:
         if slot.number is None:
             slot.close()
         elif exit_.error:
-            self._bury(slot, slot.number, EndCause.PREEMPTED, exit_.error)
+            self._report_exit(slot, slot.number, EndCause.PREEMPTED, exit_.error)
         elif exit_.signal:
             name = processes.signal_name(exit_.signal)
-            hint = " (out of memory, or from outside)" if exit_.signal == signal.SIGKILL else ""
-            self._bury(slot, slot.number, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
+            hint = " (out of memory, or killed externally)" if exit_.signal == signal.SIGKILL else ""
+            self._report_exit(slot, slot.number, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
         else:
             text = f"the process exited with status {exit_.status} before the attempt was finished"
-            self._bury(slot, slot.number, EndCause.EXITED, text)
+            self._report_exit(slot, slot.number, EndCause.EXITED, text)
 
-    def _bury_slots_of(self, owner: Link[ipc.FromForkServer], message: str) -> None:
-        """A fork server is gone, and nobody else reports the exits of its slots."""
+    def _report_exits_of(self, owner: Link[ipc.FromForkServer], message: str) -> None:
+        """Report the exits of all slots of a dead fork server, which can no longer do so itself."""
         for number, slot in list(self._slots.items()):
             if slot.owner is owner:
                 self._children.pop(slot.child, None)
-                self._bury(slot, number, EndCause.SIGNAL, message)
+                self._report_exit(slot, number, EndCause.SIGNAL, message)
 
-    def _bury(self, slot: _SlotChild, number: int, cause: EndCause, message: str) -> None:
-        """Tell the agent that a slot is gone, after all that the slot had sent."""
+    def _report_exit(self, slot: _SlotChild, number: int, cause: EndCause, message: str) -> None:
+        """Deliver a slot's pending messages to the agent, then report its exit."""
         if slot.exited:
             return
         slot.exited = True
-        slot.link.drain()  # Before the queue is emptied: the agent may answer a message with another attempt.
-        not_begun = slot.attempts.take_back()
+        slot.link.drain()  # Before emptying the queue: the agent may react to a message with another attempt.
+        not_begun = slot.attempts.recall()
         slot.output.remove_last(len(not_begun))
         slot.output.drain()
         self._events.on_slot_exited(number, cause, message, not_begun)
@@ -453,7 +453,7 @@ class Pool:
             self._events.on_fork_server_lost()
 
     async def close(self, timeout_s: float) -> None:
-        """Kill every child, and wait up to `timeout_s` until all slots have exited."""
+        """Kill every child, and wait up to `timeout_s` for all slots to exit."""
         self._closing = True
         for number in list(self._slots):
             self.kill_slot(number)
@@ -471,7 +471,7 @@ class Pool:
 
 
 def _import_failure(exit_: ipc.ChildExited, tail: str) -> ImportFailure:
-    """Say why a process exited while it imported a job's modules. `tail` is the end of what it wrote."""
+    """Build the error for a process that exited during an import. `tail` is the end of its output."""
     if exit_.error:
         return ImportFailure(EndCause.PREEMPTED, exit_.error)
     if exit_.signal == signal.SIGALRM:
@@ -479,13 +479,13 @@ def _import_failure(exit_: ipc.ChildExited, tail: str) -> ImportFailure:
         return ImportFailure(EndCause.TIMEOUT, text, tail)
     if exit_.signal:
         name = processes.signal_name(exit_.signal)
-        return ImportFailure(EndCause.SIGNAL, f"importing the job's modules ended by {name}", tail)
+        return ImportFailure(EndCause.SIGNAL, f"importing the job's modules was killed by {name}", tail)
     text = f"importing the job's modules ended the process with status {exit_.status}"
     return ImportFailure(EndCause.EXITED, text, tail)
 
 
 def _make_pipes() -> tuple[socket.socket, ChildOutput, list[int]]:
-    """Return our ends of a new child's socket and output, and the child's descriptors: socket, stdout, stderr."""
+    """Return the agent's ends of a new child's socket and output, and the child's socket, stdout and stderr."""
     ours, theirs = socket.socketpair()
     out_read, out_write = os.pipe()
     err_read, err_write = os.pipe()
@@ -493,6 +493,6 @@ def _make_pipes() -> tuple[socket.socket, ChildOutput, list[int]]:
 
 
 def _ignore_failure(future: "asyncio.Future[None]") -> None:
-    """Keep asyncio from logging a failed import for which nobody waits any more."""
+    """Prevent asyncio from logging a failed import that has no remaining waiter."""
     if not future.cancelled():
         future.exception()

@@ -1,6 +1,6 @@
-"""Forks, kills and reaps child processes.
+"""Helpers for forking, killing and reaping child processes.
 
-Each child leads a process group, and is killed with its group. When a child has died, its group is killed once more.
+Each child leads a process group and is killed together with it. When a child dies, its group is killed again.
 """
 
 import contextlib
@@ -16,12 +16,12 @@ import msgspec
 
 from jobrunner import system
 
-_HEAP_KEPT_BYTES = 160 << 20  # About as much as a map has with the default buffer.
+_HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default buffer size.
 _RESET = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class Exit(msgspec.Struct, frozen=True):
-    """How a process ended. `signal` is 0 unless a signal killed it."""
+    """The exit status of a process. `signal` is 0 unless it was killed by a signal."""
 
     pid: int
     status: int
@@ -29,7 +29,7 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 def run_child(main: Callable[[], int | None]) -> None:
-    """Run `main` in a forked child, then exit with the status that it returns. Never return into the parent's code."""
+    """Run `main` in a forked child and exit with its return value. Never returns into the parent's code."""
     status = 1
     try:
         status = main() or 0
@@ -45,16 +45,16 @@ def run_child(main: Callable[[], int | None]) -> None:
 
 
 def keep_freed_memory(limit: int = 0) -> None:
-    """Have glibc's malloc keep freed memory for later: up to a quarter of `limit` bytes. Forked children do the same.
+    """Make glibc's malloc retain freed memory, up to a quarter of `limit` bytes. Forked children inherit the setting.
 
-    Attempts allocate and free thousands of large arrays. By default glibc returns each one to the system, which then
-    has to clear its pages again. This slows down vectorised maps much.
+    Attempts allocate and free thousands of large arrays. By default glibc returns each one to the kernel, which must
+    then zero the pages again. This slows down vectorized maps considerably.
     """
     system.keep_heap(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
 
 
 def return_freed_memory() -> None:
-    """Return freed memory to the system that `keep_freed_memory` and Arrow have kept."""
+    """Release the freed memory retained by malloc and Arrow to the operating system."""
     system.trim_heap()
     arrow = sys.modules.get("pyarrow")
     if arrow is not None:
@@ -64,10 +64,10 @@ def return_freed_memory() -> None:
 def begin_child(keep: Iterable[int]) -> None:
     """Give a new child its own process group and default signals, and close all descriptors but 0, 1, 2 and `keep`.
 
-    Some of the parent's objects own descriptors that are closed here. `gc.freeze` keeps these objects alive. If they
-    were freed, they would close later descriptors with the same numbers.
+    Some inherited objects own descriptors that are closed here. `gc.freeze` keeps them alive, because their finalizers
+    would close unrelated descriptors that reuse the numbers.
     """
-    with contextlib.suppress(OSError):  # The parent has done it, or this process leads its session.
+    with contextlib.suppress(OSError):  # The parent already did this, or this process is a session leader.
         os.setpgid(0, 0)
     signal.set_wakeup_fd(-1)
     for number in _RESET:
@@ -76,15 +76,15 @@ def begin_child(keep: Iterable[int]) -> None:
     gc.freeze()
     close_all_but(keep)
     with contextlib.suppress(OSError, ValueError, RuntimeError):
-        faulthandler.disable()  # If it is enabled already, enable() does not install its handlers again.
+        faulthandler.disable()  # If already enabled, enable() would not reinstall its handlers.
         faulthandler.enable(file=2, all_threads=False)
 
 
 def close_all_but(keep: Iterable[int]) -> None:
     """Close every descriptor above 2 that is not in `keep`.
 
-    If libuv or Arrow is loaded, the descriptors become /dev/null instead. Both libraries remember a pipe and close its
-    numbers in each forked child, whatever these numbers mean by then. Arrow aborts if they are not open.
+    If libuv or Arrow is loaded, redirect the descriptors to /dev/null instead. Both libraries close the descriptor
+    numbers of an internal pipe in each forked child, even if they have been reused. Arrow aborts if they are not open.
     """
     kept = sorted({fd for fd in keep if fd > 2})
     if "uvloop" in sys.modules or "pyarrow" in sys.modules:
@@ -102,7 +102,7 @@ def _replace_all_but(kept: list[int]) -> None:
     for fd in range(3, system.descriptor_end()):
         if fd != null and fd not in kept:
             with contextlib.suppress(OSError):
-                os.fstat(fd)  # Raises OSError for a number that is free, and leaves it free.
+                os.fstat(fd)  # Raises OSError for an unused number, which stays unused.
                 os.dup2(null, fd, inheritable=False)
     os.close(null)
 

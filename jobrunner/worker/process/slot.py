@@ -1,7 +1,7 @@
-"""A slot: the child process that runs one job's attempts, one after another.
+"""The slot: a child process that runs one owner's attempts sequentially.
 
-A slot has no session and never talks to a master. It may be killed at any moment, or may wake up after its attempt was
-given to another worker. All that it writes carries the attempt's token, and counts only if a master accepts the token.
+A slot has no session and never contacts a master. It may be killed at any time, or resume after its attempt was
+reassigned. Everything it writes carries the attempt's token and takes effect only if a master accepts that token.
 """
 
 import contextlib
@@ -45,13 +45,13 @@ from jobrunner.worker.process.processes import keep_freed_memory, return_freed_m
 from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
 
 _POLL_S = 0.0005
-_POLLS_MAX = 10_000  # A process that user code has started may write for ever. The slot does not wait for that.
+_POLLS_MAX = 10_000  # Bounds the wait, since a subprocess started by user code may write forever.
 
 
 class SlotProcess:
-    """Runs attempts that arrive on the socket `attempts`, and reports to the agent on the socket `agent`.
+    """The slot's main loop, which reads attempts from the `attempts` socket and reports on the `agent` socket.
 
-    Without `code`, it imports `code_file` at the first attempt. Without a file too, it runs only commit tasks.
+    Without `code`, it imports `code_file` on the first attempt. With neither, it runs only commit tasks.
     """
 
     def __init__(
@@ -67,12 +67,12 @@ class SlotProcess:
         self._code = code
         self._stages = code.by_stage() if code is not None else {}
         self._code_file = code_file
-        self._memory_bytes = 0  # Limit of the attempt. 0 while none runs, or once it got its MemoryError.
-        self._heap_limit = 0  # The limit to which malloc was last adapted.
+        self._memory_bytes = 0  # The attempt's limit. 0 while idle or after MemoryError was raised.
+        self._heap_limit = 0  # The limit for which malloc was last tuned.
         self._spent = False  # The attempt may have left state in this process.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
-        self._plan: JobPlan | None = None  # Of the current attempt, once it is loaded.
+        self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
 
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
@@ -87,9 +87,9 @@ class SlotProcess:
                 return
 
     def _execute(self, run: ipc.ExecuteAttempt) -> ipc.Finished | ipc.LostInput:
-        began = time.perf_counter()
+        started = time.perf_counter()
         try:
-            if run.gpus:  # CUDA reads this when the process uses a GPU for the first time.
+            if run.gpus:  # CUDA reads this on first use of a GPU.
                 os.environ[VISIBLE_GPUS] = ",".join(run.gpus)
             self._memory_bytes = run.memory_bytes
             if run.memory_bytes != self._heap_limit:
@@ -99,12 +99,12 @@ class SlotProcess:
                 report = self._run(run)
             finally:
                 self._memory_bytes = 0
-            run_us = int((time.perf_counter() - began) * 1_000_000)
+            run_us = int((time.perf_counter() - started) * 1_000_000)
             return ipc.Finished(_measured(report, run_us), run_us, self._spent)
         except LostOutput as error:
             return ipc.LostInput(run.start.token, list(error.lost), error.kind, str(error))
         except BaseException as error:
-            failed = _failed(run, error, int((time.perf_counter() - began) * 1_000))
+            failed = _failed(run, error, int((time.perf_counter() - started) * 1_000))
             if self._code is not None and not self._code.plan.attempt.show_record:
                 failed = msgspec.structs.replace(failed, record="")
             if failed.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
@@ -112,7 +112,7 @@ class SlotProcess:
             return ipc.Finished(failed)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
-        """Return the paths that an attempt has failed for, if this host cannot access them."""
+        """Return the inaccessible paths that explain an attempt's failure, if any."""
         return () if start.check is None or self._plan is None else explain_failure(start, self._plan, error)
 
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
@@ -136,45 +136,47 @@ class SlotProcess:
         stage = self._stages[start.reads if start.kind is TaskKind.MERGE else start.attempt.stage]
         self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
         may_share = not self._spent and is_tiny(stage.plan)
-        company = _company() if may_share else 0
+        count_before = _count_threads_and_children() if may_share else 0
         report = stage.run_attempt(run, progress, lambda: self._agent.send(ipc.InputFetched(start.token)))
-        self._spent |= may_share and _company() > company  # The next attempt may belong to another job.
+        self._spent |= (
+            may_share and _count_threads_and_children() > count_before
+        )  # The next attempt may belong to another job.
         return report
 
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone | Failed:
-        """Run a commit task. A refusal would fail the job, so it counts only if this host can write the output."""
+        """Run a commit task. A refusal fails the job, so report one only if this host can write the output."""
         done = run_commit_task(run, plan)
         if done.outcome == "refused" and (denials := self._explain(run.start, CommitRefused(done.detail))):
             return Failed(done.attempt, done.token, EndCause.STORAGE, done.detail, denials=denials)
         return done
 
     def _on_memory_signal(self, number: int, frame: FrameType | None) -> None:
-        """Raise MemoryError in the user's code if the attempt still has too much memory."""
+        """Raise MemoryError in user code if the attempt is still over its memory limit."""
         if tree_bytes(os.getpid()) > self._memory_bytes > 0 and time.monotonic() - self._returned_memory_at >= GRACE_S:
             return_freed_memory()
             self._returned_memory_at = time.monotonic()
         size = tree_bytes(os.getpid())
         if size <= self._memory_bytes:
-            return  # The memory belonged to the attempt before, or was freed and only kept for later.
-        limit, self._memory_bytes = self._memory_bytes, 0  # Only once: a second error could hit the code that reports.
+            return  # The memory belonged to the previous attempt, or was only retained by the allocator.
+        limit, self._memory_bytes = self._memory_bytes, 0  # Raise only once, to protect the reporting code.
         if limit:
             raise MemoryError(memory_message(size, limit))
 
 
 def _refuse_without_access(start: Start, plan: JobPlan) -> Failed | None:
-    """Check the paths that the masters ask for. Return the attempt's end if this host cannot access one of them."""
+    """Check the paths requested by the masters. Return a failure report if this host cannot access one of them."""
     denials = check_paths(start, plan) if start.check else ()
     message = "; ".join(denial.reason for denial in denials)
     return Failed(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials) if denials else None
 
 
-def _company() -> int:
-    """Count the threads and processes that live beside this thread."""
+def _count_threads_and_children() -> int:
+    """Count this process's threads and child processes."""
     return threading.active_count() + len(children())
 
 
 def wait_for_reader() -> None:
-    """Flush stdout and stderr and wait until the agent has read them, so that it knows which attempt wrote them."""
+    """Flush stdout and stderr and wait for the agent to drain them, so that it can attribute the output."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -187,7 +189,7 @@ def wait_for_reader() -> None:
 
 
 def _measured(report: Ended, run_us: int) -> Ended:
-    """Add to the report how long the attempt ran, and how much it read."""
+    """Add the attempt's duration and bytes read to its report."""
     ran_ms = -(-run_us // 1_000)
     if isinstance(report, MapDone | OutputDone):
         return msgspec.structs.replace(report, ran_ms=ran_ms, read_bytes=stopwatch.read_bytes)
@@ -197,7 +199,7 @@ def _measured(report: Ended, run_us: int) -> Ended:
 def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Failed:
     failure = describe_failure(error)
     if not failure.traceback and not isinstance(original_error(error), JobrunnerError):
-        traceback.print_exception(error)  # It may be a bug of jobrunner: the attempt's log shows it.
+        traceback.print_exception(error)  # Possibly a bug in jobrunner, so record it in the attempt's log.
     start = run.start
     return Failed(
         start.attempt, start.token, failure.cause, failure.message, traceback=failure.traceback, place=failure.position,
@@ -209,16 +211,16 @@ def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Faile
 
 
 def warm_up(directory: str) -> None:
-    """Count some words while the slot waits for a job, so that the job's first attempt starts faster.
+    """Run a small word count in a spare slot, so that the job's first attempt starts faster.
 
-    A forked process shares its memory with its parent, and the system copies a page when one of them first writes to
-    it. This does the copying early. The files go into `directory`, which the agent empties if this process is killed.
+    A forked process shares its parent's memory copy-on-write, and this triggers the page copies early. Files are
+    written to `directory`, which the agent empties if this process is killed.
     """
     plan = ShufflePlan(
         reducers=1, hash_version=1, buffer_bytes_max=1 << 26, merge_runs_max=64, batch_rows_max=16_384,
         fetch_bytes_max=1 << 20, fetch_retries_max=1, fetch_timeout_ms=1_000, compression="none",
     )  # fmt: skip
-    with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk does not matter.
+    with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk is harmless here.
         attempt, token = AttemptId(JobId("warm-up"), StageName("map"), 0, 0), Token(1)
         path = block_path(Path(name), attempt, token)
         writer = MapOutputWriter(name, path, attempt, token, 1, plan, Sum())

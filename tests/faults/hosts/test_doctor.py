@@ -155,7 +155,7 @@ def test_read_only_input_is_compared_by_its_files(cluster: Deployment, undo: Exi
     (cluster["e"].disk / "tmp/copy/more.txt").touch()
     other = f"{BOOKS} is not the same storage as on this machine"
     assert problems(cluster, BOOKS, f"{BOOKS}/out") == [
-        ("storage", [1], f"worker 1 on d: {other} ({BOOKS}/abc.txt has other content)"),
+        ("storage", [1], f"worker 1 on d: {other} ({BOOKS}/abc.txt has different content)"),
         ("storage", [2], f"worker 2 on e: {other} (it has additional files)"),
         ("storage", [], f"this machine cannot write to {BOOKS}/out (Read-only file system)"),
     ]

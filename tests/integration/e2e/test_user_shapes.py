@@ -79,7 +79,9 @@ def test_count_takes_keys_and_refuses_what_may_be_two_things(given: Any, keys: l
 
 @pytest.mark.parametrize("given", [None, "1", 1.0, 2, -1, [0]])
 def test_a_partition_function_gives_the_number_of_a_reducer(given: Any) -> None:
-    with pytest.raises(JobrunnerError, match=r"partition function .*<lambda> .*: it gave .* for key 'a', .* an int"):
+    with pytest.raises(
+        JobrunnerError, match=r"partition function .*<lambda> .*: it returned .* for key 'a', .* an int"
+    ):
         run_inline(Job(map=lambda line: [("a", 1)], partition=lambda key, reducers: given, reduce=total), ["line"])
     for number in (0, 1, True, np.int64(1)):
         job = Job(map=lambda line: PAIRS, partition=lambda key, reducers: number, reduce=total)  # noqa: B023

@@ -94,7 +94,7 @@ def test_too_much_memory_ends_the_attempt_at_its_record_and_the_worker_goes_on(
             job = cluster.job(StepCode(hoards, Sum()), ["good\nbad\n"], memory_bytes=limit)
             report = await _end(cluster, job)
             assert report.cause is EndCause.MEMORY, report
-            assert f"more than it may have: {limit} bytes (attempt.memory_bytes" in report.message
+            assert f"more than its limit of {limit} bytes (attempt.memory_bytes" in report.message
             assert report.place is not None and report.place.offset == 5
             assert "in hoards" in report.traceback
             child = cluster.job(
@@ -156,12 +156,12 @@ def test_warnings_come_first_and_a_kill_after_their_grace(size: list[int]) -> No
     """Code that catches MemoryError would go on for ever; one that ends at once would be killed in its last words."""
     watch = MemoryWatch()
     size[0] = 100
-    assert list(watch.look([watched()], 0.0)) == []
+    assert list(watch.check([watched()], 0.0)) == []
     size[0] = 101
-    assert list(watch.look([watched()], 1.0)) == [(watched(), None)]
-    assert list(watch.look([watched()], 1.0 + GRACE_S / 2)) == [(watched(), None)]
-    assert list(watch.look([watched()], 1.0 + GRACE_S)) == [(watched(), 101)]
-    assert list(watch.look([watched(token=8)], 3.0)) == [(watched(token=8), None)]  # The next attempt is another.
+    assert list(watch.check([watched()], 1.0)) == [(watched(), None)]
+    assert list(watch.check([watched()], 1.0 + GRACE_S / 2)) == [(watched(), None)]
+    assert list(watch.check([watched()], 1.0 + GRACE_S)) == [(watched(), 101)]
+    assert list(watch.check([watched(token=8)], 3.0)) == [(watched(token=8), None)]  # The next attempt is another.
 
 
 def test_who_gives_back_what_is_too_much_is_warned_anew(size: list[int]) -> None:
@@ -169,21 +169,21 @@ def test_who_gives_back_what_is_too_much_is_warned_anew(size: list[int]) -> None
     watch = MemoryWatch()
     for now in (0.0, 10.0):
         size[0] = 101
-        assert list(watch.look([watched()], now)) == [(watched(), None)]
+        assert list(watch.check([watched()], now)) == [(watched(), None)]
         size[0] = 99
-        assert list(watch.look([watched()], now + 1)) == []
+        assert list(watch.check([watched()], now + 1)) == []
 
 
 def test_twice_the_limit_is_not_waited_for(size: list[int]) -> None:
     """A second is enough to fill a small machine."""
     size[0] = 200
-    assert list(MemoryWatch().look([watched()], 0.0)) == [(watched(), 200)]
+    assert list(MemoryWatch().check([watched()], 0.0)) == [(watched(), 200)]
 
 
 def test_without_a_limit_or_a_pid_nobody_is_judged(size: list[int]) -> None:
     """0 means: not known."""
     size[0] = 1 << 40
-    assert list(MemoryWatch().look([watched(limit=0), Watched(1, Token(7), 0, 100)], 0.0)) == []
+    assert list(MemoryWatch().check([watched(limit=0), Watched(1, Token(7), 0, 100)], 0.0)) == []
 
 
 def test_slots_share_the_workers_memory_or_the_machines() -> None:

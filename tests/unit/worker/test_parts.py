@@ -151,7 +151,7 @@ def test_a_blob_is_what_its_name_says(tmp_path: Path) -> None:
     assert files.load_blob(directory, name) == b"plan"
     Path(path).write_bytes(b"plam")
     assert files.load_blob(directory, name) is None and not Path(path).exists()
-    with pytest.raises(CorruptData, match="not the name of a blob"):
+    with pytest.raises(CorruptData, match="invalid blob name"):
         files.blob_file(directory, name.__class__("../token"))
     files.os.close(directory.lock)
 

@@ -64,5 +64,5 @@ def test_functions_find_files_inline_too(tmp_path: Path) -> None:
 
     assert run_inline(Job(map=read, files=["data/a.txt"]), ["x"]) == [("x", "aaTrue")]
     assert Path.cwd() == tmp_path
-    with pytest.raises(SpecError, match=r"file 'a\.txt' is not one of the job's: none; bring it with --file"):
+    with pytest.raises(SpecError, match=r"file 'a\.txt' was not shipped with the job \(available: none\); add it"):
         run_inline(Job(map=lambda line: [(task().file("a.txt"), 1)]), ["x"])

@@ -62,7 +62,7 @@ def test_an_idle_slot_of_another_job_gives_way() -> None:
     worker.run(first)
     worker.core.ended(map_done(first))
     assert worker.run(second) == [
-        todo.KillSlot(1, "its slot goes to another job"),
+        todo.KillSlot(1, "evicted for another job"),
         todo.StartSlot(2, OTHER),
         todo.RunAttempt(2, second),
     ]
@@ -377,12 +377,12 @@ def test_reports_are_limited_and_oldest_first() -> None:
 def test_every_event_is_safe_in_every_phase(phase: Phase, event: str) -> None:
     """Messages cross each other on the way: none may find the core unprepared."""
     worker, item = Worker(slots=1), start(1)
-    if phase is Phase.FOLLOWING:
+    if phase is Phase.CHAINED:
         before = start(1)
         item = msgspec.structs.replace(start(2), after=before.token)
         worker.tell(before)
     worker.tell(item)
-    if phase not in (Phase.PREPARING, Phase.FOLLOWING):
+    if phase not in (Phase.PREPARING, Phase.CHAINED):
         quick, blocker = start(2), start(3)
         if phase is Phase.PREFETCHED:
             worker.run(quick)

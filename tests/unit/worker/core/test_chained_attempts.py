@@ -6,7 +6,7 @@ from jobrunner.ids import Hash, Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOwner, CommitTaskDone, Start, Stop
 from jobrunner.worker.core import actions as todo
-from jobrunner.worker.core.attempts import FOLLOWED_S, GATHER_S, outputs_here
+from jobrunner.worker.core.attempts import BATCH_DELAY_S, CHAIN_DELAY_S, outputs_here
 from tests.support.worker_core import OTHER, Worker, failed, map_done, sealable, start
 
 
@@ -84,7 +84,7 @@ def test_ends_of_a_chain_are_reported_together() -> None:
         worker.core.prepared(item.token, 10)
         worker.core.ended(end)
         delays.append(worker.core.report_delay_s)
-    assert delays == [FOLLOWED_S, FOLLOWED_S, FOLLOWED_S, 0.0]
+    assert delays == [CHAIN_DELAY_S, CHAIN_DELAY_S, CHAIN_DELAY_S, 0.0]
     assert len(worker.core.reports(10)) == 4
 
 
@@ -92,7 +92,7 @@ def test_only_the_end_of_a_clean_up_may_wait_for_others() -> None:
     """The next tiny job's report can take it along. But `jobrunner run` has no next job, and waits for it."""
     shared = Hash("code")
     for kind, owner, delay_s in (
-        (TaskKind.CLEANUP, shared, GATHER_S),
+        (TaskKind.CLEANUP, shared, BATCH_DELAY_S),
         (TaskKind.CLEANUP, None, 0.0),
         (TaskKind.PUBLISH, shared, 0.0),
     ):

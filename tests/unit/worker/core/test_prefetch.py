@@ -155,7 +155,7 @@ def test_what_waits_behind_an_attempt_that_fails_is_taken_back_before_its_slot_i
     """It may not begin in a process that a failure has left in any state."""
     worker, items = busy(1)
     actions = worker.core.ended(failed(items[0]))
-    assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "a fresh process for the next attempt")]
+    assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [items[1].token])) == ["StartSlot", "RunAttempt"]
 
 
@@ -195,6 +195,6 @@ def test_a_slot_in_which_state_was_left_runs_no_other_attempt() -> None:
     """The next one would go on with the counts of the one before; what was prefetched has not begun there."""
     worker, items = busy(2)
     actions = worker.core.ended(map_done(items[0]), run_us=QUICK_US, spent=True)
-    assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "a fresh process for the next attempt")]
+    assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [item.token for item in items[1:]])) == ["StartSlot", "RunAttempt"]
     assert phases(worker, items[1:]) == [Phase.RUNNING, Phase.READY], "nothing is prefetched any more"

@@ -81,7 +81,7 @@ def test_hung_mount_is_a_temporary_denial(
     monkeypatch.setattr(commit_task, "check_unchanged", lambda file: answers.wait())
     (denial,) = commit_task.check_paths(start_of(plan, check=0b010), plan)
     answers.set()
-    assert (denial.path, denial.kind) == (1, DenialKind.TEMPORARY) and "no answer" in denial.reason
+    assert (denial.path, denial.kind) == (1, DenialKind.TEMPORARY) and "no response" in denial.reason
 
 
 def test_failure_is_a_denial_only_if_a_path_of_the_task_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
