@@ -248,7 +248,7 @@ class CorruptionCheck:
                 raise CorruptData(
                     f"this master's state differs from the other masters' since entry {command.index} or before: "
                     f"{command.reason}. It must not run on this directory again: check this machine's memory, move "
-                    f"the directory away and give the cluster another master in its place"
+                    f"the directory away and add a replacement master"
                 )
         else:
             self._changed = True

@@ -210,7 +210,7 @@ class GroupMembership:
 
     async def _replace(self, old: Member, new: Member) -> None:
         try:
-            logger.warning("master %d: member %s is lost, %s takes its place", old.slot, old.id, new.id)
+            logger.warning("master %d: member %s is lost, replacing it with %s", old.slot, old.id, new.id)
             await self.promote(new.id)
             await self.remove(old.id)
         except JobrunnerError as error:
@@ -235,7 +235,7 @@ class GroupMembership:
                         return
                     if lost[0].member != config.member:
                         when = when_replaced(lost[0], config)
-                        logger.warning("takes the place of member %s %s", lost[0].member, when)
+                        logger.warning("will replace member %s %s", lost[0].member, when)
                     return
                 except Unavailable as error:
                     logger.warning("has not joined yet: %s", error)
@@ -320,5 +320,5 @@ def when_replaced(lost: MasterMember, config: MasterConfig) -> str:
     if lost.address == config.address:
         return "when it has caught up"
     if after_ms:
-        return f"when it has caught up and that one has been silent for {after_ms / 1000:g} s"
-    return f"only if told to: jobrunner masters add --replace {config.slot} --dir {config.directory.parent}"
+        return f"when it has caught up and that member has been unreachable for {after_ms / 1000:g} s"
+    return f"only on request: jobrunner masters add --replace {config.slot} --dir {config.directory.parent}"

@@ -120,9 +120,9 @@ def job_status(
     """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing."""
     error, reason = job.error if job.ended else None, wait_reason(state, job, workers)
     if error is not None and job.cleanup_error:
-        message = f"{error.message} (and clean-up was given up: {job.cleanup_error})"
+        message = f"{error.message} (and cleanup was abandoned: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
-    cleanup_warnings = (f"clean-up was given up: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
+    cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
     return JobStatus(
         job.submit.job,
         job.submit.name,
@@ -267,7 +267,7 @@ def _task_now(state: MasterState, job: JobRecord, task: TaskId) -> str:
     if stage is None or not 0 <= task.partition < stage.spec.tasks:
         raise UnknownTask(f"job {task.job} has no task {task.stage}/{task.partition}", job=task.job)
     running = [
-        f"attempt {one.attempt.attempt} is assigned at {state.describe_worker(one.session)}"
+        f"attempt {one.attempt.attempt} is assigned to {state.describe_worker(one.session)}"
         + (f", to begin after {state.assigned.by_token[one.after].attempt}" if state.assigned.follows(one) else "")
         for one in stage.attempts_of(task.partition)
     ]

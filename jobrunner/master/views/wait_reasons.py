@@ -22,12 +22,12 @@ from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
-IMPORTS = "its workers: they import its modules, or install what it requires"
+IMPORTS = "its workers: they import its modules or install its requirements"
 NO_MAJORITY = "a majority of the masters: there is no leader"
 _SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200
 _COMMIT_TASKS = {
-    TaskKind.SETUP: "set-up of the output's staging directory",
+    TaskKind.SETUP: "setup of the output's staging directory",
     TaskKind.PUBLISH: "publication of the sealed output",
     TaskKind.RETRACT: "a worker to determine whether the output was published",
 }
@@ -163,7 +163,7 @@ def _slot_of(job: JobRecord) -> str:
 
 def _capacity_for(job: JobRecord) -> str:
     queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
-    return f"room for {job.submit.needs} {queue}at one worker"
+    return f"capacity for {job.submit.needs} {queue}at one worker"
 
 
 def _whole_worker_for(job: JobRecord) -> str:

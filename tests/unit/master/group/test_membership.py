@@ -89,7 +89,7 @@ def config() -> MasterConfig:
 
 @pytest.mark.parametrize(
     ("address", "after_ms", "said"),
-    [("a:1", 0, "when it has caught up"), ("b:1", 3000, "silent for 3 s"), ("b:1", 0, "masters add --replace 0")],
+    [("a:1", 0, "when it has caught up"), ("b:1", 3000, "unreachable for 3 s"), ("b:1", 0, "masters add --replace 0")],
 )
 def test_a_master_says_when_it_takes_the_place_of_a_lost_one(address: str, after_ms: int, said: str) -> None:
     """It asked for a command also where the leader does it by itself."""

@@ -265,7 +265,7 @@ def test_the_only_job_waits_for_no_others(cluster: FakeCluster) -> None:  # noqa
     """A new cluster's first job was told that the workers had jobs before it."""
     cluster.register(0)
     (job,) = queue_jobs(cluster, 1)
-    assert waiting_for(cluster.state, cluster.state.jobs[job]) == "set-up of the output's staging directory"
+    assert waiting_for(cluster.state, cluster.state.jobs[job]) == "setup of the output's staging directory"
 
 
 def test_a_job_whose_workers_still_import_its_modules_waits_for_that(cluster: FakeCluster) -> None:  # noqa: F811
@@ -293,7 +293,7 @@ def test_of_a_queue_only_the_next_jobs_are_set_up_and_in_their_order(cluster: Fa
     for _ in range(3):
         cluster.tick()
     assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[:JOBS_AHEAD]
-    assert waiting_for(cluster.state, cluster.state.jobs[jobs[0]]) == "set-up of the output's staging directory"
+    assert waiting_for(cluster.state, cluster.state.jobs[jobs[0]]) == "setup of the output's staging directory"
     assert "its turn" in str(waiting_for(cluster.state, cluster.state.jobs[jobs[-1]]))
     cluster.finish_all("setup")
     for _ in range(3):

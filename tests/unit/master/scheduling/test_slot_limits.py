@@ -168,4 +168,4 @@ def test_a_wide_task_that_waits_beside_free_slots_names_its_queue() -> None:
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     cluster.begin("ann", queue="web")
     wide = cluster.state.jobs[cluster.begin("bob", queue="web", needs=ResourceRequest(2_000))]
-    assert waiting_for(cluster.state, wide) == "room for 2 cpus in queue web and at one worker"
+    assert waiting_for(cluster.state, wide) == "capacity for 2 cpus in queue web and at one worker"

@@ -56,7 +56,7 @@ def test_the_present_of_a_task_says_what_it_waits_for(cluster: FakeCluster) -> N
     start_job(cluster, maps=2, reduces=1)
     now = job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now
     assert now == "waits for all of map: 0 of 2 are done"
-    assert "assigned at worker" in job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 0))).now
+    assert "assigned to worker" in job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 0))).now
     with pytest.raises(Refused, match="no task"):
         job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 9)))
     cluster.run()

@@ -50,7 +50,7 @@ def test_a_set_up_that_fails_says_why(cluster: FakeCluster) -> None:  # noqa: F8
     """Between two tries nothing runs, for up to some seconds."""
     cluster.submit()
     cluster.register(0)
-    assert reason(cluster).text == "set-up of the output's staging directory"
+    assert reason(cluster).text == "setup of the output's staging directory"
     fail_commit_task(cluster, "no space\nleft")
     assert reason(cluster).text.endswith("directory, which has failed 1 time and is being retried: no space left")
 
@@ -129,4 +129,4 @@ def test_tasks_that_wait_for_a_gpu_say_so() -> None:
     shared.register(0, slots=4, capacity=Capacity(gpus=1))
     job = shared.add(1, 3, needs=ResourceRequest(gpus=1))
     shared.settle()
-    assert reason(shared, job).text == "map: 0 of 3 done, 1 running, 2 waiting for room for 1 gpu at one worker"
+    assert reason(shared, job).text == "map: 0 of 3 done, 1 running, 2 waiting for capacity for 1 gpu at one worker"
