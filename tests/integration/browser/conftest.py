@@ -1,6 +1,6 @@
-"""One real cluster for all tests of the pages, and one real Chromium that looks at it.
+"""A real cluster and a real Chromium shared by all web UI tests.
 
-An error in the console or a foreign host fails a test. Jobs of other tests are there, too: give yours a name.
+A console error or a request to an external host fails the test. Other tests' jobs are also visible, so name yours.
 """
 
 import os
@@ -20,15 +20,15 @@ pytest.importorskip("playwright", reason="the pages are tested with the extra te
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
 CHROMIUM = os.environ.get("JOBRUNNER_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
-OTHER_NAME = "other.example"  # For this browser it is our machine, as after DNS rebinding.
+OTHER_NAME = "other.example"  # This browser resolves it to localhost, simulating DNS rebinding.
 WAIT_MS = 60_000  # The machine may be busy with other tests.
 expect.set_options(timeout=WAIT_MS)
-# One map a file, so that a test can count them.
+# One map task per file, so that tests can count them.
 SETTINGS = {"input.split_files_max": 1, "attempt.faults_max": 2, "attempt.speculation_percent": 0,
             "session.ttl_ms": 2000, "session.beat_ms": 200, "cluster.start_timeout_ms": 120_000}  # fmt: skip
 
 
-@pytest.fixture(scope="package")  # Its event loop would be in the way of other directories' clusters.
+@pytest.fixture(scope="package")  # Its event loop would interfere with other packages' clusters.
 def browser() -> Iterator[Browser]:
     if not CHROMIUM:
         pytest.skip("there is no Chromium: install it, or name it in JOBRUNNER_CHROMIUM")
@@ -40,14 +40,14 @@ def browser() -> Iterator[Browser]:
 
 
 def aside(function: Callable[[], object]) -> None:
-    """Call what needs an event loop of its own. Playwright has one in this thread."""
+    """Call a function that needs its own event loop; Playwright already runs one in this thread."""
     with ThreadPoolExecutor(1) as thread:
         thread.submit(function).result()
 
 
 @contextmanager
 def running_cluster(directory: Path) -> Iterator[LocalCluster]:
-    """Start a cluster, and stop it at the end."""
+    """Start a cluster and stop it on exit."""
     cluster = LocalCluster(masters=3, workers=2, directory=directory, settings=SETTINGS)
     aside(cluster.up)
     try:
@@ -63,7 +63,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 class Visitor:
-    """Somebody with a browser, who has signed in at one master."""
+    """A browser session signed in at one master."""
 
     def __init__(self, context: BrowserContext, address: str, token: str, tolerated: str) -> None:
         self.context = context
@@ -98,10 +98,10 @@ Visit = Callable[..., Visitor]
 
 @pytest.fixture
 def visit(browser: Browser, cluster: LocalCluster) -> Iterator[Visit]:
-    """Make a visitor of a master. `tolerated` is a pattern of messages in the console that are no mistake.
-    A busy master answers 503, and the page asks again.
+    """Provide a factory for visitors to a master.
 
-    Other options are those of a browser context.
+    `tolerated` is a pattern for acceptable console messages: a busy master responds with 503, and the page retries.
+    Other options are passed to the browser context.
     """
     made: list[Visitor] = []
 

@@ -1,4 +1,4 @@
-"""Jobs that people look at: one fails at a bad record, one waits for a file, one has names that look like markup."""
+"""Jobs for web UI tests: one fails on a bad record, one waits for a file, and one has markup in its names."""
 
 import os
 import time
@@ -16,7 +16,7 @@ def numbers(line: str) -> Iterator[tuple[str, int]]:
 
 
 def patiently(line: str) -> Iterator[tuple[str, int]]:
-    """Emit words when the file that is named by the parameter `gate` is there."""
+    """Emit words once the file named by the `gate` parameter exists."""
     print(f"waiting with {line}", flush=True)
     while not os.path.exists(param("gate")):
         time.sleep(0.05)

@@ -1,6 +1,6 @@
-"""Makes the pictures of docs/web.md from a real cluster: `python -m tests.integration.browser.pictures`.
+"""Screenshots for docs/web.md, taken from a real cluster: `python -m tests.integration.browser.pictures`.
 
-The jobs sleep where others compute, so the pictures look alike on any machine. The font is Inter, if it is installed.
+The jobs sleep instead of computing, so the screenshots look the same on any machine. The font is Inter, if installed.
 """
 
 import os
@@ -15,7 +15,7 @@ from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import CHROMIUM, SETTINGS
 from tests.integration.browser.jobs import write_input
 
-# Examples read docs/, and jobs do not read what has such a name.
+# Examples use docs/ as input, and jobs skip paths with such a name.
 PICTURES = Path(__file__).parents[3] / "docs" / "_pictures"
 FONT = """<match target="pattern"><test name="family" qual="any"><string>{}</string></test>
 <edit name="family" mode="prepend" binding="strong"><string>Inter</string></edit></match>"""
@@ -51,7 +51,7 @@ sessions = Job(map=clicks, reduce=add, name="sessions")
 
 
 class Shop:
-    """A directory as its user has it: a module with jobs, their input, and the cluster in `.jobrunner`."""
+    """A user's project directory, with a job module, its input and a cluster in `.jobrunner`."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -61,7 +61,7 @@ class Shop:
         write_input(home, "ana,120", "eve,12 EUR", "bob,75", name="orders")
 
     def run(self, *words: str) -> str:
-        """Run a command and return what it prints."""
+        """Run a command and return its output."""
         argv = [sys.executable, "-m", "jobrunner", *words]
         return subprocess.run(argv, cwd=self.home, capture_output=True, text=True, check=False).stdout.strip()
 

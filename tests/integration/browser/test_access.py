@@ -1,4 +1,4 @@
-"""Who may look from where: viewers, proxies, many tabs, files, and people who use a keyboard or a screen reader."""
+"""Web UI access: viewers, proxies, multiple tabs, offline reports and accessibility."""
 
 import re
 import subprocess
@@ -19,7 +19,7 @@ from tests.support.loop_thread import LoopThread
 
 @pytest.fixture(scope="module")
 def jobs(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Ids of a job that has failed and of one that is committed."""
+    """Return the ids of a failed job and a committed job."""
     home = tmp_path_factory.mktemp("jobs")
     failed = cluster.client.submit(
         FAILS, input=write_input(home, "1", "BAD"), output=home / "failed", reducers=1, name="proxied"
@@ -34,8 +34,8 @@ VIEWS = ["", "?job={failed}", "?job={done}", "?job={failed}&attempt=map/1/1", "?
 
 
 @pytest.mark.parametrize("query", VIEWS)
-def test_a_view_has_no_fault_that_axe_knows(jobs: dict[str, str], visit: Visit, query: str) -> None:
-    """Contrast, names of controls, headings, tables: by the rules of WCAG."""
+def test_view_has_no_axe_violations(jobs: dict[str, str], visit: Visit, query: str) -> None:
+    """axe checks contrast, control labels, headings and tables against WCAG."""
     page = visit().open(query.format(**jobs))
     expect(page.get_by_role("heading").first).to_be_attached()
     if "job=" in query:
@@ -46,8 +46,8 @@ def test_a_view_has_no_fault_that_axe_knows(jobs: dict[str, str], visit: Visit, 
         assert found.violations_count == 0, found.generate_report()
 
 
-def test_many_tabs_share_one_stream_of_events(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
-    """A browser opens six connections to a host: with a stream in each, the seventh tab would never load."""
+def test_tabs_share_one_event_stream(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    """Browsers allow six connections per host, so with one stream per tab the seventh would never load."""
     visitor = visit()
     streams: list[str] = []
     visitor.context.on("request", lambda request: streams.append(request.url) if "/events" in request.url else None)
@@ -63,7 +63,7 @@ def test_many_tabs_share_one_stream_of_events(cluster: LocalCluster, tmp_path: P
     assert len(streams) == 1
 
 
-def test_a_viewer_sees_no_buttons_and_may_not_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+def test_viewer_sees_no_buttons_and_cannot_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     gate = tmp_path / "gate"
     handle = cluster.client.submit(
         WAITS, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1, params={"gate": str(gate)}
@@ -87,7 +87,7 @@ def test_a_viewer_sees_no_buttons_and_may_not_kill(cluster: LocalCluster, tmp_pa
     gate.touch()
 
 
-def test_a_proxy_may_serve_the_page_at_any_path(cluster: LocalCluster, jobs: dict[str, str], visit: Visit) -> None:
+def test_web_ui_works_behind_proxy_path_prefix(cluster: LocalCluster, jobs: dict[str, str], visit: Visit) -> None:
     visitor = visit()
 
     async def forward(request: web.Request) -> web.StreamResponse:
@@ -126,9 +126,7 @@ def test_a_proxy_may_serve_the_page_at_any_path(cluster: LocalCluster, jobs: dic
         loop.run(runner.cleanup())
 
 
-def test_a_report_opens_from_a_file_without_network(
-    cluster: LocalCluster, jobs: dict[str, str], tmp_path: Path, browser: Browser
-) -> None:
+def test_report_opens_offline(cluster: LocalCluster, jobs: dict[str, str], tmp_path: Path, browser: Browser) -> None:
     file = tmp_path / "report.html"
     argv = ["report", jobs["failed"], "--html", file, "--dir", cluster.directory]
     subprocess.run([sys.executable, "-m", "jobrunner", *argv], check=True)

@@ -1,4 +1,4 @@
-"""Findings: each with a job that has it, and one that has not. They run in the browser, as on the page."""
+"""The web UI's findings, each evaluated in the browser on a job that triggers it and one that does not."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -8,7 +8,7 @@ from playwright.sync_api import Browser, Page
 
 from jobrunner.web.static_files import join_modules
 
-# Makes tasks from rows [stage, worker, began_ms, ended_ms, read_bytes], and returns the text of a finding, or null.
+# Builds tasks from rows [stage, worker, began_ms, ended_ms, read_bytes] and returns a finding's text, or null.
 RUN = """([name, known, rows]) => {
   const columns = ["stage", "worker", "began", "ended", "read"];
   const tasks = Object.fromEntries(columns.map((column, place) => [column, rows.map((row) => row[place])]));
@@ -67,7 +67,7 @@ def page(browser: Browser) -> Iterator[Page]:
 @pytest.mark.parametrize(
     ("name", "has", "rows", "text", "has_not", "other_rows"), CASES, ids=[case[0] for case in CASES]
 )
-def test_a_finding_is_there_when_it_is_true(
+def test_finding_appears_only_when_it_applies(
     page: Page, name: str, has: Any, rows: Rows, text: str, has_not: Any, other_rows: Rows
 ) -> None:
     assert (page.evaluate(RUN, [name, has, rows]) or "").startswith(text)

@@ -1,4 +1,4 @@
-"""What a real browser sends for its user and for other pages, and what the cluster makes of it."""
+"""Sign-in and cross-origin protection, tested with a real browser."""
 
 import subprocess
 import sys
@@ -32,7 +32,7 @@ def is_login(answer: Response) -> bool:
 
 
 def sign_in(browser: Browser, url: str, **options: Any) -> Page:
-    """Open the address that `jobrunner ui` has printed, and wait until the page has used it."""
+    """Open the URL printed by `jobrunner ui` and wait for the sign-in to finish."""
     page = browser.new_context(**options).new_page()
     page.set_default_timeout(WAIT_MS)
     with page.expect_response(is_login):
@@ -42,7 +42,7 @@ def sign_in(browser: Browser, url: str, **options: Any) -> Page:
 
 
 class OtherPages(BaseHTTPRequestHandler):
-    """Pages of somebody else on the same machine."""
+    """Another user's web server on the same machine."""
 
     page = ""
     cookies: list[str]
@@ -60,7 +60,7 @@ class OtherPages(BaseHTTPRequestHandler):
 
 @contextmanager
 def other_pages(page: str = "") -> Iterator[tuple[int, list[str]]]:
-    """Serve `page`. Yield the port, and the cookies that come there."""
+    """Serve `page`, and yield the port and the cookies received."""
     cookies: list[str] = []
     kind = type("Pages", (OtherPages,), {"page": page, "cookies": cookies})
     with ThreadingHTTPServer(("127.0.0.1", 0), kind) as server:
@@ -73,8 +73,8 @@ def other_pages(page: str = "") -> Iterator[tuple[int, list[str]]]:
             thread.join()
 
 
-def test_the_address_of_ui_signs_one_browser_in_at_all_masters(browser: Browser, cluster: LocalCluster) -> None:
-    """Who finds the address later, in a shell's history or a list of processes, has nothing."""
+def test_ui_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster: LocalCluster) -> None:
+    """The link is useless to anyone who later finds it in a shell history or process list."""
     url = address_of_ui(cluster.directory)
     page = sign_in(browser, url)
     for master in cluster.masters:
@@ -85,8 +85,8 @@ def test_the_address_of_ui_signs_one_browser_in_at_all_masters(browser: Browser,
     expect(late.get_by_role("heading", name="Sign in")).to_be_visible()
 
 
-def test_a_link_in_a_chat_opens_the_page_of_who_has_signed_in(browser: Browser, cluster: LocalCluster) -> None:
-    """The cookie does not come with a click on another site's link. The page needs none, and its requests have it."""
+def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: LocalCluster) -> None:
+    """Cross-site navigation omits the cookie, but the page itself needs none and its own requests include it."""
     page = sign_in(browser, address_of_ui(cluster.directory))
     with other_pages(f'<a href="http://{cluster.masters[1].address}/?view=cluster">look</a>') as (port, _):
         page.goto(f"http://localhost:{port}/")
@@ -95,10 +95,10 @@ def test_a_link_in_a_chat_opens_the_page_of_who_has_signed_in(browser: Browser, 
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # For a browser the first is the same site, whatever port.
-def test_other_pages_can_neither_read_nor_change(browser: Browser, cluster: LocalCluster, host: str) -> None:
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # The first is same-site on any port.
+def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: LocalCluster, host: str) -> None:
     page = sign_in(browser, address_of_ui(cluster.directory))
-    answers: list[tuple[str, int]] = []  # Also those that the other page does not see.
+    answers: list[tuple[str, int]] = []  # Includes responses hidden from the other page.
     page.context.on("response", lambda answer: answers.append((answer.url, answer.status)))
     drain = f"http://{cluster.masters[0].address}/api/v1/workers/0/drain"
     jobs = f"http://{cluster.masters[0].address}/api/v1/jobs"
@@ -115,18 +115,18 @@ def test_other_pages_can_neither_read_nor_change(browser: Browser, cluster: Loca
     assert {status for url, status in answers if url == drain} == {403}
     with ThreadPoolExecutor(1) as thread:
         assert not any(one.state == "draining" for one in thread.submit(cluster.status).result().workers)
-    # docs/security.md says this: a browser sends the cookies of a host to all its ports.
+    # As noted in docs/security.md, browsers send a host's cookies to all of its ports.
     assert any("jobrunner-" in cookie for cookie in cookies) == (host == "127.0.0.1")
 
 
-def test_a_name_that_suddenly_means_this_machine_is_refused(browser: Browser, cluster: LocalCluster) -> None:
-    """DNS rebinding: the browser takes the cluster for the page's own site, and would let it read everything."""
+def test_dns_rebinding_is_rejected(browser: Browser, cluster: LocalCluster) -> None:
+    """The browser treats the cluster as the attacking page's own origin and would let it read everything."""
     port = cluster.masters[0].address.rpartition(":")[2]
     answer = browser.new_page().goto(f"http://{OTHER_NAME}:{port}/")
     assert answer is not None and answer.status == 403
 
 
-def test_a_revoked_token_signs_its_browsers_out(browser: Browser, cluster: LocalCluster) -> None:
+def test_revoking_token_signs_out_browsers(browser: Browser, cluster: LocalCluster) -> None:
     def command(*words: str) -> str:
         given = [JOBRUNNER, "token", *words, "--dir", cluster.directory]
         return subprocess.run(given, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
@@ -136,14 +136,14 @@ def test_a_revoked_token_signs_its_browsers_out(browser: Browser, cluster: Local
     for _ in range(2):
         status = "token => fetch('login', {method: 'POST', headers: {'Content-Type': 'application/json'}, "
         status += "body: JSON.stringify({token})}).then(answer => answer.status)"
-        assert page.evaluate(status, command("create", "ann")) == 200  # Also after it was revoked: it is a new one.
+        assert page.evaluate(status, command("create", "ann")) == 200  # Tokens created after a revocation are valid.
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
         command("revoke", "ann")
-        while page.evaluate(STATUS, "api/v1/jobs") != 401:  # Until this master has heard of it.
+        while page.evaluate(STATUS, "api/v1/jobs") != 401:  # Wait for this master to apply the revocation.
             pass
 
 
-# --- with TLS between the cluster's processes, for which browsers have no certificate ---------------------------------
+# --- clusters with mutual TLS, where browsers have no client certificate ---------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -161,9 +161,7 @@ def closed_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
     aside(cluster.close)
 
 
-def test_ui_serves_the_pages_here_if_browsers_lack_the_certificate(
-    browser: Browser, closed_cluster: LocalCluster
-) -> None:
+def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, closed_cluster: LocalCluster) -> None:
     command = [JOBRUNNER, "ui", "--no-browser", "--role", "view", "--dir", closed_cluster.directory]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
         assert serving.stdout is not None
@@ -173,8 +171,8 @@ def test_ui_serves_the_pages_here_if_browsers_lack_the_certificate(
         serving.terminate()
 
 
-def test_a_team_s_address_answers_while_one_master_lives(browser: Browser, closed_cluster: LocalCluster) -> None:
-    """People have one bookmark, and do not know which process is behind it."""
+def test_shared_address_responds_while_any_master_is_alive(browser: Browser, closed_cluster: LocalCluster) -> None:
+    """Users have a single bookmark and do not know which process serves it."""
     address = closed_cluster.cluster.settings().web.listen
     context: BrowserContext = browser.new_context(ignore_https_errors=True)
     page = context.new_page()
@@ -191,7 +189,7 @@ def test_a_team_s_address_answers_while_one_master_lives(browser: Browser, close
         closed_cluster.kill_master(master.id)
         page.goto(f"https://{address}/")
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
-    # Nobody leads now. A restart of the last master would not help.
+    # There is no leader now, and restarting the last master would not help.
     while context.request.get(f"https://{address}/readyz").status != 503:
         pass
     assert context.request.get(f"https://{address}/livez").status == 200

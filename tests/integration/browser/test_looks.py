@@ -1,4 +1,4 @@
-"""What people see of real jobs: the cause of a failure without a click, progress without a reload, logs that stay."""
+"""The web UI with real jobs: failure causes, live progress and logs."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ RECORD = "BAD row 501"
 
 @pytest.fixture(scope="module")
 def failed(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The id of a job that has failed at RECORD."""
+    """Return the id of a job that failed at RECORD."""
     home = tmp_path_factory.mktemp("failed")
     handle = cluster.client.submit(
         FAILS, input=write_input(home, "1", RECORD, "3"), output=home / "out", reducers=1, name="numbers"
@@ -24,8 +24,8 @@ def failed(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> s
     return handle.id
 
 
-def test_why_a_job_failed_is_readable_without_a_click(cluster: LocalCluster, failed: str, visit: Visit) -> None:
-    """People look at a list of jobs because one of them has failed."""
+def test_failure_cause_is_visible_without_clicking(cluster: LocalCluster, failed: str, visit: Visit) -> None:
+    """Users usually open the job list because a job has failed."""
     row = visit().open().locator("tr", has_text="numbers")
     expect(row).to_contain_text("failed")
     expect(row).to_contain_text("ValueError: invalid literal for int() with base 10: 'BAD row 501'")
@@ -33,7 +33,7 @@ def test_why_a_job_failed_is_readable_without_a_click(cluster: LocalCluster, fai
     expect(row).to_contain_text("1.txt byte 0")
 
 
-def test_a_job_says_which_record_it_was_and_how_to_run_it_again(failed: str, visit: Visit) -> None:
+def test_job_page_shows_bad_record_and_replay_command(failed: str, visit: Visit) -> None:
     page = visit(master=1).open(f"?job={failed}")
     cause = page.get_by_role("region", name="ValueError")
     expect(cause.get_by_text(RECORD, exact=True)).to_be_visible()
@@ -45,9 +45,7 @@ def test_a_job_says_which_record_it_was_and_how_to_run_it_again(failed: str, vis
     expect(page.locator("log-text pre")).to_contain_text("Traceback")
 
 
-def test_a_job_is_watched_from_start_to_end_without_a_reload(
-    cluster: LocalCluster, tmp_path: Path, visit: Visit
-) -> None:
+def test_job_page_updates_without_reload(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     page = visit().open()
     expect(page.get_by_role("table")).to_be_visible()
     page.evaluate("window.first = true")
@@ -67,7 +65,7 @@ def test_a_job_is_watched_from_start_to_end_without_a_reload(
     assert page.evaluate("window.first")
 
 
-def test_text_of_users_is_never_markup(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+def test_user_content_is_never_rendered_as_markup(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     home = tmp_path / EVIL.replace("/", "")
     handle = cluster.client.submit(
         LOOKS_LIKE_MARKUP,
@@ -86,8 +84,8 @@ def test_text_of_users_is_never_markup(cluster: LocalCluster, tmp_path: Path, vi
     assert page.locator("body script").count() == 0
 
 
-def test_times_follow_one_switch(failed: str, visit: Visit) -> None:
-    """Who compares a page with a log needs both in one time zone."""
+def test_time_zone_toggle_applies_to_all_times(failed: str, visit: Visit) -> None:
+    """Comparing the page with a log requires the same time zone in both."""
     page = visit(timezone_id="Asia/Kolkata").open(f"?job={failed}")
     time = page.locator(".meta time")
     expect(time).to_have_attribute("title", re.compile(r"GMT\+5:30"))
@@ -96,7 +94,7 @@ def test_times_follow_one_switch(failed: str, visit: Visit) -> None:
     assert "tz=utc" in page.url
 
 
-def test_everything_is_reached_by_keyboard(failed: str, visit: Visit) -> None:
+def test_all_controls_are_keyboard_accessible(failed: str, visit: Visit) -> None:
     page = visit().open()
     expect(page.locator("tr", has_text="numbers")).to_be_visible()
     page.keyboard.press("/")
@@ -114,7 +112,7 @@ def test_everything_is_reached_by_keyboard(failed: str, visit: Visit) -> None:
     expect(page.locator("tr", has_text="numbers")).to_be_visible()
 
 
-def test_a_link_shows_the_same_to_somebody_else(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+def test_shared_link_shows_same_view(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     handle = cluster.client.submit(WORDS, input=write_input(tmp_path, "a b", "b"), output=tmp_path / "out", reducers=1)
     handle.ended(60, tidy=True)
     page = visit().open(f"?job={handle.id}")

@@ -1,4 +1,4 @@
-"""The page while the cluster loses its parts: the watched worker, the master that serves the page, the leader."""
+"""The web UI during the loss of a worker, the master serving the page, or the leader."""
 
 import re
 from collections.abc import Iterator
@@ -12,19 +12,19 @@ from jobrunner.testing.local import wait_until
 from tests.integration.browser.conftest import Visit, aside
 from tests.integration.browser.jobs import FAILS, WAITS, write_input
 
-LOSSES = "ERR_|503"  # Browsers report requests without an answer as errors.
+LOSSES = "ERR_|503"  # Browsers log failed requests as errors.
 
 
 @pytest.fixture(autouse=True)
 def mended(cluster: LocalCluster) -> Iterator[None]:
-    """Each test breaks the cluster. The next one needs all of it."""
+    """Restore the cluster's daemons between tests."""
     yield
     aside(cluster.start_missing)
     wait_until(lambda: all(master.role != "down" for master in cluster.status().masters), what="all masters")
 
 
-def test_the_log_of_a_failed_attempt_outlives_its_worker(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
-    """A worker that failed is often the one that dies. Its log is then wanted most."""
+def test_failed_attempt_log_outlives_its_worker(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    """Workers with failures often die, which is when their logs are needed most."""
     handle = cluster.client.submit(FAILS, input=write_input(tmp_path, "BAD"), output=tmp_path / "out", reducers=1)
     handle.ended(60, tidy=True)
     page = visit(tolerated=LOSSES).open(f"?job={handle.id}&attempt=map/0/1")
@@ -36,7 +36,7 @@ def test_the_log_of_a_failed_attempt_outlives_its_worker(cluster: LocalCluster, 
     expect(page.get_by_text("the worker is gone")).to_be_visible()
 
 
-def test_a_page_goes_on_while_the_leader_changes(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+def test_page_survives_leader_change(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     leader = cluster.status().leader
     assert leader is not None
     other = next(number for number in range(3) if number != leader)
@@ -53,10 +53,8 @@ def test_a_page_goes_on_while_the_leader_changes(cluster: LocalCluster, tmp_path
     expect(page.locator(".health")).not_to_contain_text(f"master {leader} leads")
 
 
-def test_a_page_goes_on_at_another_master_when_its_own_is_killed(
-    cluster: LocalCluster, tmp_path: Path, visit: Visit
-) -> None:
-    """The address keeps all that the page shows, and the cookie is good at each master of a host."""
+def test_page_can_reopen_on_another_master_after_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    """The URL holds the page's state, and the cookie is valid for all masters on a host."""
     handle = cluster.client.submit(
         WAITS, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1,
         params={"gate": str(tmp_path / "gate")}, name="served",

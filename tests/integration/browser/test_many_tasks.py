@@ -1,4 +1,4 @@
-"""Very many tasks: the page shows them all, and looking does not cost the cluster its leader."""
+"""The web UI shows very large jobs without causing a leader election."""
 
 from itertools import count
 
@@ -16,15 +16,15 @@ TASKS = 10_000
 
 @pytest.fixture(scope="module")
 def job(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> str:
-    """A job of 10,000 tasks that has just begun."""
+    """Return a 10,000-task job that has just started."""
     home = tmp_path_factory.mktemp("many")
     (home / "lines").write_bytes(b"x\n" * TASKS)
     with Client.from_dir(cluster.directory, settings={"input.split_bytes": 2}) as client:
         return client.submit(EMPTY, input=home / "lines", output=home / "out", reducers=1, name="many").id
 
 
-def test_ten_thousand_tasks_are_watched_while_they_run(cluster: LocalCluster, job: str, visit: Visit) -> None:
-    """Followers elect another leader after half a second without a heartbeat."""
+def test_watching_ten_thousand_running_tasks_keeps_leader(cluster: LocalCluster, job: str, visit: Visit) -> None:
+    """Followers start an election after half a second without a heartbeat."""
     epoch = cluster.status().epoch
     pages = [visit(master=number).open(f"?job={job}") for number in range(3)]
     for page in pages:
@@ -34,7 +34,7 @@ def test_ten_thousand_tasks_are_watched_while_they_run(cluster: LocalCluster, jo
     assert cluster.status().epoch == epoch
 
 
-# Answers for the cluster as if the job had a million map tasks, on 100 workers with 10 slots.
+# Mocks the API for a job with a million map tasks on 100 workers with 10 slots each.
 MILLION = """
 const [tasks, rows] = [1_000_000, 31_250];
 const ask = window.fetch;
@@ -61,8 +61,8 @@ window.fetch = async (path, options) => {
 """
 
 
-def test_a_million_tasks_are_drawn_when_somebody_wants_them(job: str, visit: Visit) -> None:
-    """They are 25 MB, so they are loaded only after a click."""
+def test_million_tasks_are_drawn_on_demand(job: str, visit: Visit) -> None:
+    """The data is 25 MB, so it is loaded only after a click."""
     visitor = visit()
     visitor.context.add_init_script(MILLION)
     page = visitor.open(f"?job={job}")
@@ -73,7 +73,7 @@ def test_a_million_tasks_are_drawn_when_somebody_wants_them(job: str, visit: Vis
     rows = count(40)
 
     def says_what_it_is() -> bool:
-        """The pictures may be drawn again after the mouse has moved, while numbers still come."""
+        """Check the hover text. Charts may be redrawn after the mouse moves while data is still arriving."""
         page.locator("job-timeline .u-over").first.hover(position={"x": 300, "y": 40 + next(rows) % 20})
         return "Drag to zoom" in (page.locator("job-timeline .tip").text_content() or "")
 

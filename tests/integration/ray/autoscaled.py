@@ -1,6 +1,6 @@
-"""A Ray whose own autoscaler makes and ends nodes, by the provider that Ray has for tests: each node is a raylet here.
+"""A Ray cluster scaled by Ray's own autoscaler, using its test provider, in which each node is a local raylet.
 
-Ray's `AutoscalingCluster` is not used: it ends every Ray on the machine, and reads a file that Ray's wheel lacks.
+Ray's `AutoscalingCluster` is not used: it stops every Ray on the machine and reads a file missing from Ray's wheel.
 """
 
 import json
@@ -21,10 +21,11 @@ _NODE = "ray.worker.small"
 
 
 class AutoscaledRay:
-    """A head with room for a master, and up to `nodes` nodes with one processor each."""
+    """A head with capacity for one master, and up to `nodes` single-CPU nodes."""
 
     def __init__(self, nodes: int) -> None:
-        self._home = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Ray's sockets are below it: a short path.
+        # Short, because Ray's sockets are created under it.
+        self._home = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))
         # The node's own address, which Ray gives to nodes that its provider starts.
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect(("192.0.2.1", 9))
@@ -53,11 +54,11 @@ class AutoscaledRay:
             return probe.connect_ex((host, int(port))) == 0
 
     def nodes(self) -> int:
-        """How many live, beside the head."""
+        """Return the number of live nodes, excluding the head."""
         return int(ask_ray(self.address, "print(sum(node['Alive'] for node in ray.nodes()) - 1)"))
 
     def close(self) -> None:
-        self._process.send_signal(signal.SIGTERM)  # It ends its own processes.
+        self._process.send_signal(signal.SIGTERM)  # It stops its own children.
         try:
             self._process.wait(30)
         except subprocess.TimeoutExpired:

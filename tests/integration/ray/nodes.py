@@ -1,7 +1,7 @@
-"""Ray with several nodes on this machine, and a cluster of jobrunner on it, for tests that take nodes away.
+"""A multi-node Ray on this machine with a jobrunner cluster on it, for node failure tests.
 
-Ray's nodes are raylets of one machine: a node that is removed is killed, and what runs there ends with it. What tests
-know they know as an operator does, from `cluster status --json`; this process is no client of Ray.
+Each node is a local raylet; removing a node kills it and everything running on it. Tests observe the cluster as an
+operator would, through `cluster status --json`. This process is never a Ray client.
 """
 
 import contextlib
@@ -26,13 +26,13 @@ _START_S = 120.0
 MIB = 1 << 20
 NODE = {"num_cpus": 3, "object_store_memory": 80 * MIB, "resources": {"ssd": 2}, "labels": {"zone": "a"}}
 HEAD = {"num_cpus": 0, "include_dashboard": False, "include_log_monitor": False, "object_store_memory": 80 * MIB}
-os.environ["RAY_AUTH_MODE"] = "disabled"  # Whatever token some other Ray has left on this machine.
-# The default, which is raised in a Ray that jobrunner starts: nodes live on for so long without their head.
+os.environ["RAY_AUTH_MODE"] = "disabled"  # Ignore any token left by another Ray on this machine.
+# How long nodes survive without their head. jobrunner raises this default when it starts Ray itself.
 os.environ["RAY_gcs_rpc_server_reconnect_timeout_s"] = "3600"  # noqa: SIM112 - Ray's spelling.
 
 
 class Nodes:
-    """Ray: a head that runs nothing, and nodes to lose."""
+    """A Ray cluster with a head that runs no actors, and nodes that tests can kill."""
 
     def __init__(self, count: int) -> None:
         from ray.cluster_utils import Cluster
@@ -44,16 +44,16 @@ class Nodes:
 
     def add(self) -> None:
         self.nodes.append(self.ray.add_node(wait=False, **NODE))
-        self.ray._wait_for_node(self.nodes[-1], _START_S)  # `wait` would be 30 s.
+        self.ray._wait_for_node(self.nodes[-1], _START_S)  # `wait` would time out after 30 s.
 
     def remove(self, node_id: str) -> None:
-        """Kill a node, as when its machine loses power."""
+        """Kill a node, simulating a power failure."""
         node = next(node for node in self.nodes if node.node_id == node_id)
         self.nodes.remove(node)
         self._kill(node)
 
     def drain(self, node_id: str, seconds: int) -> None:
-        """Say that a node will be taken away, as a cloud does before a preemption."""
+        """Announce a node's removal, as a cloud provider does before preemption."""
         from ray.scripts.scripts import cli
 
         words = ["drain-node", "--address", self.address, "--node-id", node_id, "--reason-message", "test", "--reason",
@@ -70,7 +70,7 @@ class Nodes:
         self._kill(self.ray.head_node)
 
     def _kill(self, node: Any) -> None:
-        """With the agents that its raylet has started, which else may live on for ever."""
+        """Kill a node and the agents started by its raylet, which could otherwise run forever."""
         raylet = node.all_processes["raylet"][0].process.pid
         agents = Path(f"/proc/{raylet}/task/{raylet}/children")
         pids = [int(pid) for pid in agents.read_text().split()] if agents.exists() else []
@@ -81,7 +81,7 @@ class Nodes:
 
 
 class RayCluster:
-    """A cluster that `cluster up --ray` made in `home`; its daemons write below `home/nodes`."""
+    """A cluster created in `home` by `cluster up --ray`. Its daemons write under `home/nodes`."""
 
     def __init__(self, home: Path, address: str, *, masters: int, workers: int, settings: dict[str, object]) -> None:
         self.home, self.directory, self.address = home, home / "cluster", address
@@ -99,25 +99,25 @@ class RayCluster:
         return [word for key, value in self._settings.items() for word in ("--set", f"{key}={value}")]
 
     def run(self, *words: str, status: int = 0) -> subprocess.CompletedProcess[str]:
-        """A command on this cluster that must end with `status`."""
+        """Run a command on this cluster and check that it exits with `status`."""
         return command(*words, "--dir", str(self.directory), status=status)
 
     def down(self) -> None:
         if (self.directory / "cluster.json").exists():
             self.run("cluster", "down")
 
-    # --- looking -----------------------------------------------------------------------------------------------------
+    # --- inspection --------------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self.run("cluster", "status", "--json").stdout)
         return found
 
     def actor(self, name: str) -> dict[str, Any]:
-        """What Ray keeps of "master-0"."""
+        """Return the status of an actor such as "master-0"."""
         return next(one for one in self.status()["ray"]["actors"] if one["name"].endswith(name))
 
     def info(self) -> ClusterInfo:
-        """What the masters say, without Ray: a hundred times cheaper than `status`."""
+        """Query the masters directly, which is a hundred times cheaper than `status`."""
         with Client.from_dir(self.directory) as client:
             return client.cluster()
 
@@ -125,11 +125,11 @@ class RayCluster:
         return {one.id: one.member for one in self.info().masters}
 
     def live_workers(self) -> list[int]:
-        """Their pids."""
+        """Return the pids of the live workers."""
         return [one.pid for one in self.info().workers if one.state == "live"]
 
     def is_whole(self) -> bool:
-        """All masters are up, each a voter in a slot of its own, and the workers live."""
+        """Return whether all masters are running voters with distinct ids and all workers are live."""
         info = self.info()
         roles = sorted(one.role for one in info.masters)
         live = [one for one in info.workers if one.state == "live"]
@@ -139,16 +139,16 @@ class RayCluster:
         wait_until(self.is_whole, timeout_s=timeout_s, what="a whole cluster")
 
     def is_listed(self, slot: int, pid: int) -> bool:
-        """Whether this process is the master of the slot."""
+        """Return whether this process is listed as master `slot`."""
         return (slot, pid) in [(one.id, one.pid) for one in self.info().masters if one.role != "down"]
 
     def is_member(self, slot: int, process: "subprocess.Popen[bytes]") -> bool:
-        """As `is_listed`, of a process that must not end."""
+        """Return `is_listed` for a process, failing if it has exited."""
         assert process.poll() is None, (process.returncode, (self.home / f"by-hand-{slot}.log").read_text())
         return self.is_listed(slot, process.pid)
 
     def start_by_hand(self, node: str, slot: int) -> "subprocess.Popen[bytes]":
-        """The master that has, or had, a directory on this node."""
+        """Start the master that has, or had, a directory on this node."""
         config = next((self.home / "nodes" / node).glob("*/cluster.toml"))
         argv = [sys.executable, "-m", "jobrunner", "master", "--config", str(config), "--id", str(slot)]
         with (self.home / f"by-hand-{slot}.log").open("ab") as log:
@@ -165,7 +165,7 @@ class RayCluster:
 
 
 class Run:
-    """One word count whose stages in `hold` wait at a gate."""
+    """A word count job whose stages in `hold` block at a gate."""
 
     def __init__(self, cluster: RayCluster, path: Path, hold: tuple[str, ...]) -> None:
         self._cluster, self.output = cluster, path / "out"
@@ -177,12 +177,12 @@ class Run:
         self.id = cluster.run("submit", *words).stdout.strip()
 
     def wait_at(self, stage: str, count: int = 1) -> list[int]:
-        """Pids of attempts that have come to the gate."""
+        """Wait for attempts to reach the gate, and return their pids."""
         wait_until(lambda: len(self.gate.pids(stage)) >= count, timeout_s=120, what=f"{count} attempts of {stage}")
         return self.gate.pids(stage)
 
     def check(self) -> None:
-        """It ends well, its output is right, whole, decided once, and alone."""
+        """Check that the job succeeds, with correct and complete output, committed once and with no leftovers."""
         self._cluster.run("wait", self.id, "--timeout", "120")
         assert read_counts(self.output) == self.text.counts
         report = verify_output(str(self.output))
@@ -192,7 +192,7 @@ class Run:
 
 
 def command(*words: str, status: int = 0, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    """A command that must end with `status`."""
+    """Run a command and check that it exits with `status`."""
     argv = [sys.executable, "-m", "jobrunner", *words]
     root = str(Path(__file__).parents[3])
     environment = {**os.environ, "PYTHONPATH": root, **(env or {})}
@@ -202,7 +202,7 @@ def command(*words: str, status: int = 0, env: dict[str, str] | None = None) -> 
 
 
 def ask_ray(address: str, code: str) -> str:
-    """What a client of Ray prints, which is another process: this one stays none."""
+    """Run `code` in a separate Ray client process and return its output."""
     head = f"import ray, logging; ray.init({address!r}, logging_level=logging.ERROR, log_to_driver=False)\n"
     argv = [sys.executable, "-c", head + code]
     found = subprocess.run(argv, capture_output=True, text=True, timeout=COMMAND_S, check=True)
@@ -210,7 +210,7 @@ def ask_ray(address: str, code: str) -> str:
 
 
 def gone(pids: list[int]) -> Callable[[], bool]:
-    """Whether none of these processes lives, some of which may not be buried yet."""
+    """Return a condition that holds once all these processes have exited, counting zombies as exited."""
     from jobrunner.system import process_alive
 
     return lambda: not any(process_alive(pid) for pid in pids)

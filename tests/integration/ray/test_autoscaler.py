@@ -1,4 +1,4 @@
-"""Ray's own autoscaler, under workers that come and go. It takes half a minute: JOBRUNNER_TORTURE=1 runs it."""
+"""Integration with Ray's own autoscaler. This takes half a minute, so it runs only with JOBRUNNER_TORTURE=1."""
 
 import os
 from pathlib import Path
@@ -15,8 +15,8 @@ pytestmark = [
 ]
 
 
-def test_ray_s_autoscaler_makes_nodes_for_a_queue_and_takes_idle_ones_back(tmp_path: Path) -> None:
-    """What we ask of Ray would be no demand to it, or our idle actors would keep its nodes for ever."""
+def test_ray_autoscaler_adds_nodes_for_queue_and_removes_idle_ones(tmp_path: Path) -> None:
+    """Ray must recognise our requests as demand, and our idle actors must not keep its nodes alive."""
     pytest.importorskip("ray")
     ray = AutoscaledRay(nodes=2)
     settings: dict[str, object] = {"ray.workers_max": 2, "ray.idle_ms": 500, "ray.scale_ms": 200}
@@ -25,7 +25,7 @@ def test_ray_s_autoscaler_makes_nodes_for_a_queue_and_takes_idle_ones_back(tmp_p
         cluster.up()
         assert ray.nodes() == 0
         run = cluster.submit("map")
-        run.wait_at("map", 2)  # One slot a worker, one worker a node.
+        run.wait_at("map", 2)  # One slot per worker, one worker per node.
         assert ray.nodes() == 2
         run.gate.open("map")
         run.check()

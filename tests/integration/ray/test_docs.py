@@ -1,4 +1,4 @@
-"""docs/ray.md on a Ray of three nodes."""
+"""Execution of docs/ray.md on a three-node Ray."""
 
 from contextlib import closing
 from pathlib import Path
@@ -10,8 +10,8 @@ from tests.support.documentation import ROOT, read
 
 
 @pytest.mark.timeout(900)
-def test_the_page_does_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What runs "on the Ray of this machine" finds the same one. Other tests take the nodes of theirs away."""
+def test_ray_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Examples that use the local Ray must find this one. Other tests remove nodes from theirs."""
     pytest.importorskip("ray")
     with closing(Nodes(3)) as nodes:
         monkeypatch.setenv("RAY_ADDRESS", nodes.address)

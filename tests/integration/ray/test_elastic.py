@@ -1,4 +1,4 @@
-"""Workers that come with the queue and go when they are idle; a Ray and a cluster that live for one job."""
+"""Worker autoscaling, and single-job clusters on a temporary Ray."""
 
 import json
 import shutil
@@ -29,8 +29,8 @@ def elastic(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         cluster.down()
 
 
-def test_workers_come_with_the_queue_and_go_when_they_are_idle(elastic: RayCluster) -> None:
-    """A cluster would cost its most all night; or a job would wait for workers that nobody makes."""
+def test_workers_scale_up_with_queue_and_down_when_idle(elastic: RayCluster) -> None:
+    """Otherwise an idle cluster would run at full cost, or a job would wait for workers that never start."""
     assert elastic.live_workers() == []
     run = elastic.submit("map")
     run.wait_at("map", 2)  # One slot each: two workers.
@@ -45,9 +45,11 @@ def test_workers_come_with_the_queue_and_go_when_they_are_idle(elastic: RayClust
     )  # fmt: skip
 
 
-def test_a_job_on_a_ray_of_its_own_leaves_only_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was started for one job must end with it: Ray by its pid, whatever other Ray runs here. And whoever has a
-    token, of any Ray ever started here, could start none: the head asks for it."""
+def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Ray started for one job is stopped by pid afterwards, regardless of other Ray instances.
+
+    Starting it must also work if an earlier Ray left an authentication token, which the new head then requires.
+    """
     monkeypatch.delenv("RAY_AUTH_MODE")
     token = tmp_path / "token"
     token.write_text("0" * 64)
@@ -55,10 +57,10 @@ def test_a_job_on_a_ray_of_its_own_leaves_only_its_output(tmp_path: Path, monkey
     nodes = tmp_path / "nodes"
     words = ["run", WORDCOUNT, str(text.directory), "--output", str(tmp_path / "out"), "--ray", "--workers", "1"]
     words += ["--set", f"ray.directory={nodes}", "--set", "cluster.start_timeout_ms=120000", "--json"]
-    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Ray's sockets are below it: a short path.
+    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Short, because Ray's sockets are created under it.
     try:
         places = {"RAY_ADDRESS": "127.0.0.1:1", "TMPDIR": str(temporary), "RAY_AUTH_TOKEN_PATH": str(token)}
-        found = command(*words, env=places)  # No Ray is at that address.
+        found = command(*words, env=places)  # No Ray is running at that address.
         assert not list(temporary.glob("jobrunner-ray-*"))
         wait_until(lambda: not _started_with(f"TMPDIR={temporary}"), what="the end of what it started")
     finally:
@@ -71,11 +73,11 @@ def test_a_job_on_a_ray_of_its_own_leaves_only_its_output(tmp_path: Path, monkey
 
 
 def _started_with(word: str) -> list[str]:
-    """Processes whose environment says so."""
+    """Return the processes whose environment contains `word`."""
     found = []
     for path in Path("/proc").glob("[0-9]*/environ"):
         try:
             found += [path.parent.name] if word.encode() in path.read_bytes() else []
-        except OSError:  # Of somebody else, or gone.
+        except OSError:  # Another user's process, or already gone.
             continue
     return found

@@ -1,5 +1,8 @@
-"""A cluster on Ray loses actors, nodes and Ray's own head: the job ends, its output is right, and the masters are
-whole again as soon as there is room for them. The tests run in their order; the last one leaves Ray without a head."""
+"""A cluster on Ray survives the loss of actors, nodes and Ray's head.
+
+The job finishes with correct output, and lost masters are replaced as soon as there is capacity. The tests run in
+order; the last one leaves Ray without a head.
+"""
 
 import os
 import shutil
@@ -20,7 +23,7 @@ def running(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> RayCluste
     cluster = RayCluster(home, nodes.address, masters=3, workers=2, settings=settings)
     found = cluster.up()
     assert "warning" not in found.stderr
-    return cluster  # Its daemons end with their nodes: the last test leaves no Ray that could stop them.
+    return cluster  # No teardown: the last test kills Ray's head, and the daemons exit with their nodes.
 
 
 @pytest.fixture
@@ -29,8 +32,8 @@ def cluster(running: RayCluster) -> RayCluster:
     return running
 
 
-def test_every_master_is_on_a_node_of_its_own_and_speaks_tls(cluster: RayCluster) -> None:
-    """One lost machine would otherwise stop the cluster, and anybody on the network could read the token."""
+def test_masters_are_on_separate_nodes_and_use_tls(cluster: RayCluster) -> None:
+    """Otherwise one lost machine could stop the cluster, and the token would be visible on the network."""
     info = cluster.status()
     actors = info["ray"]["actors"]
     assert len({one["node"] for one in actors if "-master-" in one["name"]}) == 3
@@ -42,8 +45,8 @@ def test_every_master_is_on_a_node_of_its_own_and_speaks_tls(cluster: RayCluster
     assert not list(cluster.home.glob("nodes/*/*/ca.key"))
 
 
-def test_killed_actors_and_attempts_come_back_as_who_they_were(cluster: RayCluster) -> None:
-    """Each lost process would cost a member, or the job."""
+def test_killed_actors_and_attempts_restart_with_same_identity(cluster: RayCluster) -> None:
+    """Otherwise each lost process would cost a member or fail the job."""
     before = cluster.members()
     run = cluster.submit("map")
     attempt = run.wait_at("map")[0]
@@ -59,19 +62,19 @@ def test_killed_actors_and_attempts_come_back_as_who_they_were(cluster: RayClust
     assert cluster.members() == before
 
 
-def test_all_that_a_node_has_is_deleted(cluster: RayCluster) -> None:
-    """The actor read files that were gone, and neither ran the master again nor said why."""
+def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> None:
+    """The actor must notice that its files are gone and restart the master."""
     before = cluster.members()
     follower = next(one.id for one in cluster.info().masters if one.role == "follower")
     [directory] = (cluster.home / "nodes" / cluster.actor(f"master-{follower}")["node"]).iterdir()
-    shutil.rmtree(directory, ignore_errors=True)  # Daemons write there.
+    shutil.rmtree(directory, ignore_errors=True)  # Daemons are still writing to it.
     wait_until(lambda: cluster.members()[follower] != before[follower], timeout_s=60, what="a new member")
     cluster.wait_whole()
     cluster.submit().check()
 
 
-def test_the_node_of_the_leader_is_lost(cluster: RayCluster, nodes: Nodes) -> None:
-    """The promise of Ray's page: any one node. Then a new node brings a new member in the place of the lost one."""
+def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes) -> None:
+    """docs/ray.md promises to tolerate any single node loss. A new member then replaces the lost one on a new node."""
     run = cluster.submit("map")
     run.wait_at("map", 2)
     before, leader = cluster.members(), cluster.info().leader
@@ -85,54 +88,54 @@ def test_the_node_of_the_leader_is_lost(cluster: RayCluster, nodes: Nodes) -> No
     assert [slot for slot in after if after[slot] != before[slot]] == [leader]
 
 
-def test_a_master_that_outlives_its_node_is_deaf(cluster: RayCluster, nodes: Nodes) -> None:
-    """Ray starts an actor again while the old process may live: two of one identity would vote twice."""
+def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nodes) -> None:
+    """Ray may restart an actor while the old process is alive, and two processes with one identity would vote twice."""
     follower = next(one.id for one in cluster.info().masters if one.role == "follower")
     actor = cluster.actor(f"master-{follower}")
     node = actor["node"]
     nodes.remove(node)
     wait_until(gone([actor["actor_pid"], actor["pid"]]), timeout_s=60, what="the end of what ran on the node")
-    survivor = cluster.start_by_hand(node, follower)  # As it would be, had it not ended with its node.
+    survivor = cluster.start_by_hand(node, follower)  # Simulate a master that survived its node.
     try:
         wait_until(lambda: cluster.is_member(follower, survivor), timeout_s=60, what="the survivor in its place")
         nodes.add()
-        survivor.wait(120)  # A new member took its place, and it was told.
+        survivor.wait(120)  # It exits on learning that it was replaced.
         cluster.wait_whole()
         assert not cluster.is_listed(follower, survivor.pid)
         again = cluster.start_by_hand(node, follower)
-        assert again.wait(60) == 5  # It may never come back.
+        assert again.wait(60) == 5  # It can never rejoin.
     finally:
         survivor.kill()
     cluster.submit().check()
 
 
-def test_a_node_that_ray_drains_is_left_in_time(cluster: RayCluster, nodes: Nodes) -> None:
-    """A preemption is announced: whoever waits for it to happen loses a leader, and work that could have gone on."""
+def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: Nodes) -> None:
+    """Preemption is announced in advance. Ignoring the notice would lose the leader and running work."""
     run = cluster.submit("map")
     run.wait_at("map", 2)
     node = cluster.actor("worker-0")["node"]
     master = next(one["name"][-1] for one in cluster.status()["ray"]["actors"]
                   if "-master-" in one["name"] and one["node"] == node)  # fmt: skip
     cluster.run("masters", "transfer", master)
-    nodes.drain(node, seconds=30)  # Ray kills it then: much more than all that follows takes.
+    nodes.drain(node, seconds=30)  # Ray kills it at this deadline, long after the steps below finish.
     wait_until(lambda: cluster.info().leader not in (int(master), None), timeout_s=30, what="a leader that stays")
     assert node in cluster.status()["ray"]["draining_nodes"]
-    run.wait_at("map", 3)  # The attempt there was in the middle; another worker has it while the node still lives.
+    run.wait_at("map", 3)  # The interrupted attempt restarts on another worker while the node is still alive.
     assert cluster.actor("worker-0")["node"] != node
-    assert cluster.actor(f"master-{master}")["node"] == node  # Votes until its node goes.
+    assert cluster.actor(f"master-{master}")["node"] == node  # Remains a voter until its node is removed.
     nodes.remove(node)
     run.gate.open("map")
     run.check()
     nodes.add()
 
 
-def test_down_leaves_nothing_and_up_goes_on(cluster: RayCluster, nodes: Nodes) -> None:
-    """What an operator stops must not run on, nor forget: each master is placed where its directory is."""
+def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes) -> None:
+    """Nothing keeps running and no state is lost: each master is placed on the node that stores its directory."""
     actors = cluster.status()["ray"]["actors"]
     worker = next(one for one in actors if one["name"].endswith("worker-1"))
     ask_ray(nodes.address, f"ray.kill(ray.get_actor({worker['name']!r}, namespace={cluster.home.name!r}))")
     wait_until(gone([worker["pid"]]), what="the end of a worker")
-    cluster.up()  # It starts what is missing.
+    cluster.up()  # Starts any missing daemons.
     assert cluster.is_whole()
     members, jobs = cluster.members(), cluster.run("jobs").stdout
     pids = [one["actor_pid"] for one in actors] + [one["pid"] for one in actors]
@@ -151,8 +154,8 @@ def test_down_leaves_nothing_and_up_goes_on(cluster: RayCluster, nodes: Nodes) -
     assert cluster.run("jobs").stdout == jobs
 
 
-def test_the_head_is_lost(cluster: RayCluster, nodes: Nodes) -> None:
-    """Ray's head is one process: it must not take the job with it. Daemons that end are started again without it."""
+def test_job_survives_loss_of_ray_head(cluster: RayCluster, nodes: Nodes) -> None:
+    """Ray's head must not be a single point of failure. Daemons that exit are restarted without it."""
     run = cluster.submit("map")
     run.wait_at("map", 2)
     worker = cluster.actor("worker-0")["pid"]

@@ -1,4 +1,4 @@
-"""One cluster for most tests of this directory."""
+"""A cluster shared by most tests in this directory."""
 
 import os
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""An HTTP server that takes notices, as a program outside the cluster would."""
+"""An HTTP server that receives notifications, standing in for an external service."""
 
 import json
 import threading
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 class Received(NamedTuple):
     path: str
-    headers: dict[str, str]  # With names in lower case.
+    headers: dict[str, str]  # Lower-case names.
     body: bytes
 
     @property
@@ -17,7 +17,7 @@ class Received(NamedTuple):
 
 
 class Receiver:
-    """`got` has the requests in their order. Use it in a `with`."""
+    """A context manager that records incoming requests, in order, in `got`."""
 
     def __init__(self) -> None:
         got = self.got = []  # type: list[Received]

@@ -1,4 +1,4 @@
-"""Events of a real cluster, read as a browser reads them."""
+"""Server-Sent Events from a real cluster, read the way a browser would."""
 
 import http.client
 import json
@@ -14,7 +14,7 @@ Event = tuple[str, Any, str]
 
 @contextmanager
 def events(cluster: WebCluster, master: int, last: str = "", query: str = "") -> Iterator[Iterator[Event]]:
-    """Read kind, data and id of each event. `last` is the id of the last event that the reader has."""
+    """Yield an iterator over each event's kind, data and id, resuming after event id `last`."""
     connection = http.client.HTTPConnection(cluster.addresses[master], timeout=60)
     headers = {"Authorization": f"Bearer {cluster.described.token}"} | ({"Last-Event-ID": last} if last else {})
     connection.request("GET", f"/api/v1/events{query}", headers=headers)
@@ -38,7 +38,7 @@ def _parse(answer: http.client.HTTPResponse) -> Iterator[Event]:
 
 
 def until(stream: Iterator[Event], job: str, state: str) -> str:
-    """Read until the job is in this state. Return the id of the event."""
+    """Read until the job reaches `state`, and return that event's id."""
     for kind, data, id in stream:
         changed = data.get("jobs", []) if kind == "jobs" else [data] if kind == "job" else []
         if any((one["id"], one["state"]) == (job, state) for one in changed):
@@ -46,8 +46,8 @@ def until(stream: Iterator[Event], job: str, state: str) -> str:
     raise AssertionError("the stream has ended")
 
 
-def test_a_reader_that_loses_its_master_goes_on_at_another_one(cluster: WebCluster) -> None:
-    """Nothing that happened in between may be lost, or a page shows a job as running for ever."""
+def test_event_stream_resumes_on_another_master(cluster: WebCluster) -> None:
+    """A lost event could leave a page showing a job as running forever."""
     job = cluster.run()
     with events(cluster, 0) as first, events(cluster, 1) as second:
         assert next(first)[0] == next(second)[0] == "reset"
@@ -57,12 +57,12 @@ def test_a_reader_that_loses_its_master_goes_on_at_another_one(cluster: WebClust
     cluster.ask(f"jobs/{job}/kill", {"reason": "<b>enough</b>"}, master=2)
     with events(cluster, 1, last) as stream:
         until(stream, job, "killed")
-    with events(cluster, 2, last, f"?job={job}") as stream:  # This master has never watched: it cannot know.
+    with events(cluster, 2, last, f"?job={job}") as stream:  # This master has not been tracking changes.
         assert next(stream)[0] == "reset"
 
 
-def test_the_last_master_still_shows_the_jobs(cluster: WebCluster) -> None:
-    """People look when something is wrong."""
+def test_last_surviving_master_still_lists_jobs(cluster: WebCluster) -> None:
+    """The web UI is needed most during an outage."""
     for master in (0, 2):
         cluster.cluster.kill_master(master)
     try:

@@ -1,4 +1,4 @@
-"""Questions about a job with very many tasks, put to real masters."""
+"""Queries about a very large job, sent to real masters."""
 
 from pathlib import Path
 
@@ -18,8 +18,8 @@ TASKS = 400_000
 PAGES = 20
 
 
-def test_questions_about_a_large_job_do_not_cost_the_leader_its_place(tmp_path: Path) -> None:
-    """The leader made a list of all attempts for each page: for longer than the others wait before an election."""
+def test_large_job_queries_do_not_trigger_election(tmp_path: Path) -> None:
+    """Listing all attempts for each page would block the leader for longer than the election timeout."""
     state = large_state(TASKS)
     apply(state, Kill(LARGE_JOB, "it is large enough"))
     state.move_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)

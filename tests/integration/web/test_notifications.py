@@ -1,4 +1,4 @@
-"""Notices of a real cluster, read by the libraries that people read them with."""
+"""Notifications from a real cluster, parsed with the official client libraries."""
 
 import base64
 import os
@@ -43,7 +43,7 @@ def settings(receiver: Receiver, tmp_path: Path, *kinds: str) -> dict[str, objec
 
 
 def run(cluster: LocalCluster, tmp_path: Path, name: str, text: str) -> str:
-    """Run a job to its end and return its id."""
+    """Run a job to completion and return its id."""
     (tmp_path / name).write_text(text)
     job = Job(map=parents, reduce=Sum())
     handle = cluster.client.submit(job, input=tmp_path / name, output=tmp_path / f"{name}-out", name=name)
@@ -51,7 +51,7 @@ def run(cluster: LocalCluster, tmp_path: Path, name: str, text: str) -> str:
     return handle.id
 
 
-def test_outside_programs_learn_what_a_job_has_read_and_written_and_why_it_failed(tmp_path: Path) -> None:
+def test_notifications_report_inputs_outputs_and_failure_cause(tmp_path: Path) -> None:
     with Receiver() as receiver:
         kinds = ("webhook", "openlineage", "otlp")
         with LocalCluster(masters=1, workers=1, settings=settings(receiver, tmp_path, *kinds)) as cluster:
@@ -64,7 +64,7 @@ def test_outside_programs_learn_what_a_job_has_read_and_written_and_why_it_faile
 
 
 def cluster_secret_is_absent(receiver: Receiver) -> bool:
-    """Only the sink's own secret may leave, as a bearer token."""
+    """Check that only the sink's own secret is sent, as a bearer token."""
     return all(one.headers.get("authorization", f"Bearer {SECRET}") == f"Bearer {SECRET}" for one in receiver.got)
 
 
@@ -78,7 +78,7 @@ def check_webhooks(receiver: Receiver, good: str, bad: str) -> None:
 
 
 def check_lineage(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
-    """Each event is what the official client would send for the same job."""
+    """Check that each event matches what the official client would send for the same job."""
     events = [one.json for one in receiver.at("/openlineage")]
     assert [(event["eventType"], event["job"]["name"]) for event in events] == [
         ("START", "good"), ("COMPLETE", "good"), ("START", "bad"), ("FAIL", "bad")
@@ -97,7 +97,7 @@ def check_lineage(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> No
 
 
 def from_client(event: dict[str, Any]) -> dict[str, Any]:
-    """Make the same event with the classes of openlineage-python, which refuse fields that the schema lacks."""
+    """Rebuild the event with openlineage-python's classes, which reject fields that are not in the schema."""
 
     def facets(of: dict[str, Any], **kinds: Any) -> dict[str, Any]:
         return {
@@ -129,19 +129,19 @@ def from_client(event: dict[str, Any]) -> dict[str, Any]:
         ],
     )  # fmt: skip
     found = Serde.to_dict(made)
-    for one in (*found["inputs"], *found["outputs"]):  # The client sends empty dicts, which mean the same as none.
+    for one in (*found["inputs"], *found["outputs"]):  # The client sends empty dicts for absent values.
         for name in [name for name, value in one.items() if value == {}]:
             del one[name]
     return found
 
 
 def check_traces(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
-    """The official protocol buffers take it, and spans of user code belong to a stage that is there."""
+    """Check that the official protobufs parse the traces, and that user spans belong to an existing stage."""
     spans = {}
     for one in receiver.at("/otlp"):
         sent = one.json
         for span in sent["resourceSpans"][0]["scopeSpans"][0]["spans"]:
-            for key in ("traceId", "spanId", "parentSpanId"):  # In OTLP hex digits, in other JSON base64.
+            for key in ("traceId", "spanId", "parentSpanId"):  # Hex in OTLP, but base64 in standard protobuf JSON.
                 span[key] = base64.b64encode(bytes.fromhex(span[key])).decode()
         request = json_format.ParseDict(sent, ExportTraceServiceRequest())
         for span in request.resource_spans[0].scope_spans[0].spans:
@@ -157,9 +157,8 @@ def check_traces(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> Non
     assert (context.trace_id, context.span_id.to_bytes(8, "big")) == (trace, spans["map", trace].span_id)
 
 
-def test_a_notice_arrives_whoever_leads(tmp_path: Path) -> None:
-    """A leader that is killed after the receiver has answered leaves no trace of that. So the next one sends again, and
-    the receiver knows the repeat by its id."""
+def test_notification_is_delivered_across_leader_change(tmp_path: Path) -> None:
+    """If the leader dies before recording a delivery, its successor resends and the receiver deduplicates by id."""
     points = tmp_path / "failpoints"
     points.mkdir()
     with Receiver() as receiver, LocalCluster(
@@ -176,8 +175,8 @@ def test_a_notice_arrives_whoever_leads(tmp_path: Path) -> None:
     assert ids == [f"{first}-committed"] * 2 + [f"{second}-committed"]
 
 
-def test_a_run_on_its_own_cluster_tells_before_it_ends(tmp_path: Path) -> None:
-    """Its masters end with it, and no other one could send the notice."""
+def test_embedded_run_notifies_before_exiting(tmp_path: Path) -> None:
+    """Its masters exit with it, so the notification cannot be sent later."""
     (tmp_path / "text").write_text("a\n")
     with Receiver() as receiver:
         found = settings(receiver, tmp_path, "webhook", "openlineage")

@@ -1,4 +1,4 @@
-"""Metrics as operators use them: a real Prometheus finds a real cluster, and each alert and each curve has data."""
+"""A real Prometheus discovers a real cluster, and every alert and dashboard panel has data."""
 
 import json
 import re
@@ -28,7 +28,7 @@ def words(line: str) -> Iterator[tuple[str, int]]:
 
 
 class Server:
-    """A Prometheus that scrapes every second."""
+    """A Prometheus server that scrapes every second."""
 
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         token = directory / "token"
@@ -67,17 +67,17 @@ class Server:
         return found
 
     def targets(self) -> list[tuple[str, str]]:
-        """Return the health of each target, and what it is."""
+        """Return each target's health and identity."""
         try:
             found = self.ask("targets")["activeTargets"]
-        except OSError:  # It does not listen yet.
+        except OSError:  # Not listening yet.
             return []
         kinds = [next(name for name in ("master", "worker") if name in one["labels"]) for one in found]
         return sorted((one["health"], kind) for one, kind in zip(found, kinds, strict=True))
 
 
 def curves() -> list[str]:
-    """Return the expressions of the dashboard, as Grafana would send them."""
+    """Return the dashboard's expressions as Grafana would send them."""
     panels = json.loads(DASHBOARD.read_text())["panels"]
     return [one["expr"].replace("$cluster", ".*") for panel in panels for one in panel.get("targets", ())]
 
@@ -91,8 +91,8 @@ def run_jobs(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 @NEEDS
-def test_prometheus_finds_every_process_and_has_data_for_each_alert_and_each_curve(tmp_path: Path) -> None:
-    """A metric that was renamed leaves an alert that never comes, and an empty picture."""
+def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(tmp_path: Path) -> None:
+    """Renaming a metric would silently disable an alert and empty a panel."""
     settings = {"notify.oncall.url": "http://127.0.0.1:9/"}
     with LocalCluster(masters=3, workers=2, settings=settings) as cluster, Server(cluster, tmp_path) as prometheus:
         wait_until(lambda: prometheus.targets() == [*[("up", "master")] * 3, *[("up", "worker")] * 2], what="5 targets")
@@ -121,7 +121,7 @@ def alerts(prometheus: Server) -> set[str]:
     return {one["labels"]["alertname"] for one in prometheus.ask("alerts")["alerts"]}
 
 
-def test_alerts_and_dashboard_name_only_documented_metrics() -> None:
+def test_alerts_and_dashboard_use_only_documented_metrics() -> None:
     documented = (CONF.parent / "docs/monitoring.md").read_text()
     for text in (*curves(), RULES.read_text()):
         for name in re.findall(r"jobrunner_(\w+)", text):
@@ -129,8 +129,8 @@ def test_alerts_and_dashboard_name_only_documented_metrics() -> None:
 
 
 @NEEDS
-def test_the_rules_fire_when_they_should(tmp_path: Path) -> None:
-    """promtool plays hours in a moment."""
+def test_alert_rules_fire_as_expected(tmp_path: Path) -> None:
+    """promtool simulates hours of data instantly."""
     file = tmp_path / "test.yaml"
     file.write_text((Path(__file__).parent / "alerts.yaml").read_text().replace("RULES", str(RULES)))
     subprocess.run(["promtool", "check", "rules", RULES], check=True)

@@ -1,4 +1,4 @@
-"""What masters and workers remember of a job that has run, on a real cluster."""
+"""The information that a real cluster retains about a finished job."""
 
 import shutil
 import subprocess
@@ -32,8 +32,8 @@ def numbers(column: bytes, size: int = 4) -> list[int]:
     return [int.from_bytes(column[at : at + size], "little") for at in range(0, len(column), size)]
 
 
-def test_a_job_leaves_its_times_sizes_record_and_logs(tmp_path: Path) -> None:
-    """All of it is asked for after the fact, when the worker may be gone."""
+def test_finished_job_retains_timings_sizes_record_and_logs(tmp_path: Path) -> None:
+    """These are requested after the fact, when the worker may be gone."""
     settings = {"worker.logs_url": str(tmp_path / "store"), "input.split_files_max": 1, "session.beat_ms": 200}
     (tmp_path / "in").mkdir()
     for name in ("a", "b"):

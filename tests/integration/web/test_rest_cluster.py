@@ -1,4 +1,4 @@
-"""REST on a real cluster: every master answers, and every answer is as it is described."""
+"""The REST API on a real cluster: every master responds, and responses match the OpenAPI document."""
 
 import json
 import subprocess
@@ -16,8 +16,8 @@ from jobrunner.web.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
 
 
-def test_every_master_answers_and_asks_the_leader_itself(cluster: WebCluster) -> None:
-    """People know one address. Which master leads is none of their business."""
+def test_every_master_responds_and_forwards_to_leader(cluster: WebCluster) -> None:
+    """Clients should not need to know which master is the leader."""
     cluster.run()
     for master in range(3):
         status, found, headers = cluster.ask("jobs?fresh=true", master=master)
@@ -27,7 +27,7 @@ def test_every_master_answers_and_asks_the_leader_itself(cluster: WebCluster) ->
         assert cluster.ask("locks", master=master)[1]["locks"][0]["mode"] == "exclusive"
 
 
-def test_the_log_of_a_failed_attempt_is_found_and_its_record_too(cluster: WebCluster) -> None:
+def test_failed_attempt_log_and_record_are_available(cluster: WebCluster) -> None:
     job = cluster.jobs["failed"]
     failed = cluster.ask(f"jobs/{job}/attempts?failed=true")[1]["attempts"]
     assert failed and "a bad line" in failed[0]["message"]
@@ -38,8 +38,8 @@ def test_the_log_of_a_failed_attempt_is_found_and_its_record_too(cluster: WebClu
     assert cluster.ask(f"{path}&offset=-5")[1] == b"fail\n"
 
 
-def test_a_program_submits_a_job_of_an_installed_module(cluster: WebCluster) -> None:
-    """Schedulers and web hooks have no Python of the job at hand."""
+def test_job_from_installed_module_can_be_submitted(cluster: WebCluster) -> None:
+    """Schedulers and webhooks do not have the job's Python code."""
     output = cluster.directory / "known-out"
     body = {"id": str(uuid.uuid4()), "target": "known_jobs:words", "input": [str(cluster.directory / "committed")],
             "output": str(output), "user": "hook"}  # fmt: skip
@@ -54,12 +54,12 @@ def test_a_program_submits_a_job_of_an_installed_module(cluster: WebCluster) -> 
 
 
 def described(cluster: WebCluster, file: Path) -> Path:
-    """Write the OpenAPI document, with ids that there are."""
+    """Write the OpenAPI document with ids that exist in the cluster."""
     api: Any = json.loads(document(TABLE))
     del (
         api["paths"]["/events"],
         api["paths"]["/jobs"]["post"],
-    )  # The first never ends, each of the second takes seconds.
+    )  # The first never ends; the second takes seconds per request.
     for operations in api["paths"].values():
         for operation in operations.values():
             for parameter in operation["parameters"]:
@@ -76,10 +76,10 @@ def described(cluster: WebCluster, file: Path) -> Path:
 
 
 @pytest.mark.parametrize(("role", "phase"), [(WebRole.VIEW, "fuzzing"), (WebRole.OPERATE, "coverage")])
-def test_each_answer_is_as_it_is_described(cluster: WebCluster, role: WebRole, phase: str, tmp_path: Path) -> None:
-    """Clients are made from the description. Thousands of requests that no person would think of show where it lies.
+def test_responses_match_openapi_document(cluster: WebCluster, role: WebRole, phase: str, tmp_path: Path) -> None:
+    """Clients are generated from the document, so thousands of generated requests check its accuracy.
 
-    Those of somebody who may only look change nothing.
+    Requests made with the view role must change nothing.
     """
     cluster.run()
     token = Signer(cluster.described.token).sign(Grant(GrantKind.TOKEN, role, "ann", 0, int(time.time()) + 600))

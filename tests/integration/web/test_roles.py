@@ -1,4 +1,4 @@
-"""Roles on a real cluster: who may only look changes nothing, and who submits jobs ends only their own."""
+"""Roles on a real cluster: viewers are read-only, and submitters can kill only their own jobs."""
 
 import re
 import time
@@ -16,17 +16,17 @@ def token(cluster: WebCluster, role: WebRole, user: str = "ann") -> str:
 
 
 @pytest.mark.parametrize("role", [WebRole.VIEW, WebRole.SUBMIT])
-def test_a_role_opens_what_it_names_at_every_master(cluster: WebCluster, role: WebRole) -> None:
+def test_roles_are_enforced_on_every_master(cluster: WebCluster, role: WebRole) -> None:
     for route in TABLE.routes:
         path = re.sub(r"\{(\w+)\}", "0", route.path.replace("{job}", cluster.run())).lstrip("/")
-        if path == "events":  # It never ends.
+        if path == "events":  # The stream never ends.
             continue
         body = {} if route.method == "POST" else None
         status = {cluster.ask(path, body, master=master, token=token(cluster, role))[0] for master in range(3)}
         assert (status == {403}) == (route.role > role or path.endswith("/kill")), (route.method, path, status)
 
 
-def test_who_submits_jobs_ends_only_their_own(cluster: WebCluster) -> None:
+def test_submitter_can_kill_only_own_jobs(cluster: WebCluster) -> None:
     job = cluster.run()
     owner = cluster.ask(f"jobs/{job}")[1]["user"]
     status, problem, _ = cluster.ask(f"jobs/{job}/kill", {}, token=token(cluster, WebRole.SUBMIT))
@@ -37,8 +37,8 @@ def test_who_submits_jobs_ends_only_their_own(cluster: WebCluster) -> None:
 
 
 @pytest.mark.parametrize("role", [WebRole.SUBMIT, WebRole.OPERATE])
-def test_a_personal_token_submits_for_nobody_else(cluster: WebCluster, role: WebRole) -> None:
-    """With a new name for each job, one person would get the shares of many."""
+def test_personal_token_cannot_submit_for_another_user(cluster: WebCluster, role: WebRole) -> None:
+    """Otherwise a user could gain extra shares by using a new name for each job."""
     body = {"id": str(uuid.uuid4()), "target": "known_jobs:nothing", "output": "/nowhere", "user": "bob"}
     status, problem, _ = cluster.ask("jobs", body, token=token(cluster, role))
     assert status == 403 and "found bob, allowed: ann" in problem["detail"]

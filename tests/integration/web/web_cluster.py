@@ -1,4 +1,4 @@
-"""A real cluster that has jobs in many states, a lock and one who waits for it."""
+"""A real cluster with jobs in various states, and a lock with one waiter."""
 
 import json
 import urllib.error
@@ -40,7 +40,7 @@ def _runs(handle: JobHandle) -> bool:
 
 
 class WebCluster:
-    """`jobs` has the id of a job by its state. A test may end the running one: then `run` starts another."""
+    """A cluster whose `jobs` maps states to job ids. If a test ends the running job, `run` starts another."""
 
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         self.cluster = cluster
@@ -69,7 +69,7 @@ class WebCluster:
         return handle
 
     def run(self) -> str:
-        """Return the id of a job that runs until somebody kills it."""
+        """Return the id of a job that runs until it is killed."""
         if "running" not in self.jobs or self.ask(f"jobs/{self.jobs['running']}?fresh=true")[1]["state"] != "running":
             handle = self._submit("running", sleep)
             wait_until(lambda: _runs(handle), what="the start of a job")
@@ -82,7 +82,7 @@ class WebCluster:
     def ask(
         self, path: str, body: object = None, *, master: int = 0, token: str | None = None, **headers: str
     ) -> tuple[int, Any, dict[str, str]]:
-        """Return status, content and headers of an answer. JSON is decoded."""
+        """Send a request and return the status, body and headers. A JSON body is decoded."""
         request = urllib.request.Request(
             f"http://{self.addresses[master]}/api/v1/{path}",
             data=None if body is None else json.dumps(body).encode(),

@@ -1,4 +1,4 @@
-"""Commands against a cluster in memory: what they print where, and with which exit status they end."""
+"""CLI output and exit statuses, tested against an in-memory cluster."""
 
 import errno
 import json
@@ -18,15 +18,15 @@ from tests.support.cli_fakes import JOB, FakeMasters, failed_attempt, invoke, ma
 __all__ = ["masters"]  # Fixtures.
 
 
-def test_submit_prints_the_job_id_alone(masters: FakeMasters) -> None:
-    """`JOB=$(jobrunner submit ...)` is how scripts use it."""
+def test_submit_prints_only_job_id(masters: FakeMasters) -> None:
+    """Scripts rely on `JOB=$(jobrunner submit ...)`."""
     out, _ = invoke("submit", "wordcount.py", "in.txt", "--output", "out")
     (job,) = masters.jobs
     assert out == f"{job}\n"
 
 
-def test_submit_passes_every_word_on(masters: FakeMasters) -> None:
-    """A word that is lost on the way shows only in the output."""
+def test_submit_forwards_every_argument(masters: FakeMasters) -> None:
+    """A dropped argument would only show up as wrong output."""
     id = "00000000-0000-0000-0000-000000000005"
     invoke(
         *("submit", "wordcount.py", "in.txt", "--input", "wordcount.py", "--output", "out", "--reducers", "7"),
@@ -36,21 +36,21 @@ def test_submit_passes_every_word_on(masters: FakeMasters) -> None:
     assert (job.job, job.name, job.stages[1].tasks) == (job_id_from_number(5), "wordcount", 7)
 
 
-def test_run_json_prints_one_object_and_all_else_to_stderr(masters: FakeMasters) -> None:
-    """A reader of stdout parses it whole."""
+def test_run_json_prints_only_one_object_to_stdout(masters: FakeMasters) -> None:
+    """Consumers parse all of stdout as JSON."""
     out, err = invoke("run", "wordcount.py", "in.txt", "--output", "out", "--json")
     assert json.loads(out)["state"] == "committed"
     assert "-> " in err
 
 
-def test_run_without_json_says_where_the_output_is(masters: FakeMasters) -> None:
-    """The last line is what people look for."""
+def test_run_without_json_prints_output_location(masters: FakeMasters) -> None:
+    """Users look for it on the last line."""
     out, _ = invoke("run", "wordcount.py", "in.txt", "--output", "out")
     assert "committed in 2.5 s" in out and len(out.splitlines()) == 1
 
 
-def test_a_failed_job_shows_the_users_traceback_then_one_line(masters: FakeMasters) -> None:
-    """Exit status 1; the object is printed all the same."""
+def test_failed_job_prints_user_traceback_and_one_line_error(masters: FakeMasters) -> None:
+    """The exit status is 1, and the JSON object is still printed."""
     masters.states = [JobState.FAILED]
     out, err = invoke("run", "wordcount.py", "in.txt", "--output", "out", "--json", status=1)
     assert json.loads(out)["error"]["kind"] == "exception"
@@ -58,15 +58,15 @@ def test_a_failed_job_shows_the_users_traceback_then_one_line(masters: FakeMaste
     assert "it read /data/in.txt at byte 42" in err
 
 
-def test_a_killed_job_is_exit_status_4(masters: FakeMasters) -> None:
-    """Schedulers tell a kill from a failure."""
+def test_killed_job_exits_with_status_4(masters: FakeMasters) -> None:
+    """Schedulers need to distinguish a kill from a failure."""
     masters.jobs[JOB] = status_of(JobState.KILLED)
     out, err = invoke("wait", JOB, "--json", status=4)
     assert json.loads(out)["state"] == "killed" and "was killed" in err
 
 
-def test_wait_gives_up_after_its_timeout(masters: FakeMasters) -> None:
-    """The job goes on, and the line says what to do."""
+def test_wait_times_out(masters: FakeMasters) -> None:
+    """The job keeps running, and the message suggests what to do next."""
     masters.states = [JobState.RUNNING]
     masters.jobs[JOB] = status_of(JobState.RUNNING)
     _, err = invoke("wait", JOB, "--timeout", "0.01", status=3)
@@ -74,8 +74,8 @@ def test_wait_gives_up_after_its_timeout(masters: FakeMasters) -> None:
     invoke("wait", JOB, "--timeout", "-1", status=2)
 
 
-def test_status_and_jobs_print_objects(masters: FakeMasters) -> None:
-    """`status`, `wait` and `run` print the same object; `jobs` a list of them under one key."""
+def test_status_and_jobs_print_json_objects(masters: FakeMasters) -> None:
+    """`status`, `wait` and `run` print the same object; `jobs` prints a list of them under one key."""
     masters.jobs[JOB] = status_of(JobState.COMMITTED)
     status = json.loads(invoke("status", JOB, "--json")[0])
     assert json.loads(invoke("jobs", "--json")[0]) == {"jobs": [status], "next": None}
@@ -84,8 +84,8 @@ def test_status_and_jobs_print_objects(masters: FakeMasters) -> None:
     assert json.loads(invoke("cluster", "status", "--json")[0])["epoch"] == 4
 
 
-def test_kill_of_an_ended_job_is_no_error(masters: FakeMasters) -> None:
-    """Clean-up scripts call it whatever happened."""
+def test_killing_finished_job_succeeds(masters: FakeMasters) -> None:
+    """Cleanup scripts call `kill` unconditionally."""
     masters.jobs[JOB] = status_of(JobState.COMMITTED)
     assert "committed" in invoke("kill", JOB)[1]
     masters.jobs[JOB] = status_of(JobState.RUNNING)
@@ -93,16 +93,16 @@ def test_kill_of_an_ended_job_is_no_error(masters: FakeMasters) -> None:
 
 
 @pytest.mark.parametrize(("lock", "says"), [("held", "too late"), ("waiting", "will end as killed")])
-def test_kill_of_a_committing_job_is_too_late_only_with_the_lock(masters: FakeMasters, lock: str, says: str) -> None:
-    """The user would wait for output that never comes."""
+def test_kill_of_committing_job_is_too_late_only_if_lock_is_held(masters: FakeMasters, lock: str, says: str) -> None:
+    """Otherwise the user would wait for output that never appears."""
     masters.jobs[JOB] = msgspec.structs.replace(
         status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0)
     )
     assert says in invoke("kill", JOB)[1]
 
 
-def test_an_unknown_job_is_wrong_use(masters: FakeMasters) -> None:
-    """Exit status 2, for each command that names a job."""
+def test_unknown_job_is_usage_error(masters: FakeMasters) -> None:
+    """Every command that takes a job exits with status 2."""
     for command in ("wait", "status", "kill", "logs"):
         masters.attempts = []
         if command != "logs":
@@ -111,8 +111,8 @@ def test_an_unknown_job_is_wrong_use(masters: FakeMasters) -> None:
         assert invoke(command, "j-x", status=2)[1] == "jobrunner: no job j-x\n"
 
 
-def test_an_id_may_be_cut_to_what_is_unique(masters: FakeMasters) -> None:
-    """Nobody types 28 characters, and a wrong guess could kill another job."""
+def test_job_id_accepts_only_unique_prefix(masters: FakeMasters) -> None:
+    """Full ids are 28 characters long, but guessing at an ambiguous prefix could kill the wrong job."""
     other = job_id_from_number(78)
     for job in (JOB, other):
         masters.jobs[job] = status_of(JobState.COMMITTED, job=job)
@@ -126,8 +126,8 @@ def test_an_id_may_be_cut_to_what_is_unique(masters: FakeMasters) -> None:
     assert "Traceback: x" in invoke("logs", f"{JOB[:9]}/map/1/3")[0]
 
 
-def test_jobs_passes_on_what_it_is_asked_for(masters: FakeMasters) -> None:
-    """The masters choose: thousands of jobs would be too many to send."""
+def test_jobs_sends_filters_to_masters(masters: FakeMasters) -> None:
+    """Filtering on the masters avoids transferring thousands of jobs."""
     invoke("jobs", "--user", "ann", "--name", "etl-*", "--state", "Running", "--state", "queued", "--day", "2026-11-22")
     (asked,) = (message for message in masters.told if isinstance(message, ListJobs))
     day_ms = 86_400_000
@@ -142,10 +142,8 @@ def test_jobs_passes_on_what_it_is_asked_for(masters: FakeMasters) -> None:
         )
 
 
-def test_a_job_tells_the_command_that_started_it_but_no_secret(
-    masters: FakeMasters, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The masters keep it for ever, and `status` shows it to everybody. The functions get the real value."""
+def test_recorded_command_masks_secrets(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command is stored permanently and shown by `status`. The job's functions still get the real value."""
     words = ["submit", "wordcount.py", "in.txt", "--output", "out", "--param", "api_key=hunter2", "--param", "n=4"]
     monkeypatch.setattr("sys.argv", ["/usr/bin/jobrunner", *words])
     invoke(*words)
@@ -159,17 +157,17 @@ def test_a_job_tells_the_command_that_started_it_but_no_secret(
     ("error", "status"),
     [(Unavailable("nobody"), 3), (Unknown("perhaps"), 3), (Denied("no"), 2), (StorageFailed("disk"), 6)],
 )
-def test_an_error_of_the_cluster_is_one_line_and_its_exit_status(
+def test_cluster_error_prints_one_line_and_sets_exit_status(
     masters: FakeMasters, error: Exception, status: int
 ) -> None:
-    """The exit statuses are a contract; a traceback of ours helps nobody."""
+    """Exit statuses are a public contract, and an internal traceback does not help users."""
     masters.fail_submit = error
     out, err = invoke("submit", "wordcount.py", "in.txt", "--output", "out", status=status)
     assert out == "" and len(err.splitlines()) == 1 and err.startswith(f"jobrunner: {error}")
 
 
-def test_wrong_words_are_one_line_and_nothing_is_submitted(masters: FakeMasters) -> None:
-    """Exit status 2, with the key, what was found and what is allowed."""
+def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMasters) -> None:
+    """The exit status is 2, and the message gives the key, the value and the allowed values."""
     good = ["submit", "wordcount.py", "in.txt", "--output", "out"]
     for words, line in (
         ([*good, "--reducers", "0"], "reducers: found 0, allowed: at least 1"),
@@ -180,7 +178,7 @@ def test_wrong_words_are_one_line_and_nothing_is_submitted(masters: FakeMasters)
         (["submit", "wordcount.py", "no1", "no2", "--output", "out"], "no1"),
         (["submit", "wordcount.py", "in.txt", "--output", "in.txt"], "in.txt"),
         (["run", "wordcount.py", "in.txt", "--output", "out", "--masters", "3"], "only without one"),
-        (["cluster", "up", "--ray", "nowhere"], "--ray: "),  # A wrong address, or Ray is not installed.
+        (["cluster", "up", "--ray", "nowhere"], "--ray: "),  # Invalid address, or Ray is not installed.
         (["cluster", "up", "--slots", "0"], "--slots: found 0"),
         (["cluster", "down", "--dir", "none"], "no cluster directory 'none'"),
         (["master", "--config", "none", "--id", "0"], "no file 'none'"),
@@ -195,16 +193,16 @@ def test_wrong_words_are_one_line_and_nothing_is_submitted(masters: FakeMasters)
     assert masters.jobs == {}
 
 
-def test_click_errors_are_exit_status_2(masters: FakeMasters) -> None:
-    """Misspelt options and commands too."""
+def test_click_errors_exit_with_status_2(masters: FakeMasters) -> None:
+    """This covers misspelled options and commands."""
     for words in (["run"], ["frobnicate"], ["run", "x.py", "--outptu", "y"], ["submit", "x", "--reducers", "many"]):
         invoke(*words, status=2)
 
 
-def test_an_interrupted_wait_leaves_the_job_and_says_how_to_go_on(
+def test_interrupted_wait_leaves_job_running_and_prints_hint(
     masters: FakeMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ctrl-C on a submitted job: exit 130, the job goes on."""
+    """Ctrl-C exits with status 130 without killing the job."""
     from jobrunner.cli import display
 
     def interrupt(self: object, status: object) -> None:
@@ -218,8 +216,8 @@ def test_an_interrupted_wait_leaves_the_job_and_says_how_to_go_on(
     assert masters.jobs[JOB].state is JobState.RUNNING
 
 
-def test_logs_come_from_the_directory_when_the_worker_is_gone(masters: FakeMasters, tmp_path: Path) -> None:
-    """A failed attempt's words must outlive its worker."""
+def test_logs_fall_back_to_cluster_directory(masters: FakeMasters, tmp_path: Path) -> None:
+    """A failed attempt's logs must outlive its worker."""
     masters.attempts = [failed_attempt(worker="127.0.0.1:1")]
     place = tmp_path / "jobs" / JOB / "logs" / "map" / "1" / "3"
     place.mkdir(parents=True)
@@ -232,8 +230,8 @@ def test_logs_come_from_the_directory_when_the_worker_is_gone(masters: FakeMaste
     )
 
 
-def test_a_traceback_is_printed_once_for_all_attempts_that_have_it(masters: FakeMasters) -> None:
-    """One bug fails every task: the same twenty lines came hundreds of times."""
+def test_identical_tracebacks_are_printed_once(masters: FakeMasters) -> None:
+    """A single bug can fail hundreds of tasks with the same traceback."""
     first = failed_attempt()
     others = [msgspec.structs.replace(first, attempt=AttemptId(JOB, first.attempt.stage, 7, n)) for n in range(12)]
     other = msgspec.structs.replace(first, attempt=AttemptId(JOB, first.attempt.stage, 8, 0), traceback="Traceback: y")
@@ -243,33 +241,33 @@ def test_a_traceback_is_printed_once_for_all_attempts_that_have_it(masters: Fake
     assert f"{JOB}/map/1/3, {JOB}/map/7/0, " in out and " and 3 more traceback (exception)" in out
 
 
-def test_logs_fall_back_to_the_tail_in_the_masters(masters: FakeMasters) -> None:
-    """Worker and directory may both be another machine's."""
+def test_logs_fall_back_to_tail_on_masters(masters: FakeMasters) -> None:
+    """The worker and the cluster directory may both be unreachable."""
     masters.attempts = [failed_attempt()]
     out, _ = invoke("logs", f"{JOB}/map/1/3")
     assert "the tail\n" in out and "Traceback: x" in out
     assert "no such attempt" in invoke("logs", f"{JOB}/map/1/4")[1]
 
 
-def test_two_masters_at_one_address_are_refused() -> None:
-    """The second would not start, on another machine and another day."""
+def test_duplicate_master_address_is_rejected() -> None:
+    """Otherwise the error would only surface when the second master fails to start."""
     _, err = invoke("cluster", "init", "made", "--address", "127.0.0.1:7100", "--address", "127.0.0.1:7100", status=2)
     assert err.startswith("jobrunner: --address: found 127.0.0.1:7100, 127.0.0.1:7100, allowed: ")
 
 
-def test_an_error_of_the_system_is_one_line(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`jobrunner jobs > file` on a full disk ended with all frames of the command."""
+def test_os_error_prints_one_line(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, `jobrunner jobs > file` on a full disk must not print a traceback."""
 
     def full(*_: object, **__: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("jobrunner.cli.present.jobs_text", full)
-    monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # The runner's stdout is no file.
+    monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # CliRunner's stdout has no fd.
     assert invoke("jobs", status=2) == ("", "jobrunner: [Errno 28] No space left on device: '<stdout>'\n")
 
 
 def test_version_failpoints_and_help() -> None:
-    """What --failpoints lists is what JOBRUNNER_FAILPOINTS takes."""
+    """--failpoints lists the names that JOBRUNNER_FAILPOINTS accepts."""
     from jobrunner.failpoints import NAMES
 
     assert invoke("--version")[0].startswith("jobrunner 0.")
@@ -277,8 +275,8 @@ def test_version_failpoints_and_help() -> None:
     assert "Examples:" in invoke("--help")[0] and "Exit status:" in invoke("--help")[0]
 
 
-def test_every_command_teaches_by_an_example_and_says_in_one_line_what_it_does() -> None:
-    """People read the list of commands, then the example, and little else."""
+def test_every_command_has_example_and_short_summary() -> None:
+    """Most users read only the command list and the example."""
     groups, seen = [((), get_command(make_app()))], 0
     while groups:
         path, group = groups.pop()

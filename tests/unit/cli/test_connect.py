@@ -1,4 +1,4 @@
-"""Which cluster, and with which token."""
+"""Cluster and token discovery."""
 
 import subprocess
 import sys
@@ -17,8 +17,8 @@ def cluster(tmp_path: Path) -> ClusterDir:
     return create_cluster_dir(tmp_path / "home", Settings(), workers=1, slots=1)
 
 
-def test_the_order_is_flag_directory_environment_here(cluster: ClusterDir, tmp_path: Path) -> None:
-    """A kill that went to another cluster than meant would be worse than none."""
+def test_cluster_precedence_is_flag_directory_environment_default(cluster: ClusterDir, tmp_path: Path) -> None:
+    """A kill sent to the wrong cluster is worse than one that fails."""
     none, home = tmp_path / "none", cluster.path
     environ = {"JOBRUNNER_CLUSTER": "env:1", "JOBRUNNER_TOKEN_FILE": str(home / "token")}
     own = tuple(cluster.addresses)
@@ -29,8 +29,8 @@ def test_the_order_is_flag_directory_environment_here(cluster: ClusterDir, tmp_p
     assert (found.addresses, found.token, found.cluster_id) == (own, cluster.token, cluster.cluster_id)
 
 
-def test_the_token_comes_from_flag_environment_or_directory(cluster: ClusterDir, tmp_path: Path) -> None:
-    """Addresses alone prove nothing; a token file of the directory tells the cluster's id as well."""
+def test_token_comes_from_flag_environment_or_directory(cluster: ClusterDir, tmp_path: Path) -> None:
+    """A token file inside a cluster directory also supplies the cluster id."""
     other = tmp_path / "token"
     other.write_text("secret\n")
     none = tmp_path / "none"
@@ -44,8 +44,8 @@ def test_the_token_comes_from_flag_environment_or_directory(cluster: ClusterDir,
     )
 
 
-def test_what_is_missing_is_said(cluster: ClusterDir, tmp_path: Path) -> None:
-    """Each of these is somebody's first command."""
+def test_error_names_missing_cluster_or_token(cluster: ClusterDir, tmp_path: Path) -> None:
+    """New users hit these errors with their first command."""
     none, empty = tmp_path / "none", tmp_path / "empty"
     empty.touch()
     for where, line in (
@@ -60,15 +60,15 @@ def test_what_is_missing_is_said(cluster: ClusterDir, tmp_path: Path) -> None:
             locate(where, {}, none)
 
 
-def test_the_reach_timeout_is_a_setting() -> None:
-    """60 s is too long for a health check."""
+def test_reach_timeout_overrides_setting() -> None:
+    """The default of 60 s is too long for a health check."""
     assert settings_of(ClusterOptions(reach_timeout_s=1.5), config=None, sets=[]).limits.reach_timeout_ms == 1500
     with pytest.raises(SpecError, match="--reach-timeout: found 0"):
         settings_of(ClusterOptions(reach_timeout_s=0), config=None, sets=[])
 
 
-def test_help_loads_nothing_heavy() -> None:
-    """Completion and people in a hurry call it; pyarrow and aiohttp cost half a second."""
+def test_help_imports_no_heavy_modules() -> None:
+    """Importing pyarrow and aiohttp would add half a second to `--help`."""
     code = (
         "import sys\nfrom jobrunner.cli import app\n"
         "heavy = 'pyarrow', 'numpy', 'aiohttp', 'pydantic', 'fsspec', 'asyncio'\n"

@@ -1,4 +1,4 @@
-"""What `run` shows: the result on stdout, what functions print on stderr, and commands that work as printed."""
+"""The output of `run`: results on stdout, user prints on stderr, and suggested commands that work as printed."""
 
 from pathlib import Path
 
@@ -9,8 +9,8 @@ from jobrunner.cli.display import UserOutput
 from tests.support.cli_fakes import invoke
 
 
-def test_lines_that_functions_print_are_shown_once_and_whole(tmp_path: Path) -> None:
-    """Half a line, or the same again at each look, would be no help to whoever prints to understand a job."""
+def test_user_output_is_shown_once_in_complete_lines(tmp_path: Path) -> None:
+    """Partial or repeated lines would make print debugging confusing."""
     shown: list[str] = []
     now = [10.0]
     printed = UserOutput(tmp_path, shown.append, lambda: now[0])
@@ -22,7 +22,7 @@ def test_lines_that_functions_print_are_shown_once_and_whole(tmp_path: Path) -> 
     (second / "stderr").write_text("warning\n")
     (second / "traceback").write_text("not printed\n")
     printed.poll()
-    assert shown == []  # Not at every change of a job with thousands of tasks.
+    assert shown == []  # Polling is rate-limited.
     now[0] += 1
     printed.poll()
     assert shown == ["one", "warning"]
@@ -32,8 +32,8 @@ def test_lines_that_functions_print_are_shown_once_and_whole(tmp_path: Path) -> 
     assert shown == ["one", "warning", "two"]
 
 
-def test_a_job_that_prints_without_end_does_not_flood_the_terminal(tmp_path: Path) -> None:
-    """A print for each record of a large input would hide how the job goes."""
+def test_excessive_user_output_is_truncated(tmp_path: Path) -> None:
+    """Printing every record of a large input would drown out the progress display."""
     shown: list[str] = []
     (tmp_path / "jobs/j").mkdir(parents=True)
     (tmp_path / "jobs/j/stdout").write_text("x" * 99 + "\n" + "y\n" * 2_000_000)
@@ -42,15 +42,15 @@ def test_a_job_that_prints_without_end_does_not_flood_the_terminal(tmp_path: Pat
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--cluster", "a:1"], ["--dir", "here"], ["--ray"]])
-def test_a_result_is_printed_only_where_it_can_be(more: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """--json prints an object to stdout, and other machines do not see a temporary directory of this one."""
+def test_output_is_required_when_result_cannot_be_printed(more: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """--json needs stdout for its object, and other machines cannot see a local temporary directory."""
     monkeypatch.delenv("JOBRUNNER_CLUSTER", raising=False)
     _, errors = invoke("run", "wc.py", "in.txt", *more, status=2)
     assert "--output: found none, allowed" in errors
 
 
-def test_proposed_commands_name_the_cluster() -> None:
-    """`jobrunner replay ATTEMPT` alone ended in "no cluster" for everybody who had said --dir."""
+def test_suggested_commands_include_cluster_options() -> None:
+    """Without them, `jobrunner replay ATTEMPT` would fail with "no cluster" for anyone using --dir."""
     assert ClusterOptions().arguments() == ""
     assert (
         ClusterOptions("a:1", Path("my dir"), Path("t")).arguments() == " --cluster a:1 --dir 'my dir' --token-file t"

@@ -1,4 +1,4 @@
-"""What commands print: the JSON contracts, the lines, and the displays."""
+"""Command output: JSON contracts, text and progress displays."""
 
 import io
 import json
@@ -13,8 +13,8 @@ from jobrunner.protocol.views import job_view
 from tests.support.cli_fakes import JOB, cluster_info, status_of
 
 
-def test_the_status_object_is_the_contract() -> None:
-    """Other people's scripts read these keys; `run`, `wait` and `status` print the same."""
+def test_status_json_matches_contract() -> None:
+    """User scripts depend on these keys, which `run`, `wait` and `status` all print."""
     assert json.loads(to_json(job_view(status_of(JobState.FAILED)))) == {
         "id": JOB,
         "name": "wordcount",
@@ -67,15 +67,15 @@ def test_the_status_object_is_the_contract() -> None:
     }
 
 
-def test_a_running_job_has_no_end_and_no_error() -> None:
-    """Readers test these for null."""
+def test_running_job_has_null_end_time_and_error() -> None:
+    """Consumers check these fields for null."""
     running = job_view(status_of(JobState.RUNNING))
     assert (running.finished_at, running.error) == (None, None)
     assert running.waiting_for == "a worker: none is alive"
 
 
-def test_the_cluster_object_is_the_contract() -> None:
-    """Supervisors read it; a down master keeps its place in the list."""
+def test_cluster_json_matches_contract() -> None:
+    """Monitoring tools depend on it. A master that is down stays in the list."""
     found = json.loads(to_json(cluster_object(cluster_info())))
     assert list(found) == ["cluster_id", "leader", "epoch", "masters", "workers", "jobs"]
     assert found["masters"][1] == {
@@ -104,8 +104,8 @@ def test_the_cluster_object_is_the_contract() -> None:
     }
 
 
-def test_people_read_the_same_in_lines() -> None:
-    """Every fact of the object that people act on is in the text."""
+def test_text_output_matches_json() -> None:
+    """The text includes every actionable field of the JSON object."""
     failed = text_of(status_of(JobState.FAILED))
     assert "1/3 (2 running, 1 failed)" in failed and "at byte 42 of /data/in.txt: ValueError: bad line" in failed
     assert progress_line(status_of(JobState.RUNNING)) == (
@@ -116,8 +116,8 @@ def test_people_read_the_same_in_lines() -> None:
     assert jobs_text([]).split() == ["JOB", "STATE", "TASKS", "SUBMITTED", "USER", "NAME", "OUTPUT"]
 
 
-def test_the_progress_of_many_stages_fits_a_terminal() -> None:
-    """A job of ten steps has twenty stages, and a line of them was four lines high."""
+def test_progress_line_fits_terminal_with_many_stages() -> None:
+    """A ten-step job has twenty stages, which would wrap over four lines."""
     status = status_of(JobState.RUNNING)
     stage = msgspec.structs.replace(status.stages[0], running=0, attempts={})
     done = [msgspec.structs.replace(stage, name=f"{number}-map", done=3) for number in range(1, 8)]
@@ -129,8 +129,8 @@ def test_the_progress_of_many_stages_fits_a_terminal() -> None:
     assert progress_line(between) == "running: 7 of 11 stages done, 9-map 0/3"
 
 
-def test_a_job_says_how_long_it_waits_and_behind_whom() -> None:
-    """Else nobody knows whether to wait, to ask or to raise a priority."""
+def test_status_shows_wait_duration_and_blocking_jobs() -> None:
+    """Users need this to decide whether to keep waiting or raise the priority."""
     waits = msgspec.structs.replace(
         status_of(JobState.RUNNING), waiting_for="a slot of queue etl", waiting_since_ms=1_000,
         waiting_behind="words uses 12 of 12",
@@ -147,8 +147,8 @@ def changed(status: JobStatus, *, done: int, failed: int = 0) -> JobStatus:
     return msgspec.structs.replace(status, stages=[stage])
 
 
-def test_lines_are_printed_per_change_and_not_per_tick() -> None:
-    """The log of a nightly job would hold a line per task."""
+def test_plain_display_rate_limits_progress_lines() -> None:
+    """Otherwise a nightly job's log would have one line per task."""
     stream, clock = io.StringIO(), [0.0]
     lines = PlainDisplay(stream, now=lambda: clock[0])
     running = status_of(JobState.RUNNING)
@@ -158,20 +158,20 @@ def test_lines_are_printed_per_change_and_not_per_tick() -> None:
         lines.show(status)
         return len(stream.getvalue().splitlines()) - before
 
-    assert shown(changed(running, done=0)) == 2  # The job, and where it stands.
+    assert shown(changed(running, done=0)) == 2  # The heading and the first progress line.
     assert shown(changed(running, done=0)) == 0
-    assert shown(changed(running, done=1)) == 0  # Counts alone: too soon.
+    assert shown(changed(running, done=1)) == 0  # Only the counts changed, within the rate limit.
     assert shown(changed(running, done=1, failed=1)) == 1
     installing = msgspec.structs.replace(changed(running, done=1, failed=1), waiting_for="its workers")
-    assert shown(installing) == 1  # Nothing may change for minutes, so that nobody would ask again.
+    assert shown(installing) == 1  # Shown immediately, since the next update may be minutes away.
     clock[0] = 1.5
     assert shown(changed(running, done=2, failed=1)) == 1
     assert shown(changed(running, done=3, failed=1)) == 1  # The stage is done.
     assert shown(changed(status_of(JobState.COMMITTED), done=3, failed=1)) == 1
 
 
-def test_the_live_display_takes_every_state() -> None:
-    """It runs where nobody can test it: on a terminal."""
+def test_live_display_renders_every_state() -> None:
+    """It is only used on a terminal, so other tests do not exercise it."""
     with LiveDisplay() as display:
         for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTING, JobState.COMMITTED):
             display.show(changed(status_of(state), done=3 if state is JobState.COMMITTED else 1))

@@ -1,4 +1,4 @@
-"""What people say about a job's slots reaches the masters, and a wrong word is refused in one line."""
+"""Slot-sharing options reach the masters, and invalid values are rejected with a one-line error."""
 
 import asyncio
 from pathlib import Path
@@ -26,15 +26,15 @@ def submitted(masters: FakeMasters) -> SubmitJob:  # noqa: F811
 
 
 @pytest.mark.parametrize("command", ["submit", "run"])
-def test_every_word_about_sharing_reaches_the_masters(masters: FakeMasters, command: str) -> None:  # noqa: F811
-    """A job in the wrong queue takes the slots of others."""
+def test_sharing_options_reach_masters(masters: FakeMasters, command: str) -> None:  # noqa: F811
+    """A job in the wrong queue would take other users' slots."""
     invoke(command, "wordcount.py", "in.txt", "--output", "out", *SHARING)
     job = submitted(masters)
     assert (job.queue, job.priority, job.slots_max, job.user) == ("etl", Priority.VERY_HIGH, 3, "ann")
 
 
-def test_python_takes_the_same_words(masters: FakeMasters, tmp_path: Path) -> None:  # noqa: F811
-    """And the defaults are those of the command."""
+def test_python_api_accepts_same_sharing_options(masters: FakeMasters, tmp_path: Path) -> None:  # noqa: F811
+    """The defaults also match the CLI's."""
     with Client.over(masters) as client:
         client.submit(
             Job(map=str.split), input="in.txt", output=tmp_path / "a", queue="etl", priority="low", slots_max=2
@@ -43,8 +43,8 @@ def test_python_takes_the_same_words(masters: FakeMasters, tmp_path: Path) -> No
     assert (job.queue, job.priority, job.slots_max) == ("etl", Priority.LOW, 2) and job.user
 
 
-def test_the_priority_of_a_job_can_be_changed(masters: FakeMasters) -> None:  # noqa: F811
-    """And `status` shows what is not as usual."""
+def test_job_priority_can_be_changed(masters: FakeMasters) -> None:  # noqa: F811
+    """`status` shows non-default sharing options."""
     job = invoke("submit", "wordcount.py", "in.txt", "--output", "out")[0].strip()
     assert "sharing" not in invoke("status", job)[0]
     invoke("priority", job, "high")
@@ -59,18 +59,18 @@ def test_the_priority_of_a_job_can_be_changed(masters: FakeMasters) -> None:  # 
         (("--user", "a\nb"), "user: found 'a\\nb', allowed: up to 200 characters"),
     ],
 )
-def test_a_wrong_word_is_refused_before_anything_is_sent(
+def test_invalid_sharing_option_is_rejected_before_submission(
     masters: FakeMasters,  # noqa: F811
     words: tuple[str, str],
     line: str,
 ) -> None:
-    """One line must be enough to mend it."""
+    """The one-line error must be enough to fix it."""
     assert line in invoke("submit", "wordcount.py", "in.txt", "--output", "out", *words, status=2)[1]
     assert not masters.told
 
 
-def test_an_unknown_queue_is_refused_with_those_that_exist(masters: FakeMasters) -> None:  # noqa: F811
-    """Before the log: so every master of the next days may have other queues in its settings."""
+def test_unknown_queue_error_lists_existing_queues(masters: FakeMasters) -> None:  # noqa: F811
+    """The check happens before the log append, so masters may have different queue settings."""
     invoke("submit", "wordcount.py", "in.txt", "--output", "out", "--queue", "elt")
     settings, state = Settings(queues={"etl": QueueSection(0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
     master: Any = SimpleNamespace(settings=settings, state=state, leading=lambda: None)
@@ -79,7 +79,7 @@ def test_an_unknown_queue_is_refused_with_those_that_exist(masters: FakeMasters)
 
 
 def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:
-    """In the order of all settings; and daemons read back what the launcher has written."""
+    """The usual precedence applies, and daemons read back the settings that the launcher wrote."""
     file = tmp_path / "x.toml"
     file.write_text("[queues.etl]\nshare = 0.5\nshare_max = 0.9\n[queues.web]\n")
     environ = {"JOBRUNNER_QUEUES__ETL__SHARE": "0.4"}
@@ -103,14 +103,14 @@ def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:
         ("queues.etl=1", "allowed: a table"),
     ],
 )
-def test_a_wrong_queue_is_named(setting: str, line: str) -> None:
-    """Shares that nobody gets would be found out in the next busy night."""
+def test_error_names_invalid_queue_setting(setting: str, line: str) -> None:
+    """Otherwise the mistake would go unnoticed until the cluster is busy."""
     with pytest.raises(SpecError) as caught:
         load_settings(None, [setting], {})
     assert line in str(caught.value)
 
 
-def test_shares_add_up_to_no_more_than_all_slots() -> None:
-    """Else no queue could have what it was promised."""
+def test_queue_shares_cannot_exceed_total() -> None:
+    """Otherwise the guaranteed shares could not be met."""
     with pytest.raises(SpecError, match=r"cluster.toml: queues: found shares that add up to 1\.1, allowed: at most 1"):
         parse_settings("[queues.a]\nshare = 0.6\n[queues.b]\nshare = 0.5\n", "cluster.toml")

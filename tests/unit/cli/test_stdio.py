@@ -1,4 +1,4 @@
-"""stdin, stdout and stderr that are closed, or that nobody reads: the job's end is what counts."""
+"""Closed or broken standard streams must not affect a job's outcome."""
 
 import json
 import os
@@ -18,14 +18,14 @@ from tests.support.cli_fakes import status_of
 
 @pytest.fixture
 def unread() -> TextIO:
-    """A pipe whose reader has gone, as of `| head`."""
+    """Return a pipe whose read end is closed, as after `| head`."""
     reading, writing = os.pipe()
     os.close(reading)
     return os.fdopen(writing, "w")
 
 
-def test_closed_streams_are_opened_before_anything_takes_their_numbers() -> None:
-    """Under a supervisor that closes them, libuv aborted every command that spoke to a cluster, and left its files."""
+def test_closed_standard_streams_are_reopened_at_startup() -> None:
+    """Otherwise libuv aborts commands started by a supervisor that closes these streams."""
     code = (
         "import os, sys\n"
         "from jobrunner.cli.stdio import open_closed\n"
@@ -38,15 +38,15 @@ def test_closed_streams_are_opened_before_anything_takes_their_numbers() -> None
     assert (answer.stdout, answer.stderr) == ("", "True True\n")
 
 
-def test_a_log_that_cannot_be_written_changes_no_exit_status() -> None:
-    """A master whose disk was full, its log's too, ended with 1 or 120, which say nothing, not with 6."""
+def test_unwritable_stderr_does_not_change_exit_status() -> None:
+    """A master whose disk is full must exit with 6, not 1 or 120, even if its log is on that disk."""
     with open("/dev/full", "w") as full:
         words = [sys.executable, "-m", "jobrunner", "master", "--config", "/no/such/cluster.toml", "--id", "0"]
         assert subprocess.run(words, stderr=full, check=False, cwd=Path(__file__).parents[3]).returncode == 2
 
 
-def test_a_name_that_the_terminal_cannot_show_is_spelt_out() -> None:
-    """A committed job ended with status 1 and a UnicodeEncodeError where stdout is not UTF-8."""
+def test_unencodable_characters_are_escaped() -> None:
+    """A successful job must not fail with UnicodeEncodeError if stdout is not UTF-8."""
     code = "from jobrunner.cli.stdio import escape_unprintable\nescape_unprintable()\nprint('Caf\\u00e9')\n"
     answer = subprocess.run(
         [sys.executable, "-c", code],
@@ -63,8 +63,8 @@ def test_a_name_that_the_terminal_cannot_show_is_spelt_out() -> None:
     )
 
 
-def test_a_terminal_that_cannot_move_its_cursor_gets_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In an editor's shell nothing was shown until the end of the job."""
+def test_dumb_terminal_gets_plain_progress_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The live display would show nothing in an editor's shell until the job finished."""
     ours, theirs = os.openpty()
     with os.fdopen(theirs, "w") as stream:
         monkeypatch.setenv("TERM", "dumb")
@@ -72,20 +72,20 @@ def test_a_terminal_that_cannot_move_its_cursor_gets_lines(monkeypatch: pytest.M
             display.show(status_of(JobState.RUNNING))
     shown = b""
     while b"running: map 1/3" not in shown:
-        shown += os.read(ours, 10_000)  # One read may give one line. After the last one it raises OSError.
+        shown += os.read(ours, 10_000)  # A read may return a single line. Reading past the end raises OSError.
     os.close(ours)
 
 
-def test_a_job_does_not_end_with_the_reader_of_its_progress(unread: TextIO) -> None:
-    """`jobrunner run ... 2>&1 | head` stopped the cluster in the middle of the job."""
+def test_job_survives_broken_progress_pipe(unread: TextIO) -> None:
+    """`jobrunner run ... 2>&1 | head` must not stop the cluster mid-job."""
     with make_display(unread) as display:
         for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTED):
             display.show(status_of(state))
     unread.close()
 
 
-def test_a_result_that_nobody_reads_is_no_failure(unread: TextIO, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Exit status 1 says that the job has failed."""
+def test_broken_stdout_pipe_is_not_failure(unread: TextIO, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Exit status 1 would mean that the job failed."""
     monkeypatch.setattr(sys, "stdout", unread)
     print_outcome("committed")
     print_outcome("committed")

@@ -1,4 +1,4 @@
-"""TARGET: every way to get it wrong gives one line that says how to mend it."""
+"""Loading TARGET: each kind of mistake produces a one-line error that explains the fix."""
 
 import sys
 from collections.abc import Iterator
@@ -34,16 +34,16 @@ def refusal(target: str) -> SpecError:
     return caught.value
 
 
-def test_a_file_gives_its_job_named_after_the_file(tmp_path: Path) -> None:
-    """The name is what `jobs` lists."""
+def test_job_is_named_after_its_file(tmp_path: Path) -> None:
+    """`jobs` lists this name."""
     (tmp_path / "my_words.py").write_text(GOOD + "other = Job(map=split, name='x')\n")
     found = load_target("my_words.py")
     assert isinstance(found.job, Job) and found.name == "my_words"
     assert load_target("my_words.py:other").name == "other"
 
 
-def test_a_module_gives_its_job(tmp_path: Path) -> None:
-    """Jobs in packages are named as modules."""
+def test_job_loads_from_module(tmp_path: Path) -> None:
+    """Jobs in packages are specified by module name."""
     (tmp_path / "pack_of_jobs").mkdir()
     (tmp_path / "pack_of_jobs" / "__init__.py").touch()
     (tmp_path / "pack_of_jobs" / "count.py").write_text(GOOD)
@@ -65,32 +65,32 @@ def test_job_file_ships_as_it_was_submitted(tmp_path: Path, monkeypatch: pytest.
     assert bundle.sys_path[0] == str(tmp_path)
 
 
-def test_a_travelling_function_keeps_the_name_of_its_file(tmp_path: Path) -> None:
-    """A traceback would say `<dynamic-code>` for the file, without its lines, and `replay --pdb` would show none."""
+def test_shipped_function_keeps_its_file_name(tmp_path: Path) -> None:
+    """Otherwise tracebacks would show `<dynamic-code>`, and `replay --pdb` would have no source lines."""
     path = tmp_path / "nested.py"
     path.write_text("from jobrunner import Job\ndef split(line):\n    return lambda: 1 / 0\njob = Job(map=split)\n")
     (step,) = open_code(pack_job(load_target(str(path)).job)).load()
     assert step.map.__code__.co_filename == step.map("a").__code__.co_filename == str(path)
 
 
-def test_a_file_may_have_the_name_of_a_module(tmp_path: Path) -> None:
-    """`json.py` would replace the standard library's for everybody else in the process."""
+def test_job_file_does_not_shadow_existing_module(tmp_path: Path) -> None:
+    """A job file named `json.py` must not replace the standard library module."""
     (tmp_path / "json.py").write_text(GOOD)
     standard = sys.modules.get("json")
     assert load_target("./json.py").name == "json"
     assert sys.modules.get("json") is standard
 
 
-def test_what_the_file_prints_does_not_reach_stdout(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """`submit` prints the job id alone, `--json` one object: a user's print would break both."""
+def test_import_time_prints_do_not_reach_stdout(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """They would corrupt the job id printed by `submit` and the object printed with `--json`."""
     (tmp_path / "chatty.py").write_text("print('hello')\n" + GOOD)
     load_target("chatty.py")
     printed = capsys.readouterr()
     assert printed.out == "" and printed.err == "hello\n"
 
 
-def test_a_target_that_is_no_target_is_refused(tmp_path: Path) -> None:
-    """Each line says what was found and what is allowed."""
+def test_invalid_target_is_rejected(tmp_path: Path) -> None:
+    """Each message gives the value found and the allowed values."""
     (tmp_path / "notes.txt").write_text("x")
     (tmp_path / "wrong.py").write_text("def f(:\n")
     (tmp_path / "none.py").write_text("x = 1\n")
@@ -107,8 +107,8 @@ def test_a_target_that_is_no_target_is_refused(tmp_path: Path) -> None:
     assert "allowed: path/to/file.py" in str(refusal("none.py:a b"))
 
 
-def test_an_error_at_import_comes_with_the_users_traceback_only(tmp_path: Path) -> None:
-    """Our frames and those of importlib would hide the line that matters."""
+def test_import_error_shows_only_user_frames(tmp_path: Path) -> None:
+    """Frames from jobrunner and importlib would obscure the relevant line."""
     (tmp_path / "raising.py").write_text("def go():\n    raise ValueError('no')\ngo()\n")
     error = refusal("raising.py")
     assert "raised an exception on import: ValueError: no" in str(error)
@@ -116,30 +116,30 @@ def test_an_error_at_import_comes_with_the_users_traceback_only(tmp_path: Path) 
     assert "line 2, in go" in trace and "importlib" not in trace and "target.py" not in trace
 
 
-def test_sys_exit_at_import_does_not_end_the_command(tmp_path: Path) -> None:
-    """A script without a main guard would end `jobrunner run` with status 0 and no output."""
+def test_sys_exit_during_import_is_reported_as_error(tmp_path: Path) -> None:
+    """Otherwise a script without a main guard would make `jobrunner run` exit with status 0 and no output."""
     (tmp_path / "leaving.py").write_text("import sys\nsys.exit(0)\n")
     assert "SystemExit: 0" in str(refusal("leaving.py"))
 
 
-def test_whatever_is_raised_at_import_is_one_line(tmp_path: Path) -> None:
-    """An exception of a kind of its own would end the command with a traceback of ours."""
+def test_any_exception_during_import_becomes_one_line_error(tmp_path: Path) -> None:
+    """Unusual exception types must not escape as an internal traceback."""
     for target in ("own_file.py", "own_module"):
         name = target.removesuffix(".py")
         (tmp_path / f"{name}.py").write_text("class Own(BaseException): pass\nraise Own('hey')\n")
         assert str(refusal(target)).endswith(f"{target} raised an exception on import: {name}.Own: hey")
 
 
-def test_a_job_that_is_refused_is_named_by_its_line(tmp_path: Path) -> None:
-    """The user's mistake would be below ten lines of frames inside jobrunner."""
+def test_invalid_job_error_names_user_line(tmp_path: Path) -> None:
+    """A traceback would bury the user's mistake among jobrunner's frames."""
     (tmp_path / "wrong.py").write_text("from jobrunner import Job\n\njob = Job(map=3)\n")
     error = refusal("wrong.py")
     assert str(error) == f"TARGET: {tmp_path}/wrong.py, line 3: map: found 3, allowed: a function of one record"
     assert "traceback" not in error.fields
 
 
-def test_a_module_that_misses_another_says_which(tmp_path: Path) -> None:
-    """`no module 'mine'` would be a lie: it is there."""
+def test_missing_dependency_is_named(tmp_path: Path) -> None:
+    """Reporting `no module 'mine'` would be misleading, because that module exists."""
     (tmp_path / "missing_import.py").write_text("import no_such_thing\n")
     assert "No module named 'no_such_thing'" in str(refusal("missing_import"))
     assert "No module named 'no_such_thing'" in str(refusal("missing_import.py"))

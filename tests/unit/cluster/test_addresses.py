@@ -1,4 +1,4 @@
-"""Where daemons listen, what they advertise, and how large workers are. tests/faults/hosts has real networks."""
+"""Daemon bind and advertised addresses, and worker sizing. See tests/faults/hosts for real networks."""
 
 import socket
 from pathlib import Path
@@ -36,7 +36,7 @@ def test_host_and_port_are_parsed(text: str, parsed: tuple[str, int]) -> None:
 
 
 @pytest.mark.parametrize("text", ["a:0", "a:65536", "a:", ":80", "a b", "http://a", "10.0.0.256", "7200", "a..b"])
-def test_bad_address_is_refused_by_option(text: str) -> None:
+def test_invalid_address_error_names_option(text: str) -> None:
     with pytest.raises(SpecError, match=r"^--host: found"):
         parse_host_port(text, "--host")
 
@@ -72,7 +72,7 @@ def test_wildcard_cannot_be_advertised(tmp_path: Path) -> None:
         worker_address(cluster_at(tmp_path, "a:7100"), Settings(cluster=TLS, worker=WorkerSection(host="0.0.0.0")))
 
 
-def test_name_of_another_machine_ends_in_a_temporary_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unbindable_host_name_raises_transient_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("198.51.100.77", 0))])
     monkeypatch.setattr(addresses, "_WAIT_S_MAX", 0)
     with pytest.raises(Unavailable, match=r"a resolves to 198\.51\.100\.77, which is not .* --bind .* gave up"):
@@ -90,7 +90,7 @@ def test_option_overrides_environment_which_overrides_file() -> None:
     ("name", "value", "said"),
     [("PORT", "70000", "from 0 to 65535"), ("PORT", "x", "found 'x'"), ("SLOT", "1", "did you mean worker.slots")],
 )
-def test_bad_variable_is_refused_by_name(name: str, value: str, said: str) -> None:
+def test_invalid_environment_variable_is_named(name: str, value: str, said: str) -> None:
     with pytest.raises(SpecError, match=f"JOBRUNNER_WORKER__{name}.*{said}"):
         override_section(Settings(), "worker", {}, {f"JOBRUNNER_WORKER__{name}": value})
 

@@ -1,4 +1,4 @@
-"""What a cluster directory says, and how a wrong one is refused."""
+"""Creating, reading and validating cluster directories."""
 
 import os
 import socket
@@ -29,8 +29,8 @@ def make(path: Path, masters: int = 3) -> ClusterDir:
     return create_cluster_dir(path, Settings(cluster=ClusterSection(masters=masters)), workers=2, slots=1)
 
 
-def test_a_new_directory_is_private_and_reads_back(tmp_path: Path) -> None:
-    """The token in it opens the cluster to whoever can read it."""
+def test_new_directory_is_private_and_round_trips(tmp_path: Path) -> None:
+    """Anyone who can read the token has full access to the cluster."""
     made = make(tmp_path / "c")
     read = ClusterDir.read(tmp_path / "c")
     assert read.file == made.file and read.token == made.token
@@ -39,27 +39,27 @@ def test_a_new_directory_is_private_and_reads_back(tmp_path: Path) -> None:
     assert len({daemon.address for daemon in [*read.file.masters, *read.file.workers]}) == 5
 
 
-def test_a_cluster_that_was_never_started_is_down(tmp_path: Path) -> None:
-    """One that Ray could not start has a directory, and no daemon that says where it was started."""
+def test_down_succeeds_for_cluster_that_never_started(tmp_path: Path) -> None:
+    """If Ray fails to start a cluster, its directory exists but no daemon has a recorded command line."""
     cluster = make(tmp_path / "c")
     for daemon in (*cluster.file.masters, *cluster.file.workers):
         daemon.argv.clear()
     cluster.check_original()
 
 
-def test_every_master_knows_the_same_members(tmp_path: Path) -> None:
-    """Masters that begin with different members are two clusters."""
+def test_all_masters_have_same_initial_members(tmp_path: Path) -> None:
+    """Masters with different initial members would form separate clusters."""
     made = make(tmp_path / "c")
     for slot in range(3):
         made.init_master(slot)
-        made.init_master(slot)  # Again is harmless.
+        made.init_master(slot)  # Idempotent.
         identity = read_identity(str(tmp_path / "c" / f"master-{slot}"))
         assert (identity.slot, identity.member) == (slot, made.file.masters[slot].member)
     assert len(made.members()) == 3
 
 
-def test_a_directory_that_a_master_makes_follows_its_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`master --init` in a new directory took the machine's processors, whatever `worker.slots` said."""
+def test_directory_created_by_master_follows_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`master --init` in a new directory must respect `worker.slots` rather than use the CPU count."""
     monkeypatch.setattr(daemons, "start_logging", lambda: None)
     monkeypatch.setattr(daemons, "serve_master_of", lambda *_, **__: 0)
     (tmp_path / "cluster.toml").write_text("[cluster]\nmasters = 1\n[worker]\nslots = 37\n")
@@ -68,8 +68,8 @@ def test_a_directory_that_a_master_makes_follows_its_settings(tmp_path: Path, mo
     assert made.worker_slots(made.settings()) == 37
 
 
-def test_masters_go_on_when_a_worker_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`cluster up` stopped them: after one bad worker, what the masters knew was out of reach."""
+def test_masters_keep_running_when_worker_fails_to_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One bad worker must not make the masters' state inaccessible."""
     late, ended = Unavailable("worker 1 has not joined"), SpecError("worker 2 ended")
     stopped: list[object] = []
     monkeypatch.setattr(local, "start_missing", lambda cluster: cluster.file.masters)
@@ -81,8 +81,8 @@ def test_masters_go_on_when_a_worker_does_not_start(tmp_path: Path, monkeypatch:
     assert caught.value.__notes__[0] == "worker 2 ended" and "cluster up --dir" in caught.value.__notes__[1]
 
 
-def test_a_master_may_listen_elsewhere_than_where_it_is_reached(tmp_path: Path) -> None:
-    """Behind a forwarded port its own address is one that it cannot bind."""
+def test_master_bind_address_can_differ_from_advertised(tmp_path: Path) -> None:
+    """Behind port forwarding, a master cannot bind its advertised address."""
     made = make(tmp_path / "c")
     daemon = made.file.masters[0]
     assert daemon.bound == ("127.0.0.1", int(daemon.address.rpartition(":")[2]))
@@ -93,15 +93,15 @@ def test_a_master_may_listen_elsewhere_than_where_it_is_reached(tmp_path: Path) 
     assert read.addresses[0] == "gate.example:7000"
 
 
-def test_a_directory_that_holds_something_else_is_refused(tmp_path: Path) -> None:
-    """Somebody's files would be mixed with ours."""
+def test_non_empty_directory_is_rejected(tmp_path: Path) -> None:
+    """Cluster files must not be mixed with the user's."""
     (tmp_path / "thesis.tex").write_text("x")
     with pytest.raises(SpecError, match=r"thesis\.tex"):
         make(tmp_path)
 
 
-def test_a_missing_or_damaged_cluster_is_refused_in_one_line(tmp_path: Path) -> None:
-    """A traceback tells an operator nothing."""
+def test_missing_or_corrupt_cluster_gives_one_line_error(tmp_path: Path) -> None:
+    """A traceback does not help an operator."""
     with pytest.raises(SpecError, match="not a cluster directory"):
         ClusterDir.read(tmp_path / "nowhere")
     make(tmp_path / "c")
@@ -110,29 +110,29 @@ def test_a_missing_or_damaged_cluster_is_refused_in_one_line(tmp_path: Path) -> 
         ClusterDir.read(tmp_path / "c")
 
 
-def test_other_than_loopback_is_refused_without_tls(tmp_path: Path) -> None:
-    """The token would cross the network in the clear."""
+def test_non_loopback_host_requires_tls(tmp_path: Path) -> None:
+    """Otherwise the token would be sent in plaintext."""
     settings = Settings(cluster=ClusterSection(host="10.0.0.1"))
     with pytest.raises(SpecError, match="TLS"):
         create_cluster_dir(tmp_path / "c", settings, workers=1, slots=1)
 
 
-def test_a_directory_that_cannot_be_made_is_refused_in_one_line(tmp_path: Path) -> None:
-    """`cluster up --dir FILE` ended with a traceback."""
+def test_uncreatable_directory_gives_one_line_error(tmp_path: Path) -> None:
+    """For example, `cluster up --dir FILE` must not print a traceback."""
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below", Path("/proc/none")):
         with pytest.raises(SpecError, match=f"cannot use {path} as a cluster directory: "), locked(path):
             pass
 
 
-def test_two_commands_never_change_one_directory_at_once(tmp_path: Path) -> None:
-    """Both would start every daemon."""
+def test_directory_lock_excludes_concurrent_commands(tmp_path: Path) -> None:
+    """Otherwise both commands would start every daemon."""
     with locked(tmp_path), pytest.raises(SpecError, match="in use"), locked(tmp_path):
         pass
 
 
-def test_what_an_existing_cluster_does_not_follow_is_said(tmp_path: Path) -> None:
-    """Somebody asks for five masters, is told that the cluster accepts jobs, and believes it survives two deaths."""
+def test_options_ignored_by_existing_cluster_are_reported(tmp_path: Path) -> None:
+    """Otherwise a user who asks for five masters would wrongly assume that the cluster tolerates two failures."""
     made = make(tmp_path / "c")
     assert ignored_options(made, made.settings(), workers=None, slots=None) == []
     assert ignored_options(made, made.settings(), workers=2, slots=1) == []
@@ -142,8 +142,8 @@ def test_what_an_existing_cluster_does_not_follow_is_said(tmp_path: Path) -> Non
     assert beat.startswith("raft.heartbeat_ms: stays 50, not 70") and "cluster.toml" in beat
 
 
-def test_ports_in_use_are_passed_over() -> None:
-    """A daemon that finds its port taken never starts."""
+def test_ports_in_use_are_skipped() -> None:
+    """A daemon cannot start if its port is taken."""
     ports = free_ports("127.0.0.1", 5)
     assert len(set(ports)) == 5
     with socket.socket() as taken:
@@ -152,8 +152,8 @@ def test_ports_in_use_are_passed_over() -> None:
         assert ports[0] not in free_ports("127.0.0.1", 50)
 
 
-def test_a_dead_process_is_seen_as_dead_even_before_it_is_buried() -> None:
-    """A zombie answers signals: its tasks would wait for the lease."""
+def test_zombie_process_counts_as_dead() -> None:
+    """Signalling a zombie succeeds, so its tasks would otherwise wait for the lease to expire."""
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     assert process_alive(child.pid) and process_started(child.pid) > 0
     child.kill()
@@ -164,6 +164,6 @@ def test_a_dead_process_is_seen_as_dead_even_before_it_is_buried() -> None:
     assert process_alive(os.getpid())
 
 
-def test_this_process_shares_its_own_pid_space() -> None:
-    """Otherwise a dead neighbour is noticed only by its lease."""
+def test_process_is_in_its_own_pid_space() -> None:
+    """Otherwise a dead local process would only be detected when its lease expires."""
     assert same_pid_space(this_host())

@@ -1,4 +1,4 @@
-"""What of a cluster on Ray is decided without Ray: how many workers, which master where, which files and settings."""
+"""Ray cluster logic that can be tested without Ray: scaling, master placement, files and settings."""
 
 import math
 import socket
@@ -40,21 +40,21 @@ def live(number: int, **more: object) -> Worker:
     return Worker(number, live=True, **more)  # type: ignore[arg-type]
 
 
-def test_a_queue_gets_as_many_workers_as_it_fills_up_to_the_most() -> None:
-    """Too few and the queue waits, too many and they are paid for nothing."""
+def test_workers_scale_with_queue_up_to_maximum() -> None:
+    """Too few workers delay the queue; too many waste money."""
     assert plan_workers([live(0, running=2)], 3, LIMITS).start == [1, 2]
     assert plan_workers([live(0, running=2)], 100, LIMITS).start == [1, 2, 3]
     assert plan_workers([], 0, LIMITS).start == [0]
     assert plan_workers([live(0), Worker(1), Worker(2)], 6, LIMITS).start == []
 
 
-def test_numbers_of_lost_workers_are_used_again() -> None:
-    """Numbers would grow with every scaling, and directories on the nodes with them."""
+def test_lost_worker_numbers_are_reused() -> None:
+    """Otherwise worker numbers and node directories would accumulate with every scale-up."""
     assert plan_workers([live(1, running=2), live(3, running=2)], 4, LIMITS).start == [0, 2]
 
 
-def test_an_idle_worker_is_drained_and_ends_only_when_nobody_needs_it() -> None:
-    """Map output that is needed would be made again."""
+def test_idle_worker_is_drained_and_stopped_once_unneeded() -> None:
+    """Stopping it earlier would force its map output to be recomputed."""
     workers = [live(0, idle_s=90.0), live(1, idle_s=90.0)]
     assert plan_workers(workers, 0, LIMITS).drain == [1]
     assert plan_workers([live(0), live(1, idle_s=59.0)], 0, LIMITS).drain == []
@@ -63,34 +63,34 @@ def test_an_idle_worker_is_drained_and_ends_only_when_nobody_needs_it() -> None:
     assert plan_workers([live(0), live(1, draining=True)], 0, LIMITS).stop == [1]
 
 
-def test_a_worker_that_never_got_a_place_is_given_up_when_it_is_not_needed() -> None:
-    """Its actor would ask Ray's autoscaler for a node for ever."""
+def test_unplaced_worker_is_stopped_when_unneeded() -> None:
+    """Otherwise its actor would keep requesting a node from Ray's autoscaler."""
     assert plan_workers([live(0), Worker(1, idle_s=90.0)], 0, LIMITS).stop == [1]
 
 
-def test_a_draining_worker_is_taken_back_before_another_is_made() -> None:
-    """A new process, perhaps a new node, where a word is enough."""
+def test_draining_worker_is_resumed_before_starting_new_one() -> None:
+    """Resuming is much cheaper than starting a process and possibly a node."""
     plan = plan_workers([live(0, running=2), live(1, draining=True)], 4, LIMITS)
     assert (plan.resume, plan.start, plan.stop) == ([1], [2], [])
 
 
-def test_a_worker_whose_node_goes_is_drained_and_replaced() -> None:
-    """What it runs would be lost with the node, although Ray said so in time."""
+def test_worker_on_draining_node_is_drained_and_replaced() -> None:
+    """Otherwise its attempts would be lost with the node despite Ray's advance notice."""
     plan = plan_workers([live(0, running=2, node_goes=True), live(1, running=2)], 0, LIMITS)
     assert (plan.drain, plan.start) == ([0], [2])
     assert plan_workers([live(0, draining=True, node_goes=True), live(1)], 0, LIMITS).stop == [0]
 
 
-def test_only_tasks_that_could_run_count_as_queued() -> None:
-    """Workers made for reduces that wait for maps would be idle."""
+def test_only_runnable_tasks_count_as_queued() -> None:
+    """Workers started for reduce tasks would sit idle until the map tasks finish."""
     stages = [StageStatus(StageName("map"), TaskKind.MAP, 10, 4, 2, {}),
               StageStatus(StageName("reduce"), TaskKind.REDUCE, 50, 0, 0, {})]  # fmt: skip
     job = JobStatus(job_id_from_number(1), "wc", JobState.RUNNING, None, "/o", 0, None, stages, {}, None, False, 1)
     assert open_tasks(job) == 4
 
 
-def test_each_master_gets_the_bundle_whose_node_has_its_directory() -> None:
-    """A master on a node without its directory is a new member, of which a majority cannot be at once."""
+def test_master_is_assigned_bundle_on_node_with_its_directory() -> None:
+    """A master placed elsewhere becomes a new member, and a majority cannot be replaced at once."""
     homes = {"a": {2}, "b": {0}, "c": {1}}
     assert assign_bundles(["a", "b", "c"], homes, 3) == [1, 2, 0]
     assert assign_bundles(["a", "x", "b"], homes, 3) == [2, 1, 0]
@@ -98,8 +98,8 @@ def test_each_master_gets_the_bundle_whose_node_has_its_directory() -> None:
     assert sorted(assign_bundles(["m", "m", "m"], {"m": {0, 1, 2}}, 3)) == [0, 1, 2]
 
 
-def test_whether_a_majority_outlives_any_one_node() -> None:
-    """An operator would believe in three masters that die together."""
+def test_quorum_survival_of_single_node_loss() -> None:
+    """Three masters on one node would give a false sense of redundancy."""
     assert survives_node_loss(["a", "b", "c"])
     assert not survives_node_loss(["a", "a", "b"])
     assert survives_node_loss(["a", "a", "b", "b", "c"])
@@ -118,21 +118,21 @@ def test_whether_a_majority_outlives_any_one_node() -> None:
         (RaySection(workers_min=3, workers_max=2), "ray.workers_max"),
     ],
 )
-def test_a_setting_that_cannot_be_is_named(section: RaySection, word: str) -> None:
-    """It would show as a traceback of Ray, on another machine."""
+def test_error_names_invalid_setting(section: RaySection, word: str) -> None:
+    """Otherwise it would surface as a Ray traceback on another machine."""
     with pytest.raises(SpecError, match=word):
         check_section(section)
 
 
 @pytest.mark.parametrize("address", ["head", "head:", "head:x", ":6379", "head:99999", "ray://head:10001"])
-def test_what_is_no_address_of_ray_is_refused(address: str) -> None:
-    """Ray's client would try for minutes."""
+def test_invalid_ray_address_is_rejected(address: str) -> None:
+    """Ray's client would retry for minutes."""
     with pytest.raises(SpecError, match="--ray: found"):
         is_reachable(address)
 
 
-def test_files_that_an_actor_has_changed_are_not_written_over_by_another_of_its_node(tmp_path: Path) -> None:
-    """A master that joins notes its new address there; with the old one it would try a port, or a host, for ever."""
+def test_actor_does_not_overwrite_files_changed_by_another_actor(tmp_path: Path) -> None:
+    """A joining master records its new address there. With the old one, it would retry binding forever."""
     masters = [Daemon(0, "old:1", [], founded=True), Daemon(1, "b:1", [], founded=False)]
     sent = {"cluster.toml": b"", "token": b"secret", "cluster.json": b""}
 
@@ -142,7 +142,7 @@ def test_files_that_an_actor_has_changed_are_not_written_over_by_another_of_its_
 
     write_files(tmp_path, say("old:1", founded=False))
     assert not is_founded(read_files(tmp_path))
-    write_files(tmp_path, say("new:1", founded=True))  # Of a start that was begun again: the old ones are none.
+    write_files(tmp_path, say("new:1", founded=True))  # A repeated first start replaces the unfounded files.
     write_files(tmp_path, say("old:1", founded=True))
     assert read_files(tmp_path) == say("new:1", founded=True)
     write_files(tmp_path, sent := say("old:1", founded=False), overwrite=True)
@@ -150,8 +150,8 @@ def test_files_that_an_actor_has_changed_are_not_written_over_by_another_of_its_
 
 
 @pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"", None])
-def test_what_listens_and_is_no_ray_is_none(says: bytes | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ray's client would wait for ever: on another server, on one that closes, on a GCS that is stuck."""
+def test_non_ray_server_is_detected(says: bytes | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray's client would block forever on an unrelated server, a closed connection or a hung GCS."""
     monkeypatch.setattr(head, "_HANDSHAKE_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
@@ -172,30 +172,30 @@ def test_what_listens_and_is_no_ray_is_none(says: bytes | None, monkeypatch: pyt
         finally:
             done.set()
             thread.join()
-    assert not is_reachable(address)  # Nobody listens any more.
+    assert not is_reachable(address)  # The port is now closed.
 
 
-def test_workers_whose_nodes_go_move_and_keep_their_numbers() -> None:
-    """Where workers are as many as ever, a preempted node would take one for good, and what it runs."""
+def test_workers_move_off_draining_nodes_and_keep_numbers() -> None:
+    """Otherwise preemption would permanently cost a fixed-size cluster a worker and its attempts."""
     going = live(1, running=2, node_goes=True, left_s=60.0)
     assert plan_moves([live(0), going], 5.0).drain == [1]
     drained = replace(going, draining=True)
     assert plan_moves([live(0), drained], 5.0) == Plan(2)
     assert plan_moves([live(0), replace(drained, running=0)], 5.0).move == [1]
     assert plan_moves([live(0), replace(drained, left_s=4.9)], 5.0).move == [1]
-    assert plan_moves([live(0, draining=True), live(1)], 5.0) == Plan(2)  # An operator drains it, or it has moved.
+    assert plan_moves([live(0, draining=True), live(1)], 5.0) == Plan(2)  # Drained by an operator, or already moved.
 
 
-def test_a_worker_with_little_time_left_stops_whatever_it_runs() -> None:
-    """Its attempts would be lost without a word, and missed only after a silence."""
+def test_busy_worker_stops_shortly_before_node_removal() -> None:
+    """Otherwise the loss of its attempts would only be detected after a timeout."""
     late = live(0, running=2, node_goes=True, draining=True, left_s=4.0)
     limits = Limits(least=1, most=4, slots=2, idle_s=60.0, leave_s=5.0)
     assert plan_workers([late, live(1, running=2)], 0, limits).stop == [0]
     assert plan_workers([replace(late, left_s=6.0), live(1, running=2)], 0, limits).stop == []
 
 
-def test_a_master_leads_whose_node_stays() -> None:
-    """A preempted node would take the leader with it, and everybody would wait for an election."""
+def test_leadership_moves_off_draining_node() -> None:
+    """Otherwise preemption would stall the cluster until the next election."""
     assert better_leader(0, [1, 2], [0]) == 1
     assert better_leader(0, [1, 2], [0, 1]) == 2
     assert better_leader(0, [1, 2], [0, 1, 2]) is None
@@ -203,8 +203,8 @@ def test_a_master_leads_whose_node_stays() -> None:
     assert better_leader(None, [1, 2], [0]) is None
 
 
-def test_files_travel_with_certificates_and_settings_name_them_where_they_are(tmp_path: Path) -> None:
-    """A daemon on a node would look for the operator's paths; and keys readable by others are none."""
+def test_certificates_ship_with_files_and_paths_are_rewritten(tmp_path: Path) -> None:
+    """The operator's paths do not exist on the nodes, and private keys must not be readable by others."""
     pytest.importorskip("cryptography")
     operator, node = tmp_path / "operator", tmp_path / "node"
     operator.mkdir()
@@ -226,8 +226,8 @@ def test_files_travel_with_certificates_and_settings_name_them_where_they_are(tm
         files_to_send(cluster)
 
 
-def test_status_says_what_is_wrong() -> None:
-    """Masters that share a node look as healthy as any until it is lost."""
+def test_status_reports_problems() -> None:
+    """Masters that share a node look healthy until it is lost."""
     standing = DaemonStatus("node", "host", 1, 0, 3, 5)
     actors = [Actor("jr-master-0", standing), Actor("jr-worker-0", None)]
     ray = RayStatus("h:1", "jobrunner", True, False, actors, {"node": 30.4, "other": math.inf})

@@ -1,4 +1,4 @@
-"""Restoring a backup and going on without a quorum, on directories alone: no process runs."""
+"""Backup restore and quorum-loss recovery, tested on directories without running any daemons."""
 
 import os
 import shutil
@@ -37,14 +37,16 @@ SETTINGS = Settings(cluster=ClusterSection(masters=3))
 
 
 def make(path: Path, *, odd: int | None = None) -> ClusterDir:
-    """Three masters; the log of each is one key longer than that of the one before it. The last entry of all that have
-    three keys tells the master `odd` to stop."""
+    """Create three masters, each with one more key in its log than the previous one.
+
+    Logs with three keys end with an entry that stops master `odd`.
+    """
     cluster = create_cluster_dir(path, SETTINGS, workers=1, slots=2)
     for slot in range(3):
         cluster.init_master(slot)
         write_log(cluster, slot, keys=slot + 1, stops=cluster.file.masters[odd].member if odd is not None else "")
     for daemon in cluster.file.masters:
-        daemon.joins = daemon.id == 1  # As one that was added, or replaced another.
+        daemon.joins = daemon.id == 1  # Simulate an added or replacement master.
     cluster.write()
     return cluster
 
@@ -63,14 +65,14 @@ def write_log(cluster: ClusterDir, slot: int, *, keys: int, stops: str = "") -> 
 
 
 def keys_of(path: Path) -> list[str]:
-    """What the state holds with which the member in `path` begins."""
+    """Return the keys in the initial state of the member at `path`."""
     found: list[bytes] = []
     replay(str(path), RaftSettings(), restore=found.append, apply=lambda data: None)
     return list(decode_state(found[0]).service.keys.items)
 
 
-def test_the_best_log_that_is_left_counts(tmp_path: Path) -> None:
-    """What was acknowledged is in the longest log of the newest term, if it is anywhere."""
+def test_best_surviving_log_is_chosen(tmp_path: Path) -> None:
+    """If an acknowledged entry survives anywhere, it is in the longest log of the newest term."""
     cluster = make(tmp_path / "c")
     shutil.rmtree(cluster.path / "master-2")
     found = Recovery(cluster.path)
@@ -79,8 +81,8 @@ def test_the_best_log_that_is_left_counts(tmp_path: Path) -> None:
     assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
 
 
-def test_a_master_whose_state_differed_is_not_gone_on_from(tmp_path: Path) -> None:
-    """What is wrong in its memory or on its disk would become the state of all new masters."""
+def test_diverged_master_is_not_used_for_recovery(tmp_path: Path) -> None:
+    """Its corruption would spread to all the new masters."""
     cluster = make(tmp_path / "c", odd=2)
     shutil.rmtree(cluster.path / "master-0")
     found = Recovery(cluster.path)
@@ -94,8 +96,8 @@ def test_a_master_whose_state_differed_is_not_gone_on_from(tmp_path: Path) -> No
     assert "another hash (log up to entry 6 of epoch 2)\n" in said.output and "recovering from master 1" in said.output
 
 
-def test_the_log_of_a_master_whose_state_differed_still_shows_that_nothing_is_lost(tmp_path: Path) -> None:
-    """The operator would be told of a loss, and restore an old backup instead."""
+def test_diverged_master_log_still_counts_towards_quorum(tmp_path: Path) -> None:
+    """Otherwise the operator would be warned of data loss and might restore an older backup instead."""
     cluster = make(tmp_path / "c", odd=1)
     shutil.rmtree(cluster.path / "master-0")
     write_log(cluster, 1, keys=3, stops=cluster.file.masters[1].member)
@@ -103,8 +105,8 @@ def test_the_log_of_a_master_whose_state_differed_still_shows_that_nothing_is_lo
     assert (found.best.slot, found.has_quorum, bool(found.masters[1].problem)) == (2, True, True)
 
 
-def test_if_only_a_master_whose_state_differed_is_left_a_backup_is_asked_for(tmp_path: Path) -> None:
-    """There is nobody who could tell what of it is right."""
+def test_backup_is_required_if_only_diverged_master_survives(tmp_path: Path) -> None:
+    """There is no way to tell which parts of its state are correct."""
     cluster = make(tmp_path / "c", odd=2)
     for slot in range(2):
         shutil.rmtree(cluster.path / f"master-{slot}")
@@ -112,8 +114,8 @@ def test_if_only_a_master_whose_state_differed_is_left_a_backup_is_asked_for(tmp
         Recovery(cluster.path)
 
 
-def test_new_masters_begin_where_the_best_log_ends(tmp_path: Path) -> None:
-    """New ids, so that the old masters are strangers; the same addresses, so that clients find them."""
+def test_new_masters_start_from_end_of_best_log(tmp_path: Path) -> None:
+    """New ids fence off the old masters, and unchanged addresses let clients find the new ones."""
     before = make(tmp_path / "c")
     shutil.rmtree(before.path / "master-2")
     damage(before.path / "master-1" / "00000001.log")
@@ -131,10 +133,8 @@ def test_new_masters_begin_where_the_best_log_ends(tmp_path: Path) -> None:
     assert sorted(path.name for path in after.path.glob("master-*.old-*")) == ["master-0.old-1", "master-1.old-1"]
 
 
-def test_a_recovery_that_was_killed_anywhere_is_done_or_can_be_repeated(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The second disaster, in the middle of the repair of the first, must not be the last."""
+def test_interrupted_recovery_is_complete_or_repeatable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A crash during recovery must not make the cluster unrecoverable."""
     origin = make(tmp_path / "origin").path
     for step in range(100):
         path = tmp_path / str(step)
@@ -153,7 +153,7 @@ def test_a_recovery_that_was_killed_anywhere_is_done_or_can_be_repeated(
 
 
 def _killed_at(path: Path, step: int, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Begin anew, and die at the rename number `step`; False: it was done before."""
+    """Run a fresh recovery that crashes at rename number `step`. Return False if it finished first."""
     real, count = os.rename, 0
 
     def rename(*args: object, **more: object) -> None:
@@ -172,8 +172,8 @@ def _killed_at(path: Path, step: int, monkeypatch: pytest.MonkeyPatch) -> bool:
     return False
 
 
-def test_workers_keep_their_uuid_and_their_blocks(tmp_path: Path) -> None:
-    """A directory of the old cluster's would be refused, and all map output be made again."""
+def test_workers_keep_uuid_and_blocks(tmp_path: Path) -> None:
+    """Otherwise their directories would be rejected and all map output recomputed."""
     cluster = make(tmp_path / "c")
     worker = open_directory(str(cluster.path / "worker-0"), cluster.cluster_id)
     with pytest.raises(SpecError, match="in use by a worker"):
@@ -185,8 +185,8 @@ def test_workers_keep_their_uuid_and_their_blocks(tmp_path: Path) -> None:
     os.close(again.lock)
 
 
-def test_nothing_is_recovered_beside_a_cluster_that_runs(tmp_path: Path) -> None:
-    """Two groups would go on from one log."""
+def test_recovery_is_rejected_while_cluster_is_running(tmp_path: Path) -> None:
+    """Otherwise two groups would continue from the same log."""
     cluster = make(tmp_path / "c")
     store = Store.open(str(cluster.path / "master-1"), RaftSettings())
     with pytest.raises(SpecError, match="in use"):
@@ -199,8 +199,8 @@ def test_nothing_is_recovered_beside_a_cluster_that_runs(tmp_path: Path) -> None
         Recovery(cluster.path)
 
 
-def test_no_master_left_means_a_backup(tmp_path: Path) -> None:
-    """The operator must be told what else there is."""
+def test_error_suggests_backup_when_no_master_survives(tmp_path: Path) -> None:
+    """The operator needs to know the remaining option."""
     cluster = make(tmp_path / "c")
     for slot in range(3):
         damage(cluster.path / f"master-{slot}" / "00000001.log")
@@ -208,8 +208,8 @@ def test_no_master_left_means_a_backup(tmp_path: Path) -> None:
         Recovery(cluster.path)
 
 
-def test_a_restored_cluster_is_another_one_with_the_same_state(tmp_path: Path) -> None:
-    """A clone with the same id would take the original's workers and clients."""
+def test_restored_cluster_has_new_id_and_same_state(tmp_path: Path) -> None:
+    """A clone with the same id would accept the original's workers and clients."""
     cluster = make(tmp_path / "c")
     backup = Recovery(cluster.path).backup()
     made = restore_cluster(backup, "b", tmp_path / "new", SETTINGS, workers=2, now_ms=backup.about.made_ms)
@@ -217,12 +217,12 @@ def test_a_restored_cluster_is_another_one_with_the_same_state(tmp_path: Path) -
     assert read.cluster_id != cluster.cluster_id and read.token != cluster.token
     assert (read.file.hash_seed, read.file.slots) == (cluster.file.hash_seed, cluster.file.slots)
     for daemon in read.file.masters:
-        read.init_master(daemon.id)  # As `cluster up` does: what is there is left alone.
+        read.init_master(daemon.id)  # Like `cluster up`; existing directories are unchanged.
         assert keys_of(read.path / f"master-{daemon.id}") == ["key0", "key1", "key2"]
 
 
-def test_a_restore_refuses_what_it_would_overwrite_and_a_clock_behind(tmp_path: Path) -> None:
-    """A slip in --dir must not cost a cluster; tokens made from an old time may have been given out."""
+def test_restore_rejects_existing_cluster_and_lagging_clock(tmp_path: Path) -> None:
+    """A mistyped --dir must not destroy a cluster, and an old clock could reissue fencing tokens."""
     cluster = make(tmp_path / "c")
     backup = Recovery(cluster.path).backup()
     with pytest.raises(SpecError, match="not empty"):
@@ -232,8 +232,8 @@ def test_a_restore_refuses_what_it_would_overwrite_and_a_clock_behind(tmp_path: 
     assert not (tmp_path / "n" / CLUSTER_FILE).exists()
 
 
-def test_a_wiped_master_is_not_made_again_under_its_id(tmp_path: Path) -> None:
-    """It would vote again with an empty memory, and a majority might forget what it had agreed on."""
+def test_wiped_master_is_not_recreated_with_same_identity(tmp_path: Path) -> None:
+    """It would vote with an empty log, so a majority could lose committed entries."""
     cluster = make(tmp_path / "c")
     shutil.rmtree(cluster.path / "master-1")
     with pytest.raises(CorruptData, match="masters add --replace 1"):

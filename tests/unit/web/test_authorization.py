@@ -1,4 +1,4 @@
-"""Who may ask for what: every rule with requests that keep it and requests that break it."""
+"""Each authorization rule, with requests that satisfy it and requests that violate it."""
 
 import asyncio
 from collections.abc import Mapping
@@ -20,13 +20,13 @@ def caller_of(
     "host",
     ["", "127.0.0.1:7180", "localhost", "LOCALHOST:1", "[::1]:7180", "10.0.0.7:7180", "jobs.example.com", "node7"],
 )
-def test_a_known_name_is_let_in(host: str) -> None:
+def test_known_host_is_accepted(host: str) -> None:
     make_guard().check_name({"Host": host})
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:7180", "127.0.0.1.evil.example", "localhost.evil"])
-def test_a_name_that_others_control_is_refused(host: str) -> None:
-    """By DNS rebinding a page reaches us under its own name, and its browser then takes us for its own site."""
+def test_unknown_host_is_rejected(host: str) -> None:
+    """With DNS rebinding, a page reaches the server under its own name and the browser treats it as same-origin."""
     with pytest.raises(Denied, match="a name in"):
         make_guard().check_name({"Host": host})
 
@@ -35,7 +35,7 @@ def test_a_name_that_others_control_is_refused(host: str) -> None:
 @pytest.mark.parametrize(
     ("headers", "ours"),
     [
-        ({}, True),  # No browser: curl, Prometheus.
+        ({}, True),  # Not a browser: curl, Prometheus.
         ({"Sec-Fetch-Site": "same-origin", "Origin": "https://behind.a.proxy"}, True),
         ({"Sec-Fetch-Site": "none"}, True),
         ({"Sec-Fetch-Site": "same-site"}, False),  # Another port of this host may belong to another user.
@@ -49,8 +49,8 @@ def test_a_name_that_others_control_is_refused(host: str) -> None:
         ({"Origin": "null", "Host": ""}, False),
     ],
 )
-def test_no_method_is_open_to_other_pages(method: str, headers: dict[str, str], ours: bool) -> None:
-    """A rule for POST alone would leave DELETE open."""
+def test_cross_origin_requests_are_rejected_for_every_method(method: str, headers: dict[str, str], ours: bool) -> None:
+    """Checking only POST would leave DELETE exposed."""
     request = {"Host": "127.0.0.1:7180", "Content-Type": "application/json"} | headers
     if ours:
         make_guard().check_origin(method, request)
@@ -60,8 +60,8 @@ def test_no_method_is_open_to_other_pages(method: str, headers: dict[str, str], 
 
 
 @pytest.mark.parametrize("kind", ["", "text/plain", "application/x-www-form-urlencoded", "application/jsonp"])
-def test_every_change_is_json(kind: str) -> None:
-    """A form of another page can send the others, without asking first."""
+def test_mutating_requests_require_json(kind: str) -> None:
+    """A cross-origin form can send the other content types without a preflight request."""
     authorizer = make_guard()
     for method in ("GET", "HEAD"):
         authorizer.check_origin(method, {"Content-Type": kind})
@@ -71,7 +71,7 @@ def test_every_change_is_json(kind: str) -> None:
             authorizer.check_origin(method, {"Content-Type": kind})
 
 
-def test_a_token_gives_its_role_and_the_cluster_s_token_gives_all() -> None:
+def test_access_token_grants_its_role_and_cluster_token_grants_all() -> None:
     assert caller_of({}) == ANONYMOUS
     assert caller_of(bearer(SECRET)) == Caller(WebRole.OPERATE)
     for role in (WebRole.VIEW, WebRole.SUBMIT, WebRole.OPERATE):
@@ -86,12 +86,12 @@ def test_a_token_gives_its_role_and_the_cluster_s_token_gives_all() -> None:
      token().replace("view", "operate"), token().replace("grafana", "root"), token().replace("_0_", "_1_"),
      token()[:-1], token() + "0", SECRET[:-1]],
 )  # fmt: skip
-def test_a_token_that_nobody_has_signed_is_refused(text: str) -> None:
+def test_forged_token_is_rejected(text: str) -> None:
     with pytest.raises(Denied, match="invalid token"):
         caller_of(bearer(text))
 
 
-def test_a_token_ends_and_can_be_revoked() -> None:
+def test_token_expires_and_can_be_revoked() -> None:
     authorizer = make_guard({"grafana": 1})
     with pytest.raises(Denied, match="revoked"):
         caller_of(bearer(token()), authorizer=authorizer)
@@ -100,8 +100,8 @@ def test_a_token_ends_and_can_be_revoked() -> None:
         caller_of(bearer(token(expires_s=int(NOW))))
 
 
-def test_a_cookie_counts_only_as_a_cookie_and_an_old_one_as_none() -> None:
-    """An old cookie must lead to the page's sign-in, not to an error that only deleting cookies mends."""
+def test_cookie_is_not_valid_as_token_and_stale_cookie_is_anonymous() -> None:
+    """A stale cookie must lead to the sign-in page, not to an error that persists until cookies are cleared."""
     good, name = token(GrantKind.COOKIE), "jobrunner-251c504d"
     assert caller_of({}, {name: good}).role == WebRole.VIEW
     assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == WebRole.VIEW
@@ -110,7 +110,7 @@ def test_a_cookie_counts_only_as_a_cookie_and_an_old_one_as_none() -> None:
     assert caller_of({}, {name: good}, make_guard({"grafana": 2})) == ANONYMOUS
 
 
-def test_names_are_checked() -> None:
+def test_user_names_are_validated() -> None:
     assert check_user("a_b.c@d-e") == "a_b.c@d-e"
     for name in ("", "a b", "a/b", "a" * 65, "ä", "a\n"):
         with pytest.raises(SpecError, match="allowed"):

@@ -1,4 +1,4 @@
-"""The frontend of a process, over real sockets: what is open, who gets in, and what each answer carries."""
+"""The HTTP front end over real sockets: public paths, authentication and response headers."""
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -24,7 +24,7 @@ CHECKS = [HealthCheck("disk", ok=True, vital=True), HealthCheck("leader", ok=Tru
 
 
 class Visitor:
-    """Sends requests without a memory for cookies."""
+    """An HTTP client without a cookie jar."""
 
     def __init__(self, session: aiohttp.ClientSession, frontend: FrontEnd, address: str) -> None:
         self.frontend = frontend
@@ -32,7 +32,7 @@ class Visitor:
         self._url = f"http://{address}"
 
     async def ask(self, method: str, path: str, body: object = None, **headers: str) -> tuple[int, Any, SimpleCookie]:
-        """Return status, content and cookies of an answer, which carries what each must carry."""
+        """Send a request, check the mandatory headers, and return the status, body and cookies."""
         sent = {name.replace("_", "-"): value for name, value in headers.items()}
         if method != "GET":
             sent.setdefault("Content-Type", "application/json")
@@ -57,7 +57,7 @@ async def visiting(
     await server.stop()
 
 
-def test_only_the_page_and_probes_are_open() -> None:
+def test_only_static_files_and_probes_are_public() -> None:
     async def main() -> None:
         async with visiting() as visitor:
             for path in (*read_static_files(), "/livez", "/readyz?verbose"):
@@ -76,8 +76,8 @@ def test_only_the_page_and_probes_are_open() -> None:
     run(main)
 
 
-def test_a_ticket_signs_one_browser_in() -> None:
-    """The cookie comes with the requests of scripts, which cannot read it, and of no other site."""
+def test_ticket_is_single_use() -> None:
+    """The resulting cookie is HttpOnly and is not sent with cross-site requests."""
 
     async def main() -> None:
         async with visiting({"ann@example.com": 7}) as visitor:
@@ -99,13 +99,13 @@ def test_a_ticket_signs_one_browser_in() -> None:
     run(main)
 
 
-def test_who_enters_a_token_is_signed_in_for_no_longer_than_it_is_good() -> None:
+def test_cookie_does_not_outlive_token() -> None:
     async def main() -> None:
         async with visiting() as visitor:
             given = {"token": token(expires_s=int(NOW) + 100)}
             cookie = (await visitor.ask("POST", "/login", given, Origin="https://jobs.example.com"))[2]
             assert cookie["__Host-jobrunner-251c504d"]["max-age"] == "100"
-            assert cookie["__Host-jobrunner-251c504d"]["secure"]  # A proxy before us speaks TLS.
+            assert cookie["__Host-jobrunner-251c504d"]["secure"]  # A proxy terminates TLS.
             assert (await visitor.ask("POST", "/login", {"token": SECRET}))[1]["role"] == "operate"
             for wrong in ({"token": "x"}, {"ticket": "x"}, {}, {"token": token(GrantKind.COOKIE)}):
                 assert (await visitor.ask("POST", "/login", wrong))[0] == 403, wrong
@@ -115,8 +115,8 @@ def test_who_enters_a_token_is_signed_in_for_no_longer_than_it_is_good() -> None
     run(main)
 
 
-def test_only_the_cluster_s_own_token_makes_tickets() -> None:
-    """Others could become somebody else, or stay after their token was revoked."""
+def test_only_cluster_token_can_create_tickets() -> None:
+    """Anyone else could impersonate a user or keep access after revocation."""
 
     async def main() -> None:
         async with visiting() as visitor:
@@ -129,8 +129,8 @@ def test_only_the_cluster_s_own_token_makes_tickets() -> None:
     run(main)
 
 
-def test_probes_name_what_has_failed_and_only_the_vital_ends_a_life() -> None:
-    """A restart does not bring back a lost majority."""
+def test_probes_name_failed_checks_and_only_vital_ones_affect_liveness() -> None:
+    """Restarting a master does not restore a lost quorum."""
 
     async def main() -> None:
         async with visiting(checks=[CHECKS[0], HealthCheck("leader", ok=False)], has_page=False) as visitor:
@@ -142,12 +142,12 @@ def test_probes_name_what_has_failed_and_only_the_vital_ends_a_life() -> None:
     run(main)
 
 
-def test_who_may_only_look_can_change_nothing() -> None:
+def test_view_role_is_read_only() -> None:
     for route in TABLE.routes:
         assert (route.role is WebRole.VIEW) == (route.method == "GET"), route.path
 
 
-def test_pages_for_a_team_need_tls_or_a_proxy(tmp_path: Path) -> None:
+def test_web_listen_requires_tls_or_proxy(tmp_path: Path) -> None:
     files = {"tls_cert": "cert.pem", "tls_key": "key.pem"}
     assert pages_address(WebSection()) is None
     assert pages_address(WebSection(listen="127.0.0.1:7180")) == ("127.0.0.1", 7180)

@@ -1,4 +1,4 @@
-"""Metrics of masters: made from the state when somebody asks, read by Prometheus' own parser."""
+"""Master metrics, computed from the state at scrape time and read with the Prometheus parser."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ UNITS = ("_seconds", "_bytes", "_info", "_index", "_total", "_count", "_sum", "_
 
 
 def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) -> Any:
-    """What the metrics of a master read of it."""
+    """Return a stand-in for the parts of a master that the metrics read."""
 
     def leading() -> Any:
         if not leads:
@@ -49,7 +49,7 @@ def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) 
 
 
 def samples(parts: Any) -> dict[str, float]:
-    """Return the value of each series that a master shows, without those of its process."""
+    """Return the value of each series that a master exports, excluding process metrics."""
     text = generate_latest(_Collected(asyncio.run(master_metrics(parts)))).decode()  # type: ignore[arg-type]
     found = {}
     for family in text_string_to_metric_families(text):
@@ -60,7 +60,7 @@ def samples(parts: Any) -> dict[str, float]:
     return {name: value for name, value in found.items() if not name.startswith("process_")}
 
 
-def test_the_leader_speaks_for_the_cluster() -> None:
+def test_leader_reports_cluster_metrics() -> None:
     cluster = FakeCluster()
     cluster.register(1, slots=3)
     cluster.submit()
@@ -79,8 +79,8 @@ def test_the_leader_speaks_for_the_cluster() -> None:
     assert found["raft_peer_connected{peer=2}"] == 0
 
 
-def test_other_masters_speak_only_for_themselves() -> None:
-    """Sums over all masters would count the cluster three times."""
+def test_followers_report_only_their_own_metrics() -> None:
+    """Otherwise summing over all masters would count the cluster three times."""
     cluster = FakeCluster()
     cluster.register(1)
     cluster.submit()
@@ -93,8 +93,8 @@ def test_other_masters_speak_only_for_themselves() -> None:
     }  # fmt: skip
 
 
-def test_counters_stay_when_their_jobs_are_forgotten() -> None:
-    """A counter that falls looks like a restart: rates would be wrong."""
+def test_counters_survive_job_eviction() -> None:
+    """Prometheus treats a decreasing counter as a restart, which distorts rates."""
     cluster = FakeCluster()
     cluster.register(1)
     for number in range(6):
@@ -105,8 +105,8 @@ def test_counters_stay_when_their_jobs_are_forgotten() -> None:
     assert found["attempts_ended_total{cause=done,kind=map}"] == found["jobs_ended_total{state=committed}"] == 6
 
 
-def test_series_do_not_grow_with_jobs_or_names() -> None:
-    """Ids and dates in names of jobs fill a Prometheus within weeks."""
+def test_series_count_is_bounded() -> None:
+    """Job names containing ids or dates would otherwise fill Prometheus within weeks."""
     cluster, totals = FakeCluster(), EndedTotals()
     for number in range(NAMES_MAX + 500):
         job: Any = SimpleNamespace(submit=SimpleNamespace(name=f"n{number}"), state=JobState.COMMITTED, submitted_ms=0)
@@ -120,8 +120,8 @@ def test_series_do_not_grow_with_jobs_or_names() -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True])
-def test_prometheus_is_told_where_masters_and_live_workers_are(tls: bool) -> None:
-    """A master that is down is missed. A lost worker may never come back, and would raise an alert for ever."""
+def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None:
+    """A master that is down should trigger an alert. A lost worker may never return and would alert forever."""
     masters = [MasterInfo(0, "m", "a:1", 1, "leader", 1, 7, 7), MasterInfo(1, "n", "b:1", None, "down", 1, 7, 7)]
     workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", []), WorkerInfo(5, "d:1", 1, "d", 2, "lost", [])]
 

@@ -1,4 +1,4 @@
-"""The page of a job as one file: it has every answer that the page asks for, and no text of a user becomes markup."""
+"""The single-file report embeds every response that the page needs, and escapes user content."""
 
 import base64
 import json
@@ -16,7 +16,7 @@ def attempt(number: int, message: str) -> dict[str, Any]:
 
 
 class Cluster:
-    """Answers like a master whose job has failed in its last attempt."""
+    """A fake master whose job failed on its last attempt."""
 
     def __init__(self, tasks: int = 2) -> None:
         self.asked: list[str] = []
@@ -37,8 +37,8 @@ class Cluster:
         return json.dumps(self.job if path == f"jobs/{JOB}" else {}).encode()
 
 
-def test_all_tasks_are_asked_for_and_the_logs_of_a_few_alike_attempts() -> None:
-    """The attempt that failed the job is the one that people open. Thousands of others may have failed like it."""
+def test_report_fetches_all_tasks_and_samples_failure_logs() -> None:
+    """The attempt that failed the job matters most; thousands of others may have the same error."""
     cluster = Cluster()
     answers = collect(cluster.get, JOB)
     assert [path for path in answers if "columns" in path] == [
@@ -49,12 +49,12 @@ def test_all_tasks_are_asked_for_and_the_logs_of_a_few_alike_attempts() -> None:
     assert answers[f"jobs/{JOB}/attempts/map/9/0/log?stream=stderr"] == EVIL
 
 
-def test_the_timeline_of_a_huge_job_is_left_out() -> None:
+def test_timeline_is_omitted_for_huge_job() -> None:
     assert not any("columns" in path for path in collect(Cluster(tasks=1_000_000).get, JOB))
 
 
-def test_a_text_of_a_user_cannot_leave_its_place() -> None:
-    """Job names and logs may hold anything, and a report is opened by people who trust it."""
+def test_user_content_is_escaped() -> None:
+    """Job names and logs are untrusted, but readers trust the report."""
     page = make_page(collect(Cluster().get, JOB), JOB, "2026-12-20T22:00:00.000Z")
     assert "<script>alert" not in page
     scripts = re.findall(r"<script[^>]*>", page)

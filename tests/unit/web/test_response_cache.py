@@ -1,4 +1,4 @@
-"""Readers share answers and events, and none of them misses what it has heard of."""
+"""Clients share responses and events, but never get data older than an event they have seen."""
 
 import asyncio
 from typing import Any
@@ -14,8 +14,8 @@ from tests.support.cli_fakes import JOB
 from tests.support.web_fakes import FakeSource
 
 
-def test_an_answer_is_shared_only_if_it_shows_what_the_caller_has_heard_of() -> None:
-    """Else a page would show a job as running for ever: after its last event, nothing makes the page ask again."""
+def test_cached_response_is_used_only_if_as_recent_as_client_index() -> None:
+    """Otherwise a page could show a job as running forever, since it does not refetch after the last event."""
     index, made = 7, 0
 
     async def make() -> EncodedResponse:
@@ -37,8 +37,8 @@ def test_an_answer_is_shared_only_if_it_shows_what_the_caller_has_heard_of() -> 
     asyncio.run(main())
 
 
-def test_an_error_is_not_kept() -> None:
-    """The next caller may be luckier."""
+def test_errors_are_not_cached() -> None:
+    """The next request may succeed."""
 
     async def fail() -> EncodedResponse:
         raise Unavailable("no leader")
@@ -55,8 +55,8 @@ def test_an_error_is_not_kept() -> None:
     asyncio.run(main())
 
 
-def test_the_story_goes_on_where_the_last_event_ended_at_any_master() -> None:
-    """All masters count events alike, so the id of an event says it all."""
+def test_job_history_resumes_from_last_event_id_on_any_master() -> None:
+    """All masters number events identically, so the id alone identifies the position."""
     source, story = FakeSource(), [HistoryEvent(number, 0, "assigned") for number in range(1, 6)]
 
     async def ask(message: Any) -> Any:

@@ -1,4 +1,4 @@
-"""REST: what a program gets for what it asks."""
+"""The REST API's responses."""
 
 import asyncio
 import json
@@ -46,7 +46,7 @@ def respond(
 
 
 def ask(path: str, source: FakeSource | None = None, **more: Any) -> tuple[int, Any]:
-    """Return status and JSON of the answer."""
+    """Return the response's status and JSON body."""
     answer = respond(path, source, **more)
     return answer.status, json.loads(answer.body)
 
@@ -55,20 +55,20 @@ def with_job(state: JobState = JobState.RUNNING) -> FakeSource:
     return FakeSource(FakeMasters(jobs={JOB: status_of(state)}))
 
 
-def test_a_job_is_found_by_its_id_in_both_forms() -> None:
-    """Lineage and traces know the same number as a uuid."""
+def test_job_is_found_by_id_or_uuid() -> None:
+    """Lineage events and traces use the UUID form."""
     for id in (JOB, "00000000-0000-0000-0000-00000000004d"):
         status, job = ask(f"/api/v1/jobs/{id}", with_job())
         assert (status, job["id"], job["state"]) == (200, JOB, "running")
 
 
-def test_lists_say_where_they_go_on() -> None:
-    """Else a program takes the first page for all."""
+def test_lists_return_pagination_cursor() -> None:
+    """Otherwise a client would mistake the first page for the whole list."""
     assert ask("/api/v1/jobs?limit=1&state=running&state=failed", with_job())[1]["next"] is None
 
 
-def test_an_error_says_who_can_mend_it_and_how() -> None:
-    """Programs look at `kind`, people read `detail`."""
+def test_errors_have_status_kind_and_detail() -> None:
+    """Programs check `kind`; users read `detail`."""
     status, problem = ask("/api/v1/jobs/j-0", with_job())
     assert (status, problem["kind"]) == (400, "SpecError")
     assert ask(f"/api/v1/jobs/{JOB}")[1] == {
@@ -82,13 +82,13 @@ def test_an_error_says_who_can_mend_it_and_how() -> None:
     assert ask("/api/v1/jobs", role=WebRole.NONE)[0] == 403
 
 
-def test_the_committed_description_is_that_of_the_routes() -> None:
-    """Clients are made from it. After a change, run `python -m jobrunner.web.rest docs/openapi.json`."""
+def test_committed_openapi_document_matches_routes() -> None:
+    """Clients are generated from it. To update it, run `python -m jobrunner.web.rest docs/openapi.json`."""
     assert json.loads((ROOT / "docs/openapi.json").read_text()) == json.loads(document(TABLE))
 
 
-def test_a_log_says_where_it_comes_from_and_where_it_begins() -> None:
-    """A reader who follows it asks for the next piece from there."""
+def test_log_response_reports_source_and_offset() -> None:
+    """A client following the log needs the offset to request the next chunk."""
     masters = FakeMasters(jobs={JOB: status_of(JobState.FAILED)}, attempts=[failed_attempt()])
     answer = respond(f"/api/v1/jobs/{JOB}/attempts/map/1/3/log?offset=2", FakeSource(masters, stderr=b"abcdef"))
     assert (answer.status, answer.body, answer.content_type) == (200, b"cdef", "text/plain")
@@ -97,8 +97,8 @@ def test_a_log_says_where_it_comes_from_and_where_it_begins() -> None:
     assert ask(f"/api/v1/jobs/{JOB}/attempts/map/1/9/log", FakeSource(masters))[0] == 404
 
 
-def test_who_may_only_look_changes_nothing() -> None:
-    """The page hides its buttons, but a program does not ask the page."""
+def test_view_role_cannot_modify_anything() -> None:
+    """The web UI hides its buttons, but API clients bypass it."""
     for route in TABLE.routes:
         if route.method != "GET":
             path = route.path.replace("{job}", JOB).replace("{worker}", "0").replace("{master}", "0")
@@ -107,8 +107,8 @@ def test_who_may_only_look_changes_nothing() -> None:
             assert source.masters.told == []
 
 
-def test_a_submitter_kills_only_jobs_of_his_own() -> None:
-    """Else one team ends the work of another by mistake."""
+def test_submit_role_can_kill_only_own_jobs() -> None:
+    """Otherwise one team could kill another's job by mistake."""
     path = f"/api/v1/jobs/{JOB}/kill"
     for user, status in (("ann", 200), ("bob", 403)):
         source = with_job()
@@ -116,24 +116,24 @@ def test_a_submitter_kills_only_jobs_of_his_own() -> None:
         assert (KillJob(JOB, f"killed by {user}") in source.masters.told) == (status == 200)
 
 
-def test_a_kill_of_a_committing_job_is_refused_only_with_the_lock() -> None:
-    """The answer was an error, and the job was killed all the same."""
+def test_kill_of_committing_job_is_rejected_only_if_lock_is_held() -> None:
+    """The response must not be an error if the job is in fact killed."""
     for lock, status in (("held", 409), ("waiting", 200)):
         job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0))
         source = FakeSource(FakeMasters(jobs={JOB: job}))
         assert ask(f"/api/v1/jobs/{JOB}/kill", source, method="POST", role=WebRole.OPERATE)[0] == status
 
 
-def test_a_body_is_checked_like_a_query() -> None:
-    """A reason in the wrong field would be lost."""
+def test_body_is_validated_like_query() -> None:
+    """A misnamed field would otherwise be silently ignored."""
     path = f"/api/v1/jobs/{JOB}/kill"
     for body, found in ((b"{", "body"), (b"[]", "body"), (b'{"why": "x"}', "why"), (b'{"job": "x"}', "job")):
         status, problem = ask(path, with_job(), method="POST", role=WebRole.OPERATE, body=body)
         assert status == 400 and found in problem["detail"], problem
 
 
-def test_events_tell_what_has_changed_and_last_where_to_go_on() -> None:
-    """A page that shows one job need not hear of the others."""
+def test_events_report_changes_and_end_with_resume_id() -> None:
+    """A page that shows one job receives no events for other jobs."""
     one, two = (JobChange(JobId(f"j-{n}"), 3, JobState.RUNNING, []) for n in (1, 2))
     changes = Changes(9, (one, two), cluster=True)
     assert [kind for kind, _ in events_of(changes)] == ["cluster", "jobs"]
@@ -141,8 +141,8 @@ def test_events_tell_what_has_changed_and_last_where_to_go_on() -> None:
     assert list(events_of(Changes(9, reset=True))) == [("reset", {})]
 
 
-def test_attempts_that_overlap_get_tracks_of_their_own() -> None:
-    """Perfetto draws two bars of one track over each other."""
+def test_overlapping_attempts_get_separate_tracks() -> None:
+    """Perfetto would draw them on top of each other on a single track."""
     tracks, bars = Tracks(), [Bar(0, 1, 10, "map/0", "map", "done"), Bar(5, 1, 10, "map/1", "map", "done"),
                               Bar(10, 1, 5, "map/2", "map", "done")]  # fmt: skip
     events = [json.loads(event) for bar in bars for event in tracks.events(bar)]
@@ -151,8 +151,8 @@ def test_attempts_that_overlap_get_tracks_of_their_own() -> None:
     ]  # fmt: skip
 
 
-def test_too_many_requests_at_once_are_told_to_come_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The masters have other work. Whoever waits for a worker's log takes no turn from those who only ask a master."""
+def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit protects the master's other work. Requests waiting for a worker's log do not count towards it."""
     monkeypatch.setattr("jobrunner.web.app._BUSY_S", 0.01)
 
     async def main() -> None:

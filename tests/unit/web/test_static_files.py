@@ -1,4 +1,4 @@
-"""The files of the pages: libraries as npm has them, and nothing that a proxy or the security policy would stop."""
+"""The web UI's static files: unmodified libraries, and compatibility with proxies and the security policy."""
 
 import hashlib
 import re
@@ -12,8 +12,8 @@ from jobrunner.web.vendor import LIBRARIES, LIST
 OWN = sorted(path for path in STATIC.iterdir() if path.suffix in (".js", ".html", ".css"))
 
 
-def test_each_library_is_as_npm_has_it() -> None:
-    """Somebody who changes a library here would lose the change with its next version."""
+def test_vendored_libraries_are_unmodified() -> None:
+    """Local changes would be lost at the next library update."""
     listed = tomllib.loads(LIST.read_text())
     assert {name: each["version"] for name, each in listed.items()} == {each.name: each.version for each in LIBRARIES}
     for library in LIBRARIES:
@@ -25,15 +25,15 @@ def test_each_library_is_as_npm_has_it() -> None:
 
 
 @pytest.mark.parametrize("path", OWN, ids=lambda path: path.name)
-def test_a_page_works_below_any_path_and_without_network(path) -> None:  # type: ignore[no-untyped-def]
-    """An address that begins with a slash leaves the path of a proxy. Without network, no other host can be reached."""
+def test_web_ui_uses_only_relative_urls(path) -> None:  # type: ignore[no-untyped-def]
+    """Absolute paths break behind a proxy's path prefix, and external hosts are unreachable offline."""
     text = path.read_text()
     assert not re.search(r"""(src|href|from|import|url\(|fetch\(|EventSource\()\s*=?\s*["'`](/|https?:)""", text)
     assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|unsafeHTML|\beval\b|new Function", text)
     assert len(text.splitlines()) <= 500, "split it"
 
 
-def test_all_modules_are_joined_and_none_could_end_the_element_of_a_report() -> None:
+def test_bundle_has_all_modules_and_is_safe_to_inline() -> None:
     joined = join_files()["page.js"]
     assert not re.search(r"""\b(import|export)\s*["'{]""", joined)
     assert not re.search("</script|</style|<!--", "".join(join_files().values()))
@@ -41,8 +41,8 @@ def test_all_modules_are_joined_and_none_could_end_the_element_of_a_report() -> 
     assert {line for line in lines if not re.match("(im|ex)port ", line)} <= set(joined.splitlines())
 
 
-def test_browsers_keep_scripts_for_ever_but_never_the_page() -> None:
-    """The page names them by a hash. After an upgrade, no browser may mix scripts of two versions."""
+def test_scripts_are_cached_indefinitely_but_index_is_not() -> None:
+    """The index references scripts by hash, so browsers cannot mix versions after an upgrade."""
     files = read_static_files()
     named = re.findall(r'(?:src|href)="([^"]+)"', files["/"].data.decode())
     assert {files[f"/{name}"].headers["Cache-Control"] for name in named} == {"max-age=31536000, immutable"}
