@@ -146,7 +146,7 @@ class Later(Late):
 def test_values_read_again_or_late_are_an_error(reduce: Any, value: int) -> None:
     """They would be none: a mean of 0."""
     job = Job(map=lambda line: [(key, value) for key in "aabbb"], reduce=reduce)
-    with pytest.raises(JobrunnerError, match=r"the values of key 'a' were (already consumed|read after) .* list"):
+    with pytest.raises(JobrunnerError, match=r"the values of key 'a' were (already consumed|read after).* list"):
         run_inline(job, ["line"] * 4, reducers=1)
 
 
