@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, Self
 
 import msgspec
 
-from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, usual_token
+from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, default_token
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.job import Job, Urls
 from jobrunner.api.kv import Kv
@@ -99,7 +99,7 @@ class Client:
         """
         self.addresses = parse_addresses(addresses)
         self.settings = resolve_settings(settings)
-        self._token = usual_token() if token is None else token
+        self._token = default_token() if token is None else token
         self._cluster_id = cluster_id
         self._connection = ClusterConnection(
             self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
@@ -211,12 +211,12 @@ class Client:
         self._upload_missing(built, message)
         try:
             with submitting(built.plan):
-                answer = self._submit_uploaded(built, message)
+                response = self._submit_uploaded(built, message)
         except Unknown as error:
             job = built.submit.job
             raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
         failpoint("client.submit.after")
-        return JobHandle(self._connection, answer.job)
+        return JobHandle(self._connection, response.job)
 
     def _submit_uploaded(self, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
         """Submit the job, retrying a limited number of times after transient refusals."""
@@ -360,7 +360,7 @@ class Client:
             info = self.cluster()
             others = [one for one in info.masters if one.id != info.leader and one.role != "down"]
             if not others:
-                raise Refused("there is no other master that runs")
+                raise Refused("no other master is running")
             master = max(others, key=lambda one: (one.commit_index, -one.id)).id
         return self._connection.call(TransferLeadership(master), Transferred).leader
 
@@ -500,5 +500,5 @@ def only_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
         raise UnknownJob(f"no job {text}", job=text)
     if count > 1:
         names = ", ".join(sorted(jobs)) + (f" and {count - len(jobs)} more" if count > len(jobs) else "")
-        raise SpecError(f"job: found {text}, which may be {names}; allowed: as much of an id as only one job has")
+        raise SpecError(f"job: found {text}, which may be {names}; allowed: an unambiguous job id prefix")
     return jobs[0]

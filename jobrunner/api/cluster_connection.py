@@ -30,7 +30,7 @@ Reply = TypeVar("Reply", bound=msgspec.Struct)
 T = TypeVar("T")
 
 _CLOSE_S = 2.0
-_SILENT_S = 5.0  # Log a warning if no master has responded after this long.
+_WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
 _SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
 
 
@@ -54,7 +54,7 @@ class ClusterConnection:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._calls: asyncio.Task[Calls] | None = None
-        self._has_answered = False
+        self._has_responded = False
         self._closed = False
 
     def call(
@@ -65,13 +65,13 @@ class ClusterConnection:
         Raises the error returned by the masters, or Unavailable or Unknown if none was reached within `deadline_s`
         (default: `limits.reach_timeout_ms`).
         """
-        return self.run(self.ask(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
+        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
 
     def start(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0
     ) -> "concurrent.futures.Future[Reply]":
         """Send `message` and return a future for the response."""
-        return self.spawn(self.ask(message, reply, long_poll_ms=long_poll_ms))
+        return self.spawn(self.request(message, reply, long_poll_ms=long_poll_ms))
 
     def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
         """Return the file that a master serves at `path`. Raises Unavailable, Refused or Denied."""
@@ -137,29 +137,31 @@ class ClusterConnection:
         """
         return await asyncio.wrap_future(self.spawn(coroutine))
 
-    async def ask(
+    async def request(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
         """Send a request as `call` does, from the loop's thread."""
         calls = await self._connected()
         if deadline_s is None:
             deadline_s = self._limits.reach_timeout_ms / 1000
-        silence = None
-        if not self._has_answered and deadline_s > _SILENT_S:
-            warning = "no master has answered for %g s; giving up after %g s", _SILENT_S, deadline_s
-            silence = asyncio.get_running_loop().call_later(_SILENT_S + long_poll_ms / 1000, logger.warning, *warning)
+        warning_timer = None
+        if not self._has_responded and deadline_s > _WARN_AFTER_S:
+            warning = "no master has responded for %g s; timing out after %g s", _WARN_AFTER_S, deadline_s
+            warning_timer = asyncio.get_running_loop().call_later(
+                _WARN_AFTER_S + long_poll_ms / 1000, logger.warning, *warning
+            )
         try:
-            answer = await calls.call(
+            response = await calls.call(
                 message,
                 deadline_s=deadline_s + long_poll_ms / 1000,
                 timeout_s=(self._limits.call_timeout_ms + long_poll_ms) / 1000,
             )
-            self._has_answered = True
+            self._has_responded = True
         finally:
-            if silence is not None:
-                silence.cancel()
-        assert isinstance(answer, reply), f"{type(message).__name__} was answered by {type(answer).__name__}"
-        return answer
+            if warning_timer is not None:
+                warning_timer.cancel()
+        assert isinstance(response, reply), f"{type(message).__name__} got a response of type {type(response).__name__}"
+        return response
 
     async def _fetch(self, path: str, bytes_max: int, timeout_s: float) -> bytes:
         calls = await self._connected()
@@ -281,11 +283,11 @@ def read_token(path: Path) -> str:
     except (OSError, UnicodeDecodeError) as error:
         raise SpecError(f"token file {path}: cannot be read: {getattr(error, 'strerror', None) or error}") from error
     if not token:
-        raise SpecError(f"token file {path}: it is empty")
+        raise SpecError(f"token file {path}: file is empty")
     return token
 
 
-def usual_token(environ: Mapping[str, str] | None = None, home: Path = HOME) -> str:
+def default_token(environ: Mapping[str, str] | None = None, home: Path = HOME) -> str:
     """Return the token from the file named by JOBRUNNER_TOKEN_FILE, or else from the cluster directory `home`.
 
     Raises SpecError if there is no readable token.

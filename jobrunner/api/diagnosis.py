@@ -87,7 +87,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
             "workers",
             [node],
             f"{names([node])} is lost" + (f" ({worker.reason})" if worker.reason else ""),
-            f"start it and let it reach the masters; if it is gone for good, run `jobrunner workers forget {node.id}`",
+            f"start it and let it reach the masters; if it is decommissioned, run `jobrunner workers forget {node.id}`",
         )
     if not present:
         yield problem("workers", [], "no worker is live", "start one with `jobrunner worker` or `jobrunner cluster up`")
@@ -98,8 +98,8 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
 
 def silence_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
     for reason, nodes in _group(reasons).items():
-        fix = "look at the worker's log, and restart it if it hangs; on a busy machine, raise --timeout"
-        yield problem("workers", nodes, f"{names(nodes)} did not answer ({reason})", fix)
+        fix = "check the worker's log, and restart it if it hangs; on a busy machine, raise --timeout"
+        yield problem("workers", nodes, f"{names(nodes)} did not respond ({reason})", fix)
 
 
 # --- links ---

@@ -45,7 +45,7 @@ _PACKAGES = ("pyarrow", "numpy", "cloudpickle", "msgspec", "fsspec")
 _STORE_PACKAGES = {"s3": "s3fs", "gs": "gcsfs", "abfs": "adlfs", "sftp": "paramiko", "ssh": "paramiko"}
 _CHECKS_MAX = 32  # Concurrent checks.
 _SAMPLE_MAX = 7
-_ANSWER_MS = 5_000  # Grace period for the response to a check that timed out.
+_GRACE_MS = 5_000  # Grace period for the response to a check that timed out.
 
 _Outcome = TypeVar("_Outcome", bound=msgspec.Struct)
 Access = Literal["read", "write", "read and write"]
@@ -91,11 +91,11 @@ class Doctor:
         self._timeout_ms = round(timeout_s * 1000)
         self._in_flight = asyncio.Semaphore(_CHECKS_MAX)
         self._identities: dict[Node, str] = {}  # Workers that have responded.
-        self._silent: dict[Node, str] = {}  # Unresponsive workers and why. They are excluded from later checks.
+        self._unresponsive: dict[Node, str] = {}  # Unresponsive workers and why. They are excluded from later checks.
 
     async def run(self, urls: Sequence[str]) -> DoctorReport:
         """Run all checks. Raises SpecError if a URL is invalid here, and Unavailable if there is no leader."""
-        cluster = await self._connection.ask(GetCluster(), ClusterInfo)
+        cluster = await self._connection.request(GetCluster(), ClusterInfo)
         masters = {
             Node("master", one.id, split_address(one.address)[0], one.address): one.member
             for one in cluster.masters
@@ -111,12 +111,12 @@ class Doctor:
             problems += found
         problems += await self._check_hosts(urls)
         problems += await self._check_links(masters)
-        problems = [*diagnosis.daemon_problems(cluster), *diagnosis.silence_problems(self._silent), *problems]
+        problems = [*diagnosis.daemon_problems(cluster), *diagnosis.silence_problems(self._unresponsive), *problems]
         return DoctorReport(not problems, len(masters), len(self._workers), checked, problems)
 
     async def is_shared(self, url: str) -> bool:
         """Return whether most sampled worker hosts see the same storage at `url` as this machine."""
-        cluster = await self._connection.ask(GetCluster(), ClusterInfo)
+        cluster = await self._connection.request(GetCluster(), ClusterInfo)
         hosts = {
             one.host: Node("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
         }
@@ -128,14 +128,14 @@ class Doctor:
 
     @property
     def _workers(self) -> list[Node]:
-        return sorted(self._identities.keys() - self._silent.keys())
+        return sorted(self._identities.keys() - self._unresponsive.keys())
 
     async def _relay(self, worker: Node, check: Check, extra_ms: int = 0) -> RelayedCheck:
         """Run a check on a worker. The caller holds `_in_flight`."""
         request = RelayCheck(worker.id, worker.address, check, self._timeout_ms + extra_ms)
-        relayed = await self._connection.ask(request, RelayedCheck, long_poll_ms=request.timeout_ms)
+        relayed = await self._connection.request(request, RelayedCheck, long_poll_ms=request.timeout_ms)
         if isinstance(relayed.outcome, CheckFailed) and relayed.outcome.cause == "silent":
-            self._silent.setdefault(worker, relayed.outcome.reason)
+            self._unresponsive.setdefault(worker, relayed.outcome.reason)
         return relayed
 
     async def _inspect_workers(
@@ -143,13 +143,17 @@ class Doctor:
     ) -> dict[Node, _Outcome | CheckFailed]:
         """Run a check on all workers and return the outcomes of those that respond."""
 
-        async def ask(worker: Node) -> object:
+        async def inspect(worker: Node) -> object:
             async with self._in_flight:
-                return (await self._relay(worker, check(worker), round(START_S * 1000) + _ANSWER_MS)).outcome
+                return (await self._relay(worker, check(worker), round(START_S * 1000) + _GRACE_MS)).outcome
 
         workers = self._workers
-        outcomes = zip(workers, await asyncio.gather(*map(ask, workers)), strict=True)
-        return {node: one for node, one in outcomes if node not in self._silent and isinstance(one, kind | CheckFailed)}
+        outcomes = zip(workers, await asyncio.gather(*map(inspect, workers)), strict=True)
+        return {
+            node: one
+            for node, one in outcomes
+            if node not in self._unresponsive and isinstance(one, kind | CheckFailed)
+        }
 
     async def _check_clocks(self, workers: Sequence[Node], leader: Node | None) -> list[Problem]:
         """Measure offsets from the leader's clock, bracketing each reading between two readings of another clock.
@@ -194,16 +198,16 @@ class Doctor:
             # Each worker starts with its successor, so that they do not all dial the same peer at once.
             targets = [*workers[position + 1 :], *workers[:position], *masters]
             async with self._in_flight:
-                while targets and source not in self._silent:
+                while targets and source not in self._unresponsive:
                     batch, targets = targets[:DIALS_MAX], targets[DIALS_MAX:]
                     check = DialPeers([DialTarget(node.address, identities[node]) for node in batch], self._timeout_ms)
-                    outcome = (await self._relay(source, check, _ANSWER_MS)).outcome
+                    outcome = (await self._relay(source, check, _GRACE_MS)).outcome
                     if isinstance(outcome, DialErrors):
                         failed = zip(batch, outcome.errors, strict=True)
                         errors.update({(source, target): error for target, error in failed if error})
 
         await asyncio.gather(*(dial_from(position, source) for position, source in enumerate(workers)))
-        errors = {link: error for link, error in errors.items() if self._silent.keys().isdisjoint(link)}
+        errors = {link: error for link, error in errors.items() if self._unresponsive.keys().isdisjoint(link)}
         return list(diagnosis.link_problems(self._workers, errors))
 
     async def _check_url(self, url: str) -> tuple[CheckedUrl, list[Problem]]:
@@ -245,6 +249,6 @@ class Doctor:
             deleted = await inspector.ask(DeleteMarkers(marker, others, self._timeout_ms))
             if isinstance(deleted, CheckFailed):
                 message = f"this machine cannot delete {shown_url(marker)} ({deleted.reason})"
-                fix = "delete all files whose names begin like this one's, and allow deletion: jobs need it"
+                fix = "delete all files with this prefix, and allow deletion: jobs need it"
                 problems.append(diagnosis.problem("storage", [], message, fix))
         return (access or "read") if outcomes else None, problems

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
 _NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
-_LOOK_S = 0.2  # Polling interval of `watch`.
+_POLL_S = 0.2  # Polling interval of `watch`.
 _RECORD_BYTES = 200  # Longer records are truncated in error messages.
 
 
@@ -135,8 +135,8 @@ class JobHandle:
         while True:
             left_s = _WAIT_MS / 1000 if deadline is None else max(0.0, deadline - time.monotonic())
             wait_ms = min(_WAIT_MS, round(left_s * 1000))
-            question = WaitJob(self.id, _NO_VERSION, wait_ms, tidy)
-            status = self._connection.call(question, JobStatus, long_poll_ms=wait_ms)
+            request = WaitJob(self.id, _NO_VERSION, wait_ms, tidy)
+            status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not tidy):
                 delete_unseen_sentinel(status)
                 return status
@@ -149,8 +149,8 @@ class JobHandle:
         Raises TimeoutError after `timeout` seconds.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
-        question = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
-        end = self._connection.start(question, JobStatus, long_poll_ms=_WAIT_MS)
+        request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
+        end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
         seen: object = None
         try:
             while True:
@@ -164,8 +164,8 @@ class JobHandle:
                 if deadline is not None and time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
                 if end.done():
-                    end = self._connection.start(question, JobStatus, long_poll_ms=_WAIT_MS)
-                left_s = _LOOK_S if deadline is None else min(_LOOK_S, max(0.0, deadline - time.monotonic()))
+                    end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+                left_s = _POLL_S if deadline is None else min(_POLL_S, max(0.0, deadline - time.monotonic()))
                 try:
                     wait_for(end, left_s)
                 except TimeoutError:
@@ -208,7 +208,7 @@ class JobHandle:
     def attempts(self, task: TaskId | None = None, *, failed_only: bool = False) -> list[AttemptInfo]:
         """Return the job's running, unsuccessful and accepted attempts, in start order.
 
-        `task` restricts the list to one task, and `failed_only` to failed attempts.
+        `task` restricts the list to one task, and `failed_only` to unsuccessful attempts.
         """
         page = self._connection.call(GetAttempts(self.id, task, failed_only), AttemptList)
         attempts = {info.attempt: info for info in page.attempts}  # An attempt may appear on two pages.

@@ -57,7 +57,7 @@ def check_text_files(files: "Sequence[InputFile]", *, split_bytes: int, encoding
     _refuse(refused, "lines of text, which may be compressed, one file each")
     largest = max((files[number] for number in whole), key=lambda file: file.bytes, default=None)
     if largest and largest.bytes > _LARGE * split_bytes:
-        text = "input %s can only be read from its start, so that one map reads all of its %d MiB"
+        text = "input %s is not splittable, so a single map task reads all %d MiB"
         logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
     return frozenset(whole)
 
@@ -66,7 +66,7 @@ def check_binary_files(files: "Sequence[InputFile]") -> None:
     """Raise SpecError if files of a binary format, such as Parquet, are compressed or of unknown size."""
     packed = [file for file in files if compression_of(file.url) or _is_archive(file.url)]
     refused = [f"{shown_url(file.url)} is compressed: unpack it" for file in packed]
-    refused += [f"{shown_url(file.url)} does not say its size: copy it" for file in files if file.bytes == UNSIZED]
+    refused += [f"{shown_url(file.url)} has an unknown size: copy it" for file in files if file.bytes == UNSIZED]
     _refuse(refused, "files that are not compressed")
 
 
@@ -100,7 +100,7 @@ def check_csv_types(files: "Sequence[InputFile]", shape: "Csv", *, encoding: str
         text = f"Csv: found types for {unknown}, allowed: columns of the input ({', '.join(map(repr, found)):.500})"
         if len(sample) == len(files):
             raise SpecError(text)
-        logger.warning("%s, judging by %d of %d files", text, len(sample), len(files))
+        logger.warning("%s, based on %d of %d files", text, len(sample), len(files))
 
 
 def without_ranges(files: "Sequence[InputFile]", *, split_bytes: int) -> set[int]:
@@ -239,11 +239,11 @@ class _Checker:
     def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
         """Treat individually named files as a glob if there are several and they cover their directories."""
         named = [one for one in directories if one.named]
-        if sum(len(one.named) for one in named) < 2 or any(map(self._leaves_files_out, named)):
+        if sum(len(one.named) for one in named) < 2 or any(map(self._omits_files, named)):
             return list(directories)
         return [replace(one, named=frozenset(), pattern="*") if one.named else one for one in directories]
 
-    def _leaves_files_out(self, directory: InputDirectory) -> bool:
+    def _omits_files(self, directory: InputDirectory) -> bool:
         suffixes = {os.path.splitext(name)[1] for name in directory.named}
         others = (name for name in self._names(directory.url) if name not in directory.named and not is_hidden(name))
         return any(os.path.splitext(name)[1] in suffixes for name in others)
@@ -360,4 +360,4 @@ def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile])
             budget -= part.bytes
             with open_input(file.url) as opened:
                 if f"crc32:{crc32(opened.read(), 0):08x}" != part.checksum:
-                    yield f"{part.name} has another checksum"
+                    yield f"{part.name} has a different checksum"

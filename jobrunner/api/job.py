@@ -42,7 +42,7 @@ def read_resource_request(
 
 def _milli_cpus(cpus: object) -> int:
     if isinstance(cpus, bool) or not isinstance(cpus, int | float) or not 0.001 <= cpus <= CPUS_MAX:
-        raise SpecError(f"cpus: found {cpus!r}, allowed: a number of processors from 0.001 to {CPUS_MAX}")
+        raise SpecError(f"cpus: found {cpus!r}, allowed: a number of CPUs from 0.001 to {CPUS_MAX}")
     return round(cpus * 1000)
 
 

@@ -36,15 +36,15 @@ class _KvRequests:
         self._ttl_ms = ttl_ms
 
     async def get(self, key: str) -> KeyValue | None:
-        items = (await self.connection.ask(ReadKeys(key, exact=True), Keys)).items
+        items = (await self.connection.request(ReadKeys(key, exact=True), Keys)).items
         return items[0] if items else None
 
     async def list(self, prefix: str) -> "list[KeyValue]":
         items: list[KeyValue] = []
-        page = await self.connection.ask(ReadKeys(prefix), Keys)
+        page = await self.connection.request(ReadKeys(prefix), Keys)
         items += page.items
         while page.more:
-            page = await self.connection.ask(ReadKeys(prefix, after=items[-1].key), Keys)
+            page = await self.connection.request(ReadKeys(prefix, after=items[-1].key), Keys)
             items += page.items
         return items
 
@@ -63,15 +63,15 @@ class _KvRequests:
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep]
     ) -> Transacted:
         session = await self._sessions.get(self._ttl_ms)
-        outcome = await session.ask(Transact([*compares], [*then], [*otherwise]))
+        outcome = await session.execute(Transact([*compares], [*then], [*otherwise]))
         assert isinstance(outcome, Transacted)
         return outcome
 
     async def next_revision(self, prefix: str) -> int:
-        return (await self.connection.ask(ReadKeys(prefix, exact=True), Keys)).revision + 1
+        return (await self.connection.request(ReadKeys(prefix, exact=True), Keys)).revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
-        return await self.connection.ask(WatchKeys(prefix, revision, _POLL_MS), KeyChanges, long_poll_ms=_POLL_MS)
+        return await self.connection.request(WatchKeys(prefix, revision, _POLL_MS), KeyChanges, long_poll_ms=_POLL_MS)
 
 
 class Kv:

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 OnDoubt = Callable[["Lock"], None]
 
 _POLL_MS = 5_000
-_LOOK_S = 0.02
+_POLL_S = 0.02
 _LEAVE_S = 2.0  # After this timeout, leaving the wait queue continues in the background.
 
 
@@ -77,7 +77,7 @@ class LockHandle:
             raise LockLost(f"lock {self.name} is lost", name=self.name)
 
     def lost_in_use(self) -> LockLost:
-        return LockLost(f"lock {self.name} was lost while it was used", name=self.name)
+        return LockLost(f"lock {self.name} was lost while in use", name=self.name)
 
     # --- methods that run in the connection's loop -------------------------------------------------------------------
 
@@ -88,21 +88,21 @@ class LockHandle:
         queued.
         """
         if self._session is not None:
-            raise Refused(f"this Lock of {self.name} is in use: make another one for another holder")
+            raise Refused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
         deadline = lease_now() + self._wait_s if self._wait_s is not None else None
         session = await self._sessions.get(self._ttl_ms)
         ticket = session.next_number()
         outcome: AnyOutcome | None = None
         try:
             request = Acquire(self.name, self.shared, self._wait_s != 0, self._delay_ms)
-            outcome = await session.ask(request, sequence=ticket)
+            outcome = await session.execute(request, sequence=ticket)
             while isinstance(outcome, Queued) and (deadline is None or lease_now() < deadline):
                 outcome = await self._await_grant(session, ticket, deadline)
             if not isinstance(outcome, Granted):
                 raise self._not_granted(outcome)
         except BaseException:
             if not isinstance(outcome, Busy):  # A Busy request was never queued.
-                await self._give_up(session, ticket)
+                await self._withdraw(session, ticket)
             raise
         self._session, self._ticket, self._token = session, ticket, outcome.token
         session.add_lock(outcome.token, on_change)
@@ -112,36 +112,36 @@ class LockHandle:
         left_ms = _POLL_MS if deadline is None else max(1, min(_POLL_MS, int((deadline - lease_now()) * 1000) + 1))
         message = AwaitGrant(session.client, self.name, ticket, left_ms)
         try:
-            return (await self._sessions.connection.ask(message, Answered, long_poll_ms=left_ms)).outcome
+            return (await self._sessions.connection.request(message, Answered, long_poll_ms=left_ms)).outcome
         except SessionEnded as error:
-            raise LockLost(f"{error}: it no longer waits for lock {self.name}", name=self.name) from error
+            raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
 
     def _not_granted(self, outcome: AnyOutcome) -> Refused:
         if isinstance(outcome, Released):
-            return LockLost(f"lock {self.name}: this request no longer waits for it", name=self.name)
+            return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
         owner = outcome.owner if isinstance(outcome, Busy) else ""
         text = f"lock {self.name} is not free" + (f": {owner}" if owner else f" after {self._wait_s:g} s")
         return LockBusy(text, name=self.name, owner=owner)
 
-    async def _give_up(self, session: LockSession, ticket: int) -> None:
+    async def _withdraw(self, session: LockSession, ticket: int) -> None:
         """Leave the wait queue, or release the lock if it has been granted in the meantime."""
         if session.state is LeaseState.LOST:
             return
         release = Release(self.name, ticket)
         try:
-            await session.ask(release, deadline_s=_LEAVE_S)
+            await session.execute(release, deadline_s=_LEAVE_S)
         except LockLost:
             pass
         except (Unavailable, Refused):
-            session.ask_in_background(release)
+            session.execute_in_background(release)
         except asyncio.CancelledError:
-            session.ask_in_background(release)
+            session.execute_in_background(release)
             raise
 
     async def _wait_until_confirmed(self) -> None:
         """Wait while the session is in doubt, since a grant is valid only under a confirmed lease."""
         while self.state is LeaseState.IN_DOUBT:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         if self.state is LeaseState.LOST:
             await self.release()
             raise LockLost(f"lock {self.name} was lost before it was used", name=self.name)
@@ -162,20 +162,20 @@ class LockHandle:
         try:
             return await self._send_release(session, release)
         except asyncio.CancelledError:
-            session.ask_in_background(release)
+            session.execute_in_background(release)
             raise
 
     async def _send_release(self, session: LockSession, release: Release) -> bool:
         while session.state is not LeaseState.LOST:
             try:
-                outcome = await session.ask(release, deadline_s=2 * session.ttl_s)
+                outcome = await session.execute(release, deadline_s=2 * session.ttl_s)
                 return isinstance(outcome, Released) and outcome.held
             except LockLost:
                 break
             except Unavailable:
                 session.abandon()  # The outcome is unknown, so let the lease expire instead.
             except Refused:  # The session has too many requests in flight. Retry.
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
         return False
 
 

@@ -102,7 +102,7 @@ def make_request(
     urls = _sources(job, _urls(input))
     for key, text in (("queue", queue), ("user", user)):
         if not isinstance(text, str) or len(text) > _NAME_MAX or not text.isprintable():
-            raise SpecError(f"{key}: found {text!r}, allowed: up to {_NAME_MAX} characters, none of them a control one")
+            raise SpecError(f"{key}: found {text!r}, allowed: up to {_NAME_MAX} printable characters")
     if slots_max is not None and (not isinstance(slots_max, int) or slots_max < 1):
         raise SpecError(f"slots_max: found {slots_max!r}, allowed: an integer, at least 1")
     texts = {str(key): str(value) for key, value in (params or {}).items()}
@@ -174,7 +174,7 @@ def prepare(
     settings, needs = _with_memory(job, settings)
     use_config_dir(settings.storage.config_dir)
     spec = check(job, request, settings)
-    output_url, promises = _check_output(spec, settings)
+    output_url, capabilities = _check_output(spec, settings)
     listing = list_sources([source.urls for source in spec.sources])
     listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
     _refuse_non_utf8("input", [file.url for file in listing.files])
@@ -200,7 +200,7 @@ def prepare(
         hash_version=HASH_VERSION,
         submitted_ms=time.time_ns() // 1_000_000,
         user=request.user or _user(),
-        capabilities=promises,
+        capabilities=capabilities,
         has_builtin_reducer=foldable,
         slots=slots() if foldable and not has_one_map else 0,
         uncut=whole,
@@ -314,8 +314,8 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
             f"output: found {shown_url(spec.output)}, allowed: a path or a store; FTP and SFTP are only read"
         )
     as_manifest = settings.output.commit == "manifest"
-    url, promises = check_store_output(spec.output, spec.if_exists, inputs, as_manifest=as_manifest)
-    return url, promises
+    url, capabilities = check_store_output(spec.output, spec.if_exists, inputs, as_manifest=as_manifest)
+    return url, capabilities
 
 
 def resolve_settings(settings: "Settings | Mapping[str, object] | None", file: "Path | None" = None) -> Settings:

@@ -148,7 +148,7 @@ def run_embedded(
         with Client(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings) as client:
             handle, crash_loops = client.submit_built(built), list[str]()
 
-            def give_up(reason: str) -> None:
+            def abort(reason: str) -> None:
                 crash_loops.append(reason)
                 if cluster.is_deleted:
                     client.close()  # Abort the wait for the job: no master will respond.
@@ -156,7 +156,7 @@ def run_embedded(
                 with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
                     handle.kill(reason)
 
-            cluster.on_crash_loop(give_up)
+            cluster.on_crash_loop(abort)
             status = _follow(handle, on_status, has_workers=lambda: not crash_loops)
             if settings.notify:
                 _wait_for_notifications(handle)
@@ -168,7 +168,7 @@ def run_embedded(
         return EmbeddedEnd(status, cluster.directory)
     except (JobrunnerError, CancelledError) as error:
         if cluster.is_deleted:
-            message = f"{cluster.directory} was deleted while this run's masters and workers used it: run the job again"
+            message = f"{cluster.directory} was deleted while in use by this run's cluster: run the job again"
             raise Unavailable(message) from error
         cluster.keep()
         error.add_note(f"the logs of masters and workers are kept in {cluster.directory}")
@@ -195,17 +195,15 @@ def _follow(
 
 def _wait_for_notifications(handle: JobHandle) -> None:
     """Wait briefly for the masters to deliver the job's notifications, since they exit with this run."""
-    began, is_said = time.monotonic(), False
-    while untold := handle.status().untold:
-        waited_s, names = time.monotonic() - began, " and ".join(untold)
+    started, has_warned = time.monotonic(), False
+    while pending := handle.status().untold:
+        waited_s, names = time.monotonic() - started, " and ".join(pending)
         if waited_s > _NOTIFICATIONS_S:
-            logger.warning("job %s: %s could not be told", handle.id, names)
+            logger.warning("job %s: could not notify %s", handle.id, names)
             return
-        if waited_s > 1 and not is_said:
-            is_said = True
-            logger.warning(
-                "job %s: has ended, and waits up to %g s until %s is told", handle.id, _NOTIFICATIONS_S, names
-            )
+        if waited_s > 1 and not has_warned:
+            has_warned = True
+            logger.warning("job %s: finished; waiting up to %g s to notify %s", handle.id, _NOTIFICATIONS_S, names)
         time.sleep(_POLL_S)
 
 
@@ -220,7 +218,7 @@ def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
     try:
         status = handle.ended(_CLEAN_UP_S, tidy=True)
     except TimeoutError:
-        logger.warning("job %s: its clean-up has not ended within %g s", handle.id, _CLEAN_UP_S)
+        logger.warning("job %s: cleanup did not finish within %g s", handle.id, _CLEAN_UP_S)
         return None
     assert status.state in ENDED
     if status.lock is not None:
@@ -230,9 +228,9 @@ def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
 
 def _wait_for_release(handle: JobHandle) -> None:
     """Wait briefly for the masters to release the job's external lock, since they exit with this run."""
-    began = time.monotonic()
+    started = time.monotonic()
     while (lock := handle.status().lock) is not None:
-        if time.monotonic() - began > _CLEAN_UP_S:
-            logger.warning("job %s: the lock %s at %s may stay for half a minute", handle.id, lock.name, lock.guard)
+        if time.monotonic() - started > _CLEAN_UP_S:
+            logger.warning("job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.guard)
             return
         time.sleep(_POLL_S)

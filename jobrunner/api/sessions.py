@@ -34,7 +34,7 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.protocol.messages import Ack
 
-_LOOK_S = 0.02
+_POLL_S = 0.02
 _CLOSE_S = 2.0
 _OPEN_TRIES = 3
 _NOTHING = Transact([], [], [])
@@ -67,18 +67,18 @@ class LockSession:
         self._connection = connection
         self._sequence = 0
         self._open_requests: set[int] = set()  # Sequence numbers whose callers are still waiting.
-        self._unanswered: set[int] = set()  # Also includes abandoned requests, which may arrive late.
+        self._unacknowledged: set[int] = set()  # Also includes abandoned requests, which may arrive late.
         self._locks: dict[Token, OnChange] = {}
         self._revoked: set[Token] = set()  # Locks force-released by an operator.
         self._closed = False
         self._lease = Lease(ttl_ms / 1000, sent_at=sent_at, grace_s=ttl_ms / 1000)
-        self._tasks = [asyncio.ensure_future(self._keep()), asyncio.ensure_future(self._watch())]
+        self._tasks = [asyncio.ensure_future(self._send_keepalives()), asyncio.ensure_future(self._watch())]
 
     @classmethod
     async def open(cls, connection: ClusterConnection, *, ttl_ms: int, owner: str) -> "LockSession":
         """Open a session. Raises Refused or Unavailable."""
         sent_at = lease_now()
-        opened = await connection.ask(OpenClient(uuid.uuid4().hex, owner, ttl_ms), ClientOpened)
+        opened = await connection.request(OpenClient(uuid.uuid4().hex, owner, ttl_ms), ClientOpened)
         return cls(connection, opened.client, ttl_ms=ttl_ms, sent_at=sent_at)
 
     # --- locks -------------------------------------------------------------------------------------------------------
@@ -110,18 +110,20 @@ class LockSession:
         self._open_requests.add(self._sequence)
         return self._sequence
 
-    async def ask(self, operation: AnyOperation, *, sequence: int = 0, deadline_s: float | None = None) -> AnyOutcome:
+    async def execute(
+        self, operation: AnyOperation, *, sequence: int = 0, deadline_s: float | None = None
+    ) -> AnyOutcome:
         """Apply an operation at most once and return its outcome.
 
         Raises Refused, Unavailable, Unknown, or LockLost if the session has expired. After Unknown or LockLost, the
         operation may have been applied. After Unknown it may also be applied later, but never after the next request.
         """
         sequence = sequence or self.next_number()
-        self._unanswered.add(sequence)
+        self._unacknowledged.add(sequence)
         try:
-            await self._cancel_given_up(deadline_s)
+            await self._cancel_abandoned(deadline_s)
             outcome = await self._send(sequence, operation, deadline_s)
-            self._unanswered.discard(sequence)
+            self._unacknowledged.discard(sequence)
             return outcome
         except SessionEnded as error:
             self._lease.ended()
@@ -131,21 +133,21 @@ class LockSession:
 
     async def _send(self, sequence: int, operation: AnyOperation, deadline_s: float | None) -> AnyOutcome:
         message = Ask(self.client, sequence, min(self._open_requests), operation)
-        return (await self._connection.ask(message, Answered, deadline_s=deadline_s)).outcome
+        return (await self._connection.request(message, Answered, deadline_s=deadline_s)).outcome
 
-    async def _cancel_given_up(self, deadline_s: float | None) -> None:
+    async def _cancel_abandoned(self, deadline_s: float | None) -> None:
         """Ensure that no abandoned request is applied after the next request.
 
         Otherwise a delayed Acquire could follow its own Release and orphan the lock. The masters reject sequence
         numbers below the lowest open one; higher ones are consumed with an empty transaction.
         """
-        for earlier in sorted(self._unanswered - self._open_requests):
+        for earlier in sorted(self._unacknowledged - self._open_requests):
             if earlier > min(self._open_requests):
                 with contextlib.suppress(Refused):
                     await self._send(earlier, _NOTHING, deadline_s)
-            self._unanswered.discard(earlier)
+            self._unacknowledged.discard(earlier)
 
-    def ask_in_background(self, operation: AnyOperation) -> None:
+    def execute_in_background(self, operation: AnyOperation) -> None:
         """Retry an operation in the background until it is applied or the session expires."""
         task = asyncio.ensure_future(self._repeat(operation))
         self._tasks.append(task)
@@ -154,7 +156,7 @@ class LockSession:
     async def _repeat(self, operation: AnyOperation) -> None:
         while self.state is not LeaseState.LOST:
             try:
-                await self.ask(operation, deadline_s=self._lease.ttl_s)
+                await self.execute(operation, deadline_s=self._lease.ttl_s)
                 return
             except (Unavailable, Refused):
                 await asyncio.sleep(self._lease.keepalive_s)
@@ -180,27 +182,29 @@ class LockSession:
         self._stop()
         if not was_lost:
             try:
-                await self._connection.ask(CloseClient(self.client), Ack, deadline_s=min(_CLOSE_S, self._lease.ttl_s))
+                await self._connection.request(
+                    CloseClient(self.client), Ack, deadline_s=min(_CLOSE_S, self._lease.ttl_s)
+                )
             except (Unavailable, Refused):
                 pass
 
     # --- background tasks --------------------------------------------------------------------------------------------
 
-    async def _keep(self) -> None:
+    async def _send_keepalives(self) -> None:
         """Send keepalives until the session is closed or lost."""
         await asyncio.sleep(self._lease.keepalive_s)
         while self.state is not LeaseState.LOST:
             sent_at = lease_now()
             try:
                 message = KeepAlive(self.client, list(self._locks))
-                answer = await self._connection.ask(message, KeptAlive, deadline_s=self._lease.ttl_s / 2)
+                response = await self._connection.request(message, KeptAlive, deadline_s=self._lease.ttl_s / 2)
             except SessionEnded:
                 self._lease.ended()
             except JobrunnerError:
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
             else:
                 self._lease.confirmed(sent_at=sent_at, now=lease_now())
-                self._revoke(answer.gone)
+                self._revoke(response.gone)
                 await asyncio.sleep(self._lease.keepalive_s)
 
     def _revoke(self, tokens: list[Token]) -> None:
@@ -214,7 +218,7 @@ class LockSession:
         """Notify the locks of lease state changes."""
         before = LeaseState.HELD
         while before is not LeaseState.LOST:
-            await asyncio.sleep(_LOOK_S if before is LeaseState.IN_DOUBT else min(0.1, self._lease.ttl_s / 20))
+            await asyncio.sleep(_POLL_S if before is LeaseState.IN_DOUBT else min(0.1, self._lease.ttl_s / 20))
             now = self.state
             if now is not before:
                 before = now

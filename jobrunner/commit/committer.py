@@ -1,14 +1,14 @@
-"""Output committers: the steps that make a job's output visible, once. Run in worker processes.
+"""The output committer interface and its implementations. Committers run in worker processes.
 
     plan.output.commit   directory                  ─► DirectoryCommitter                 local file systems, NFS
                          rename                     ─► DirectoryCommitter on a RenameDisk  HDFS
                          multipart, move, manifest  ─► ObjectStoreCommitter                S3, GCS and all other stores
 
-The masters only say which step is due. Any worker may run or repeat any step at any time.
+The masters only decide which step is next. Any worker may run or repeat any step at any time.
 
-A worker may lack a mount, or reach another store under the same URL. To such a worker every file of the job looks
-deleted. So an outcome that rests on a missing file is reported only with a proof of access: the worker finds the
-sentinel that the submitter has made, or the job's own output. Otherwise the step raises StageGone.
+A worker may lack a mount, or resolve the same URL to a different store, so that all of the job's files appear deleted.
+An outcome that depends on a missing file is therefore reported only with proof of access: the worker must see the
+submitter's sentinel or the job's own output. Otherwise the step raises StageGone.
 """
 
 import errno
@@ -40,14 +40,14 @@ from jobrunner.storage.urls import shown_url
 
 
 class AttemptFiles(Protocol):
-    """The files of one attempt. Leaving the context discards them, unless they were sealed."""
+    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file of the named output. Raises StageGone if the staging directory is gone."""
+        """Create a file in the named output. Raises StageGone if the staging directory is gone."""
         ...
 
     def seal(self) -> list[OutputFile]:
-        """Close all files. They are durable then, but not visible. Raises OSError, StageGone."""
+        """Close all files, making them durable but not yet visible. Raises OSError or StageGone."""
         ...
 
     def discard(self) -> None: ...
@@ -58,7 +58,7 @@ class AttemptFiles(Protocol):
 
 
 class OutputCommitter(Protocol):
-    """The steps of one job's commit. DirectoryCommitter describes them."""
+    """The steps of one job's commit. See DirectoryCommitter for their contracts."""
 
     def write_sentinel(self) -> None: ...
     def delete_sentinel(self) -> None: ...
@@ -88,7 +88,7 @@ def committer_for(plan: CommitPlan) -> OutputCommitter:
 
 @contextmanager
 def _proving_refusals(committer: OutputCommitter) -> Iterator[None]:
-    """Raise StageGone instead of a refusal if this host does not see the job's storage."""
+    """Convert a refusal into StageGone if this host cannot see the job's storage."""
     try:
         yield
     except (CommitRefused, CorruptData):
@@ -97,7 +97,7 @@ def _proving_refusals(committer: OutputCommitter) -> Iterator[None]:
 
 
 def _set_up(committer: OutputCommitter, action: Callable[[], None], plan: CommitPlan) -> None:
-    """Run a set-up between two proofs of access. Without a sentinel nothing can be proved before set-up."""
+    """Run setup between two proofs of access, which are skipped if the plan has no sentinel."""
     if not plan.output.has_sentinel:
         return action()
     committer.prove_access()
@@ -106,11 +106,11 @@ def _set_up(committer: OutputCommitter, action: Callable[[], None], plan: Commit
     return committer.prove_access()
 
 
-_tested_devices: set[int | None] = set()  # A process may set up many jobs.
+_tested_devices: set[int | None] = set()  # Cached across jobs.
 
 
 class DirectoryCommitter:
-    """Commits by renaming a directory. Keeps no state, so that several hosts may do the steps of one job."""
+    """A committer that publishes by renaming a directory. Stateless, so a job's steps may run on different hosts."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class DirectoryCommitter:
         path: str = "",
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """`path` is the output's path on `disk`, if its URL is not local."""
+        """Create a committer. For a non-local URL, `path` is the output's path on `disk`."""
         self.paths = staging_paths_at(path, plan.job) if path else staging_paths(plan.output.url, plan.job)
         self._plan = plan
         self._disk = disk or PosixDisk()
@@ -128,7 +128,7 @@ class DirectoryCommitter:
         self._retry = RetryPolicy(plan.publish_tries_max, plan.retry_ms, sleep)
 
     def write_sentinel(self) -> None:
-        """Make the sentinel. The client does this before it submits the job. Raises OSError."""
+        """Create the sentinel. Called by the client before submission. Raises OSError."""
         staging.write_sentinel(self.paths, self._disk)
 
     def delete_sentinel(self) -> None:
@@ -149,10 +149,10 @@ class DirectoryCommitter:
             raise StageGone(f"{paths.parent} {what}", url=paths.output)
 
     def check_writable(self, *, thorough: bool) -> None:
-        """Raise OSError if this host may not write the output.
+        """Raise OSError if this host cannot write the output.
 
-        `thorough`: also test the staging directory, and send requests to a remote store. Do not ask for that before
-        set-up, because NFS clients cache that a path is missing.
+        With `thorough`, also test the staging directory and probe remote stores. Do not use it before setup, because
+        NFS clients cache negative lookups.
         """
         paths, disk = self.paths, self._disk
         places = [os.path.dirname(staging.find_sentinel(paths, disk) or paths.output)]
@@ -169,10 +169,10 @@ class DirectoryCommitter:
             disk.remove_tree(probe)
 
     def set_up(self) -> None:
-        """Make the staging directory, and what is missing above the output.
+        """Create the staging directory and any missing parents of the output.
 
-        Raises CommitRefused if this is impossible, and StageGone if this host does not see the sentinel. If the masters
-        then answer that the job is over, run `clean_up`.
+        Raises CommitRefused if that is impossible, and StageGone if this host cannot see the sentinel. If the masters
+        then report that the job has finished, the caller must run `clean_up`.
         """
 
         def action() -> None:
@@ -181,32 +181,32 @@ class DirectoryCommitter:
         _set_up(self, lambda: self._retry.run(action, what="set up", url=self.paths.output), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
-        """Begin an attempt. Raises Refused if it has run before, StageGone if the staging directory is gone."""
+        """Start an attempt. Raises Refused if it has already run, and StageGone if the staging directory is gone."""
         hides = self._plan.output.hides_parts
         return open_attempt(
             self.paths, self._disk, partition=partition, attempt=attempt, token=token, hides_parts=hides
         )
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        """Delete the files of an attempt that has lost or died. Never call this for a winner. Safe to repeat."""
+        """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
         path = self.paths.attempt(partition=partition, attempt=attempt, token=token)
         self._disk.remove_tree(path)
 
     def publish(self, winners: Winners) -> None:
-        """Make the winners' files visible, durably. Without winners, the output is _SUCCESS alone.
+        """Durably publish the winners' files. With no winners, the output contains only _SUCCESS.
 
-        Call this only after CommitJob is applied. Raises CommitRefused for a definite error, or one that persists for
-        `publish_tries_max` tries, and CorruptData if a winner's file is lost or has another size. Raises StageGone
-        instead if this host does not see the job's storage.
+        Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
+        for `publish_tries_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
+        StageGone instead if this host cannot see the job's storage.
         """
         publisher = Publisher(self.paths, record_of(self._plan, winners), self._disk)
         with _proving_refusals(self):
             self._retry.run(publisher.publish, what="publish", url=self.paths.output)
 
     def retract(self) -> Literal["withdrawn", "published"]:
-        """Make publication impossible after a refusal, and put a replaced output back, unless the job was published.
+        """After a refusal, fence off publication and restore any replaced output, unless the job was published.
 
-        Raises StorageFailed or StageGone if the answer is not known yet.
+        Raises StorageFailed or StageGone if the outcome is not yet known.
         """
         published = self._retry.run_unrefusable(
             lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
@@ -214,9 +214,9 @@ class DirectoryCommitter:
         return "published" if published else "withdrawn"
 
     def clean_up(self) -> bool:
-        """Delete everything of the job except its output. Raises StorageFailed if something is left.
+        """Delete all of the job's files except its output. Raises StorageFailed if any remain.
 
-        Return True if the sentinel was among it, which proves that this host has seen the job's storage.
+        Return True if the sentinel was found, which proves that this host saw the job's storage.
         """
         return self._retry.run_unrefusable(
             lambda: staging.clean_up(self.paths, self._disk), what="clean up after", url=self.paths.output
@@ -227,7 +227,7 @@ class DirectoryCommitter:
 
 
 class ObjectStoreCommitter:
-    """Commits by writing the manifest. Its methods do what those of DirectoryCommitter do. Keeps no state either."""
+    """A stateless committer that publishes by writing the manifest. See DirectoryCommitter for the methods."""
 
     def __init__(
         self, plan: CommitPlan, *, store: ObjectStore | None = None, sleep: Callable[[float], None] = time.sleep

@@ -1,8 +1,9 @@
-"""COMMIT.json and _SUCCESS: the winners' files with their sizes and checksums.
+"""COMMIT.json and _SUCCESS, which list the winners' files with their sizes and checksums.
 
-Both depend on the log and the plan alone, and on no clock or host. So every publisher writes the same bytes.
-COMMIT.json is the record of a decided commit. With it, anybody can publish the output without a master.
-_SUCCESS is the manifest, for readers. Whoever finds it finds every file that it lists.
+Both are derived only from the log and the plan, so every publisher writes identical bytes.
+
+COMMIT.json records a decided commit, and lets any process publish the output without a master.
+_SUCCESS is the manifest for readers. If it exists, so do all the files that it lists.
 """
 
 from collections.abc import Iterable, Sequence
@@ -21,7 +22,7 @@ from jobrunner.storage.urls import shown_url
 
 
 class InputEntry(msgspec.Struct, frozen=True):
-    """An input file as it was when the job was planned."""
+    """An input file's metadata at planning time."""
 
     url: str
     bytes: int
@@ -30,7 +31,7 @@ class InputEntry(msgspec.Struct, frozen=True):
 
 
 class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """COMMIT.json: the files that will be the output, by partition."""
+    """COMMIT.json: the files that make up the output, by partition."""
 
     job: JobId
     output: str
@@ -39,14 +40,14 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     counters: dict[str, int]
     inputs: list[InputEntry]
     commit: str = "directory"  # How the output is published: a CommitKind.
-    not_promised: list[str] = []  # Texts for users: what this store cannot guarantee.
+    not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
     keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One file of the output, and the attempt that wrote it. `path`, or else `name`, is relative to the output.
+    """An output file and the attempt that wrote it. It is stored at `path`, or else `name`, relative to the output.
 
-    `types` are the column types (`jobrunner.spec.column_types`) of keys and values, if the file tells them apart.
+    `types` holds the column types (`jobrunner.spec.column_types`) of the keys and values, if the format separates them.
     """
 
     name: str
@@ -70,11 +71,11 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     inputs: list[InputEntry]
     commit: str = "directory"
     not_promised: list[str] = []
-    bad_records: list[Part] = []  # Files with records that the job left out. They are not part of the result.
+    bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
 
     @property
     def files(self) -> list[Part]:
-        """Return all files, including those with bad records."""
+        """All files, including those with bad records."""
         return [*self.parts, *self.bad_records]
 
 
@@ -95,7 +96,7 @@ def make_record(
     not_promised: Sequence[str] = (),
     hides_parts: bool = False,
 ) -> CommitRecord:
-    """Return the record of a decided commit. Raises CorruptData if the winners do not fit into one output."""
+    """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
         job,
         output,
@@ -112,7 +113,7 @@ def make_record(
 
 
 def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
-    """Return the record of a decided commit. Raises CorruptData if the winners do not fit into one output."""
+    """Return the commit record for a plan and its winners. Raises CorruptData if the winners conflict."""
     return make_record(
         plan.job,
         output=plan.output.url,
@@ -127,12 +128,12 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
 
 
 def encode_record(record: CommitRecord) -> bytes:
-    """Return the content of COMMIT.json. Equal records give equal bytes."""
+    """Encode COMMIT.json deterministically."""
     return _indent(_encoder.encode(record))
 
 
 def decode_record(data: bytes, *, where: str) -> CommitRecord:
-    """Read COMMIT.json back. Raises CorruptData, which names `where`."""
+    """Decode COMMIT.json. Raises CorruptData, mentioning `where`, if it is invalid."""
     try:
         record = _record_decoder.decode(data)
         parse_job_id(record.job)
@@ -143,7 +144,7 @@ def decode_record(data: bytes, *, where: str) -> CommitRecord:
 
 
 def make_manifest(record: CommitRecord) -> Manifest:
-    """Return the manifest of a record. Its parts are in the order of partitions."""
+    """Return the manifest for a record, with parts in partition order."""
     files = [_part(record, winner, file) for winner in record.winners for file in winner.files]
     parts = [file for file in files if file.output != BAD_RECORDS]
     bad = [file for file in files if file.output == BAD_RECORDS]
@@ -155,19 +156,19 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, *, where: str) -> Manifest:
-    """Read a _SUCCESS back. Raises CorruptData, which names `where`, if jobrunner did not write it."""
+    """Decode _SUCCESS. Raises CorruptData, mentioning `where`, if it is not a jobrunner manifest."""
     try:
         manifest = _manifest_decoder.decode(data)
         parse_job_id(manifest.job)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise CorruptData(f"{where} is not a manifest of jobrunner: {error}", url=where) from error
+        raise CorruptData(f"{where} is not a jobrunner manifest: {error}", url=where) from error
     return manifest
 
 
 def listed_names(data: bytes) -> set[str]:
-    """Return the names of all files and directories in an output, from its _SUCCESS.
+    """Return the names of all files and directories that a _SUCCESS lists.
 
-    Also works for a manifest of a newer version: this collects every `name` and `path` in it.
+    Collects every `name` and `path` value, so that it also handles manifests from newer versions.
     """
     names, values = {SUCCESS}, [msgspec.json.decode(data)]
     while values:
@@ -196,7 +197,7 @@ def _part(record: CommitRecord, winner: Winner, file: OutputFile) -> Part:
 
 
 def _check_files(winners: Sequence[Winner], *, where: str) -> None:
-    """Raise CorruptData for two winners of a partition, two files of a name, and a name that a part cannot have."""
+    """Raise CorruptData if a partition has two winners, or a part name is duplicated or invalid."""
     names: set[str] = set()
     partitions: set[int] = set()
     for winner in winners:
@@ -205,7 +206,7 @@ def _check_files(winners: Sequence[Winner], *, where: str) -> None:
         partitions.add(winner.partition)
         for file in winner.files:
             if not is_part_name(file.file) or file.file in names:
-                raise CorruptData(f"{where}: {file.file!r} cannot be the name of one part", url=where)
+                raise CorruptData(f"{where}: {file.file!r} is an invalid or duplicate part name", url=where)
             names.add(file.file)
 
 

@@ -1,4 +1,4 @@
-"""Read a committed output, on any file system or store. Only files that the manifest lists count.
+"""Reading and verification of committed outputs on any storage. Only files listed in the manifest are read.
 
 open_output(url) ─► Output ─► for key, value in output     lines()     arrow(): a dataset     open(part): bytes
 """
@@ -23,7 +23,10 @@ from jobrunner.storage.urls import canonical_url, compression_of, is_local, loca
 
 
 class Output(msgspec.Struct, frozen=True):
-    """A committed output. If it is replaced later, reading raises CorruptData, because its files have changed."""
+    """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs.
+
+    If the output is replaced after it was opened, reading pairs or lines raises CorruptData.
+    """
 
     url: str
     manifest: Manifest
@@ -52,7 +55,10 @@ class Output(msgspec.Struct, frozen=True):
             raise CorruptData(f"{shown_url(self.path(part))} is missing", url=self.path(part)) from error
 
     def lines(self) -> Iterator[str]:
-        """Yield the lines of all parts, without line ends. The parts must be text."""
+        """Yield the lines of all parts, without line terminators. The parts must be in a text format.
+
+        Raises CorruptData if a part is missing or does not match the manifest.
+        """
         from jobrunner.formats.pair_readers import split_lines
         from jobrunner.storage.compression import (
             decompressed_blocks,  # Imports pyarrow, which most callers do not need.
@@ -60,11 +66,11 @@ class Output(msgspec.Struct, frozen=True):
 
         for part in self.manifest.parts:
             for line in split_lines(decompressed_blocks(self._blocks(part), part.name)):
-                # Gives back the bytes of the input that were not UTF-8.
+                # Preserve input bytes that were not valid UTF-8.
                 yield line.decode("utf-8", "surrogateescape")
 
     def _blocks(self, part: Part) -> Iterator[bytes]:
-        """Yield a part's bytes. Raises CorruptData after the last block if they are not those that were committed."""
+        """Yield a part's bytes, and raise CorruptData after the last block if they do not match the manifest."""
         with self.open(part) as file:
             yield from self._checked(part, file)
 
@@ -85,9 +91,10 @@ class Output(msgspec.Struct, frozen=True):
             raise CorruptData(f"{shown_url(self.path(part))} has checksum {crc:08x}, not {digest}")
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
-        """Yield (key, value) pairs as the job gave them. The manifest notes their types.
+        """Yield the (key, value) pairs that the job emitted, using the types recorded in the manifest.
 
-        Raises SpecError if the types are not certain. Use `lines` or `arrow` then.
+        Raises SpecError if the types are ambiguous; use `lines` or `arrow` in that case. Raises CorruptData if a part
+        is missing or does not match the manifest.
         """
         from jobrunner.formats.pair_readers import is_table, read_table, read_text, refuse_untyped
 
@@ -106,8 +113,9 @@ class Output(msgspec.Struct, frozen=True):
     def arrow(self, **options: Any) -> Any:
         """Return a pyarrow.dataset.Dataset over the parts.
 
-        Text has the columns `key` and `value`, with escapes as they are in the file. CSV has `f0`, `f1` and so on. All
-        of these are strings, so that "007" stays "007". `options`, such as `schema`, go to pyarrow.dataset.dataset.
+        Text output has the columns `key` and `value`, with escape sequences left as is. CSV output has `f0`, `f1` and
+        so on. All of these columns are strings, so "007" stays "007". `options`, such as `schema`, are passed to
+        pyarrow.dataset.dataset.
         """
         import pyarrow.dataset
         from fsspec.core import url_to_fs
@@ -119,7 +127,7 @@ class Output(msgspec.Struct, frozen=True):
             )
         filesystem, root = url_to_fs(self.url if not is_local(self.url) else f"file://{self.url}")
         if compression_of(parts[0].name) and not self.path(parts[0]).endswith(".gz"):
-            filesystem = _unpacking(filesystem, parts[0].name)
+            filesystem = _decompressing(filesystem, parts[0].name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": _arrow_format(parts[0].name, parts[0].types), "filesystem": filesystem, **options}
         if "schema" not in options:
@@ -130,7 +138,8 @@ class Output(msgspec.Struct, frozen=True):
 def open_output(url: str | os.PathLike[str]) -> Output:
     """Open the committed output at a path or URL.
 
-    Raises SpecError if there is none (yet), and CorruptData if its _SUCCESS is damaged or was written for a failed job.
+    Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
+    belongs to a failed job.
     """
     url = os.fspath(url)
     refuse_password(url, "output")
@@ -149,9 +158,9 @@ def open_output(url: str | os.PathLike[str]) -> Output:
 
 
 def _check_kept_files(output: str, manifest: Manifest) -> None:
-    """Raise CorruptData if files of a `manifest` output are missing. One listing shows them all.
+    """Raise CorruptData if files of a `manifest` output are missing. Needs only one listing.
 
-    Then the job may have failed, and a publisher that woke up late has written _SUCCESS (see object_store/publish.py).
+    This can happen if a stale publisher wrote _SUCCESS after the job failed (see object_store/publish.py).
     """
     kept = {part.path for part in manifest.files if part.path}
     if not kept or is_local(output):
@@ -166,24 +175,24 @@ def _check_kept_files(output: str, manifest: Manifest) -> None:
     missing = kept - {file.removeprefix(f"{path}/") for file in files}
     if missing:
         message = f"{shown_url(output)}: {len(missing)} of {len(manifest.files)} files that _SUCCESS lists are missing"
-        raise CorruptData(f"{message}; {manifest.job} failed, or somebody has deleted them", url=output)
+        raise CorruptData(f"{message}; {manifest.job} failed, or they were deleted", url=output)
 
 
-def _unpacking(filesystem: Any, name: str) -> Any:
-    """Wrap a filesystem so that it decompresses files as the part `name`. Reads a whole part at once.
+def _decompressing(filesystem: Any, name: str) -> Any:
+    """Wrap a filesystem to decompress files with the codec of the part `name`. Each part is read into memory.
 
-    Arrow recognises only paths that end in .gz, which a hidden name does not.
+    Arrow detects compression only from a .gz suffix, which hidden names lack.
     """
     import pyarrow.fs
 
     from jobrunner.storage.compression import decompressed_blocks
 
-    class Unpacking(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
+    class Decompressing(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
         def open_input_file(self, path: str) -> Any:
             with filesystem.open(path, "rb") as file:
                 return pyarrow.BufferReader(b"".join(decompressed_blocks(iter(lambda: file.read(1 << 20), b""), name)))
 
-    return pyarrow.fs.PyFileSystem(Unpacking(filesystem))
+    return pyarrow.fs.PyFileSystem(Decompressing(filesystem))
 
 
 def _arrow_format(name: str, types: list[Any]) -> Any:
@@ -203,7 +212,7 @@ def _arrow_format(name: str, types: list[Any]) -> Any:
 
 
 def _arrow_schema(paths: list[str], options: dict[str, Any]) -> Any:
-    """Return one schema for all parts, whose types may differ."""
+    """Return a unified schema for all parts, whose column types may differ."""
     import pyarrow.dataset
 
     if isinstance(options["format"], pyarrow.dataset.CsvFileFormat):
@@ -213,22 +222,21 @@ def _arrow_schema(paths: list[str], options: dict[str, Any]) -> Any:
     return pyarrow.unify_schemas(schemas, promote_options="permissive")
 
 
-# --- verify ----------------------------------------------------------------------------------------------------------
-# Verify an output: compare its files with the manifest. Needs no cluster.
+# --- verification against the manifest -------------------------------------------------------------------------------
 
 _READ_BYTES = 1 << 20
-_LINE_FORMATS = (".txt", ".jsonl")  # Each line is one record. In other formats a record may contain newlines.
+_LINE_FORMATS = (".txt", ".jsonl")  # One record per line. In other formats a record may contain newlines.
 
 
 class VerifyReport(msgspec.Struct, frozen=True):
-    """Result of a verification. Without problems, the output is complete, and as the winners wrote it."""
+    """The result of verifying an output. If there are no problems, it is complete and unmodified."""
 
     path: str
     job: JobId | None = None
     parts: int = 0
     records: int = 0
     bytes: int = 0
-    problems: list[str] = msgspec.field(default_factory=list)  # Each is one line.
+    problems: list[str] = msgspec.field(default_factory=list)  # One line each.
 
     @property
     def ok(self) -> bool:
@@ -271,7 +279,7 @@ def _names_in(path: str) -> list[str]:
 
 
 def _manifest_problems(manifest: Manifest) -> Iterator[str]:
-    """Yield partitions with several winners or no part, and names that are listed twice."""
+    """Yield a problem for each partition with several winners or no part, and for each duplicate name."""
     winners: dict[int, set[tuple[int, int]]] = {}
     for part in manifest.parts:
         winners.setdefault(part.partition, set()).add((part.attempt, part.token))
@@ -287,7 +295,7 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
 
 def _part_problems(path: str, part: Part) -> Iterator[str]:
     if not is_part_name(part.name) or ".." in part.path.split("/") or part.path.startswith("/"):
-        yield f"{part.name!r} is not the name of a part"
+        yield f"{part.name!r} is not a valid part name"
         return
     full = f"{path}/{part.path or part.name}"
     try:
@@ -302,7 +310,7 @@ def _part_problems(path: str, part: Part) -> Iterator[str]:
         yield f"{part.name} has {measured.bytes} bytes, not {part.bytes}"
     algorithm, _, digest = part.checksum.partition(":")
     if algorithm != "crc32":
-        yield f"{part.name}: checksum {part.checksum!r} is of a kind this version does not know"
+        yield f"{part.name}: checksum {part.checksum!r} uses an unsupported algorithm"
     elif measured.crc32 != digest:
         yield f"{part.name} has checksum {measured.crc32}, not {digest}"
     if part.name.endswith(_LINE_FORMATS) and measured.lines != part.records:

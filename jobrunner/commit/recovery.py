@@ -1,8 +1,7 @@
-"""Look after an output without any master: finish decided jobs (`recover`), and list or delete leftovers (`gc`).
+"""Output maintenance without masters: finish decided commits (`recover`), and list or delete leftovers (`gc`).
 
-COMMIT.json exists only for a job whose commit was decided. So finishing such a job is always right, even while a master
-does the same. Staging files without COMMIT.json may belong to a running job: only delete them if you know that none
-runs.
+COMMIT.json exists only once a commit has been decided, so finishing such a job is always safe, even concurrently with
+the cluster. Staging files without COMMIT.json may belong to a running job; delete them only if none is running.
 """
 
 import os
@@ -31,10 +30,10 @@ _RETRY = RetryPolicy(tries_max=10, retry_ms=500)
 
 
 class RecoveryOutcome(StrEnum):
-    PUBLISHED = "published"  # The output is complete, or was published and replaced since. Nothing is left beside it.
-    WITHDRAWN = "withdrawn"  # The commit had been refused. An old output is back, and nothing is left beside it.
+    PUBLISHED = "published"  # The output was published (and possibly replaced since). No staging files remain.
+    WITHDRAWN = "withdrawn"  # The commit was refused and any old output restored. No staging files remain.
     REFUSED = "refused"  # The output cannot be published now. The staging files are kept.
-    UNDECIDED = "undecided"  # There is no COMMIT.json, so nothing was ever visible. The staging files are kept.
+    UNDECIDED = "undecided"  # No COMMIT.json, so nothing was ever visible. The staging files are kept.
 
 
 class Recovered(msgspec.Struct, frozen=True):
@@ -45,10 +44,10 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 class Leftover(msgspec.Struct, frozen=True):
-    """Files that one job has left and that are not part of an output, or unfinished uploads, which name no job.
+    """One job's files that are not part of an output, or unfinished uploads, which have no job id.
 
-    `is_decided`: only `recover` may remove the files, because the job can still be published or holds the output that
-    it replaces. `path`: where the files are, for people.
+    `is_decided` means that only `recover` may remove the files, because the job can still be published or holds the
+    output that it replaces. `path` is their location, for display.
     """
 
     job: JobId
@@ -59,23 +58,23 @@ class Leftover(msgspec.Struct, frozen=True):
 
 
 class OutputLocation(Protocol):
-    """The path of an output, with the files that jobs have left there."""
+    """An output path, together with the files that jobs have left there."""
 
     def leftovers(self) -> list[Leftover]: ...
     def delete(self, leftover: Leftover) -> None: ...
 
     def discard(self, job: JobId) -> None:
-        """Delete the files of a job whose masters are gone for good, unless it is decided. Raises OSError."""
+        """Delete the files of a job whose masters are permanently gone, unless it is decided. Raises OSError."""
         ...
 
     def recover(self) -> list[Recovered]: ...
     def delete_lone_sentinel(self, job: JobId) -> None:
-        """Delete the sentinel of an ended job, unless the job has other files here."""
+        """Delete a finished job's sentinel, unless the job has other files here."""
         ...
 
 
 def open_location(url: str) -> OutputLocation:
-    """Raises SpecError if no output can be at this URL."""
+    """Open the output location at `url`. Raises SpecError if it is not a valid output URL."""
     refuse_password(url, "OUTPUT")
     output = canonical_url(url)
     if is_local(url):
@@ -83,15 +82,15 @@ def open_location(url: str) -> OutputLocation:
     check_store_url(output)
     store, path = open_store(output)
     if scheme_of(output) in RENAME_SCHEMES and not store.list_files(f"{path}/{ROOT}"):
-        return DirectoryOutput(path, RenameDisk(open_tree(output)[0], refuses=False))  # False is safe on all of them.
+        return DirectoryOutput(path, RenameDisk(open_tree(output)[0], refuses=False))  # False is always safe.
     return StoreOutput(output, path, store)
 
 
-# --- file systems that rename directories -----------------------------------------------------------------------------
+# --- file systems with atomic rename ---------------------------------------------------------------------------------
 
 
 class DirectoryOutput(msgspec.Struct, frozen=True):
-    """An output with staging directories beside it."""
+    """An output whose staging directories are its siblings."""
 
     path: str
     disk: Disk
@@ -112,7 +111,7 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
         paths = staging_paths_at(self.path, job)
         if self._is_decided(paths):
             return
-        # A publisher may outlive its masters for a moment. After the rename it can do nothing, so look again.
+        # A publisher may briefly outlive its masters. The rename fences it, so check again afterwards.
         is_moved = self.disk.stat(paths.staging) is not None and move_to_trash(paths, self.disk)
         if is_moved and self.disk.stat(paths.trashed(paths.record)) is not None:
             self.disk.rename(paths.trash, paths.staging)
@@ -125,7 +124,7 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
     def _is_decided(self, paths: StagingPaths) -> bool:
         if self.disk.stat(paths.record) is not None:
             return True
-        # A retraction that was killed has left the replaced output in the trash.
+        # An interrupted retraction may have left the replaced output in the trash.
         instances = [
             Instance(f"{commit}/{name}")
             for commit in (paths.commit, paths.trashed(paths.commit))
@@ -145,7 +144,7 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
             delete_sentinel(paths, self.disk)
 
     def _count_files(self, path: str) -> int:
-        """Count files below a directory, even while others change it."""
+        """Count the files under a directory, tolerating concurrent changes."""
         status = self.disk.stat(path)
         if not is_directory(status):
             return int(status is not None)
@@ -156,10 +155,10 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
 
 
 def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPolicy = _RETRY) -> list[Recovered]:
-    """Publish every decided job at an output, or the job of one staging directory. The result is sorted by job id.
+    """Publish every decided job at an output, or the job of one staging directory. Return the results by job id.
 
-    Safe to repeat. Raises CorruptData if a COMMIT.json or a winner's file is damaged, and StorageFailed or OSError if
-    the disk fails.
+    Idempotent. Raises CorruptData if a COMMIT.json or a winner's file is corrupt, and StorageFailed or OSError on disk
+    errors.
     """
     disk = disk or PosixDisk()
     path = os.path.abspath(local_path(output_or_staging, "output"))
@@ -169,7 +168,7 @@ def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPol
 
 
 def _staging_of(output: str, disk: Disk) -> dict[JobId, StagingPaths]:
-    """Return the jobs that have a staging directory, or its trash, beside an output."""
+    """Return the jobs that have a staging or trash directory next to an output."""
     parent = os.path.dirname(output)
     parsed = (parse_staging_path(os.path.join(parent, name)) for name in disk.list(parent))
     return {paths.job: paths for paths, _ in filter(None, parsed) if paths.output == output}
@@ -182,7 +181,7 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
         return _finish_trash(paths, disk)
     record = decode_record(disk.read(paths.record), where=paths.record)
     if record.job != paths.job:
-        raise CorruptData(f"{paths.record} is of {record.job}", url=paths.record)
+        raise CorruptData(f"{paths.record} belongs to {record.job}", url=paths.record)
     instance = find_instance(paths, disk)
     was_published = instance is not None and disk.stat(instance.final) is None
     current = inspect_output(paths.output, disk).job
@@ -192,7 +191,7 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     refused = _refuse_older(record, current, output=paths.output, staging=paths.staging)
     if refused is not None:
         return refused
-    try:  # Publish beside the staging directory, not at the recorded path: this host may mount the disk elsewhere.
+    try:  # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.
         retry.run(Publisher(paths, record, disk).publish, what="publish", url=paths.output)
     except CommitRefused as error:
         return Recovered(paths.job, paths.output, RecoveryOutcome.REFUSED, error.message)
@@ -201,17 +200,17 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
 
 
 def _refuse_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> Recovered | None:
-    """Refuse to replace the output of a job that was submitted later: nobody wants the older output back."""
-    is_newer = current is not None and current > record.job  # Ids sort by time, unless users chose them.
+    """Refuse to replace the output of a more recently submitted job."""
+    is_newer = current is not None and current > record.job  # Generated job ids sort by time.
     if record.if_exists != "replace" or not is_newer:
         return None
     reason = f"{shown_url(output)} is the output of {current}, which is newer"
-    detail = f"{reason}: delete {shown_url(staging)}, or move that output away to have this one"
+    detail = f"{reason}: delete {shown_url(staging)}, or move that output away to publish this one"
     return Recovered(record.job, output, RecoveryOutcome.REFUSED, detail)
 
 
 def _finish_trash(paths: StagingPaths, disk: Disk) -> Recovered:
-    """Finish a retraction or a clean-up. Retracting a published job changes nothing and says that it is published."""
+    """Finish an interrupted retraction or cleanup. Retracting a published job is a no-op that reports success."""
     if disk.stat(paths.trash) is None and inspect_output(paths.output, disk).job != paths.job:
         return Recovered(paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"there is no {paths.staging}")
     published = retract(paths, disk)
@@ -223,14 +222,14 @@ def _finish_trash(paths: StagingPaths, disk: Disk) -> Recovered:
 
 
 class StoreOutput(msgspec.Struct, frozen=True):
-    """An output with staging files below it. `path` is the path that fsspec uses."""
+    """An output whose staging files are stored under it. `path` is the fsspec path."""
 
     url: str
     path: str
     store: ObjectStore
 
     def leftovers(self) -> list[Leftover]:
-        """Return leftovers by job. A file that the output's manifest lists is none, whichever job wrote it."""
+        """Return the leftovers by job. Files listed in the output's manifest are excluded, whichever job wrote them."""
         files = self.store.list_files(f"{self.path}/{ROOT}")
         uploads = self.store.uploads(self.path)
         counted = self._counted_files()
@@ -239,7 +238,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
         for job in sorted(jobs):
             paths = self._paths(job)
             left = [file for file in files if file.startswith(f"{paths.staging}/") and file not in counted]
-            # COMMIT.json alone was written by a publisher that woke up after the job was cleaned up.
+            # A lone COMMIT.json comes from a stale publisher that resumed after cleanup.
             is_decided = paths.record in left and (paths.marker in left or paths.replaced in left)
             leftovers.append(
                 Leftover(job, len(left), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
@@ -249,7 +248,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
         return leftovers
 
     def delete(self, leftover: Leftover) -> None:
-        """Withdraw and delete. The job must not run. Raises OSError."""
+        """Withdraw and delete a leftover, whose job must not be running. Raises OSError."""
         if leftover.job:
             clean_up_store(self._paths(leftover.job), self.store)
         for upload in leftover.uploads:
@@ -260,13 +259,13 @@ class StoreOutput(msgspec.Struct, frozen=True):
             return any(one.job == job and not one.is_decided for one in self.leftovers())
 
         if is_undecided():
-            # A publisher may outlive its masters for a moment. Without its reservation it leaves the old output alone.
+            # A publisher may briefly outlive its masters. Without its reservation it cannot touch the old output.
             withdraw_all(self._paths(job), self.store)
             if is_undecided():
                 self.delete(Leftover(job))
 
     def recover(self, retry: RetryPolicy = _RETRY) -> list[Recovered]:
-        """Publish every decided job. The result is sorted by job id. Safe to repeat. Raises CorruptData, OSError."""
+        """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
         return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
 
     def delete_lone_sentinel(self, job: JobId) -> None:
@@ -296,6 +295,6 @@ class StoreOutput(msgspec.Struct, frozen=True):
         return StorePaths(self.url, self.path, job)
 
     def _counted_files(self) -> set[str]:
-        """Return staging files that the output's manifest lists: those of a `manifest` output."""
+        """Return the staging files that the manifest lists, which exist only for `manifest` outputs."""
         paths = self._paths(JobId(""))
         return {paths.part(part.path) for part in inspect_store_output(paths, self.store).parts if part.path}

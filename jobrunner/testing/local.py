@@ -107,7 +107,7 @@ class LocalCluster:
         """Wait for a leader and return its daemon. Raises Unavailable if none is elected in time."""
         info = self.status()
         if info.leader is None:
-            raise Unavailable("no master leads")
+            raise Unavailable("there is no leader")
         return self.cluster.master(info.leader)
 
     @property
@@ -184,7 +184,7 @@ class LocalCluster:
         if daemon.alive:
             _kill(daemon.pid, number)
         if number == signal.SIGKILL:  # Otherwise `start_missing` could still see the process as alive.
-            wait_until(lambda: not daemon.alive, what=f"the end of pid {daemon.pid}")
+            wait_until(lambda: not daemon.alive, what=f"the exit of pid {daemon.pid}")
         return daemon.pid
 
 

@@ -67,7 +67,7 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advance
 
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
-        raise SpecError(f"the job brings {len(packed)} bytes along, most of it in {named}; {too_large(bytes_max)}")
+        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; {too_large(bytes_max)}")
     if advances:
         advance_generators(snapshot.values())
     return packed

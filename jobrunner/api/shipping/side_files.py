@@ -28,7 +28,7 @@ def read_side_files(job: Job, *, bytes_max: int) -> list[SideFile]:
     for key, paths, archive in (("files", job.files, False), ("archives", job.archives, True)):
         for file in _read(key, paths, home, archive=archive, bytes_max=bytes_max):
             if file.name in found:
-                raise SpecError(f"{key}: found two named {file.name!r}, allowed: one; PATH#NAME gives another name")
+                raise SpecError(f"{key}: found two named {file.name!r}, allowed: one; rename one with PATH#NAME")
             found[file.name] = file
     return list(found.values())
 
@@ -54,7 +54,7 @@ def _read(
 def too_large(bytes_max: int) -> str:
     """Return the hint for a job that exceeds the size limit."""
     return (
-        f"allowed: {bytes_max} bytes for all files that travel with a job, compressed (limits.job_bytes_max); put "
+        f"allowed: {bytes_max} bytes for all files shipped with a job, compressed (limits.job_bytes_max); put "
         "large files where every worker can read them, as on S3, and let your function open their URL (fsspec.open)"
     )
 
@@ -63,13 +63,13 @@ def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
     """Parse PATH or PATH#NAME into (path, name)."""
     path, _, name = given.rpartition("#") if "#" in given and not os.path.exists(given) else (given, "", "")
     if "://" in path:
-        raise SpecError(f"{key}: found {path!r}, allowed: files of this machine; a function can open a URL by itself")
+        raise SpecError(f"{key}: found {path!r}, allowed: local files; open URLs in the function instead")
     files = list(dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None))
     files = [file for file in files if os.path.exists(file)]
     if not files:
         raise SpecError(f"{key}: found {path!r}, but there is no such file" + (f", nor in {home}" if home else ""))
     if len(files) > 1 and not os.path.samefile(*files):
-        raise SpecError(f"{key}: found {path!r} both here and beside the job file, allowed: one; give its whole path")
+        raise SpecError(f"{key}: found {path!r} both here and next to the job file, allowed: one; use an absolute path")
     name = name or os.path.basename(os.path.abspath(path))
     if os.path.isabs(name) or ".." in name.split("/") or not name:
         raise SpecError(f"{key}: found the name {name!r}, allowed: a relative path without ..")
@@ -121,7 +121,7 @@ def _lines_of(file: Path, packages: dict[str, SideFile], depth: int) -> Iterator
     except (OSError, UnicodeDecodeError) as error:
         raise SpecError(f"requirements: {file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
     if not depth:
-        raise SpecError(f"requirements: {file} is in more than {_DEPTH_MAX} files that name each other by -r")
+        raise SpecError(f"requirements: {file} is nested in more than {_DEPTH_MAX} levels of -r includes")
     yield from _resolved(text.replace("\\\n", " ").splitlines(), file.parent, packages, depth)
 
 
@@ -139,8 +139,8 @@ def _resolved(lines: Sequence[str], home: Path, packages: dict[str, SideFile], d
             yield f"./{file.name}{local[2] or ''}"
         elif line.startswith(("-e", "--editable", ".", "/")):
             raise SpecError(
-                f"requirements: found {line!r}, allowed: names of packages, URLs and built packages (pip wheel); "
-                "modules that the job imports from source directories travel by themselves"
+                f"requirements: found {line!r}, allowed: package names, URLs and built packages (pip wheel); "
+                "modules that the job imports from source directories are shipped automatically"
             )
         elif line:
             yield line

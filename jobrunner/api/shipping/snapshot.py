@@ -262,7 +262,7 @@ class JobSnapshot(Fingerprinter):
         try:
             pickles = self._pickle_values(values, _LimitedBuffer(bytes_max))
         except Exception:
-            self._skip_record(values, bytes_max)
+            self._mark_skipped(values, bytes_max)
             pickles = self._pickle_values(values, _LimitedBuffer(sys.maxsize))
         classes = [self._class_record(number, bytes_max) for number in range(len(self.classes))]
         numbers = {one: number for number, one in enumerate(values)}
@@ -275,7 +275,7 @@ class JobSnapshot(Fingerprinter):
         name, is_assigned = self._describe(one), one.places[0][1] in self._assigned
         if one.problem and one.handle is not None:
             kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
-            logger.warning("%s: a %s cannot be sent to workers; tasks use the one that their import makes", name, kind)
+            logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
         is_of_helper = all(isinstance(owner, str) and owner not in (self._home, "__main__") for owner, _ in one.places)
         may_differ = is_of_helper and not one.is_too_large
         return restore.SavedValue(name, one.places, one.fingerprint, one.problem, is_assigned, may_differ, group)
@@ -301,7 +301,7 @@ class JobSnapshot(Fingerprinter):
         pickler.dump(self._steps)
         return sink.getvalue()
 
-    def _skip_record(self, values: list[_Value], bytes_max: int) -> None:
+    def _mark_skipped(self, values: list[_Value], bytes_max: int) -> None:
         """Mark unpicklable values as skipped, then the largest ones until the rest fit."""
         earlier: dict[int, int] = {}
         sizes: dict[_Value, int] = {}

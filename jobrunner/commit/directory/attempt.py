@@ -1,9 +1,9 @@
-"""Output files of one attempt, in a directory of its own on a file system. Runs in slot processes.
+"""The output files of one attempt, in a private directory on a file system. Runs in slot processes.
 
     open_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; never opened again
-                                               └──► discard()                 nothing is left
+                                               └──► discard()                 all files deleted
 
-An attempt writes only to its own directory. The publisher moves the files of the winners from there.
+An attempt writes only to its own directory, from which the publisher moves the winners' files.
 """
 
 import contextlib
@@ -18,13 +18,13 @@ from jobrunner.errors import Refused
 from jobrunner.failpoints import failpoint
 from jobrunner.protocol.values import OutputFile
 
-_BUFFER_BYTES = 1 << 18  # Size of one write call. Larger pieces are written without a copy.
+_BUFFER_BYTES = 1 << 18  # Larger writes bypass the buffer.
 
 
 class OutputWriter:
-    """Writes a new file, counts its bytes and computes its checksum. The caller sets `records`, `types` and `schema`.
+    """A buffered file writer that tracks size and checksum. The caller sets `records`, `types` and `schema`.
 
-    Libraries can use it as a binary stream: write, flush, tell, close.
+    It can be passed to libraries as a binary stream with `write`, `flush`, `tell` and `close`.
     """
 
     def __init__(self, sink: SinkLike, name: str) -> None:
@@ -53,7 +53,7 @@ class OutputWriter:
         return len(view)
 
     def flush(self) -> None:
-        """Write the buffer to the file, without a sync."""
+        """Write the buffer to the file without syncing."""
         if self._buffer:
             self._crc = crc32(self._buffer, self._crc)
             with memoryview(self._buffer) as view:
@@ -67,12 +67,12 @@ class OutputWriter:
         return True
 
     def sync(self) -> None:
-        """Make the content durable, but not the file's name."""
+        """Make the content durable, but not the directory entry."""
         self.flush()
         self._sink.sync()
 
     def close(self) -> None:
-        """Write the buffer and close the file, without a sync. Safe to repeat."""
+        """Flush and close the file without syncing. Idempotent."""
         if not self.closed:
             try:
                 self.flush()
@@ -80,7 +80,7 @@ class OutputWriter:
                 self.abandon()
 
     def abandon(self) -> None:
-        """Close the file and drop the buffer. Safe to repeat."""
+        """Close the file and discard the buffer. Idempotent."""
         if not self.closed:
             self.closed = True
             self._buffer = bytearray()  # After a failed write, a memoryview may still lock the old buffer.
@@ -92,7 +92,7 @@ class OutputWriter:
 
 
 class AttemptOutput:
-    """The files of one attempt. Leaving the context discards them, unless they were sealed."""
+    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
 
     def __init__(self, paths: StagingPaths, path: str, disk: Disk, *, hides_parts: bool) -> None:
         self.path = path
@@ -103,7 +103,7 @@ class AttemptOutput:
         self._is_sealed = False
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file of the named output. Raises StageGone if the staging directory is gone."""
+        """Create a file in the named output. Raises StageGone if the staging directory is gone."""
         assert not self._is_sealed and is_part_name(file_name), file_name
         try:
             sink = self._disk.open_new(os.path.join(self.path, staged_name(file_name, is_hidden=self._hides_parts)))
@@ -114,9 +114,9 @@ class AttemptOutput:
         return writer
 
     def seal(self) -> list[OutputFile]:
-        """Close all files and make them durable, with their names. Nobody writes to them afterwards.
+        """Close all files and make them and their directory entries durable. They are immutable afterwards.
 
-        Raises OSError if the disk fails, StageGone if the staging directory is gone.
+        Raises OSError on disk errors, and StageGone if the staging directory is gone.
         """
         for _, writer in self._writers.values():
             writer.flush()
@@ -134,7 +134,7 @@ class AttemptOutput:
         return [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
 
     def discard(self) -> None:
-        """Close and delete all files. Allowed after `seal` too, if the attempt has lost. Safe to repeat."""
+        """Close and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""
         for _, writer in self._writers.values():
             with contextlib.suppress(OSError):
                 writer.abandon()
@@ -153,10 +153,10 @@ class AttemptOutput:
 def open_attempt(
     paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int, hides_parts: bool
 ) -> AttemptOutput:
-    """Make the attempt's directory.
+    """Create the attempt's directory.
 
-    Raises Refused if the directory exists: the attempt ran before, and no path is written twice. Raises StageGone if
-    the staging directory is gone, and does not make it again.
+    Raises Refused if it exists, since the attempt has then already run and no path may be written twice. Raises
+    StageGone if the staging directory is gone, and never recreates it.
     """
     path = paths.attempt(partition=partition, attempt=attempt, token=token)
     try:

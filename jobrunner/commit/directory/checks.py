@@ -1,6 +1,6 @@
-"""Checks of a local output before a job is submitted. They run in the client, because masters never open a user's URL.
+"""Pre-submission validation of a local output. Runs in the client, because masters never open user URLs.
 
-They only spare the user a long wait. The path lock and the rename that publishes the output decide.
+These checks only serve to fail fast. Safety comes from the path lock and the rename that publishes the output.
 """
 
 import fnmatch
@@ -16,11 +16,11 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.spec.plan_values import IfExists
 from jobrunner.storage.urls import is_local, is_text, local_path
 
-_ANY_JOB = job_id_from_number(0)  # For the length of paths: all job ids have the same length.
+_ANY_JOB = job_id_from_number(0)  # For checking path lengths; all job ids are equally long.
 
 
 def canonical_output(url: str) -> str:
-    """Return the absolute path of an output directory, with links resolved. Raises SpecError if it is not local."""
+    """Return an output directory's absolute path with symlinks resolved. Raises SpecError if it is not local."""
     path = local_path(url, "output")
     if not path or "\0" in path:
         raise SpecError(f"output: {url!r} is not the path of a directory")
@@ -31,9 +31,9 @@ def canonical_output(url: str) -> str:
 
 
 def check_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> str:
-    """Return the output's canonical URL if a job may write there now. Otherwise raise SpecError with one line.
+    """Return the output's canonical URL. Raises SpecError if a job cannot currently write there.
 
-    `inputs` are files, directories, globs and URLs, as the user named them or as they were listed.
+    `inputs` are files, directories, globs and URLs, either as the user gave them or as listed.
     """
     output = canonical_output(url)
     staging_paths(output, _ANY_JOB)
@@ -48,14 +48,14 @@ def _inspect(path: str) -> OutputState:
     try:
         return inspect_output(path, PosixDisk())
     except OSError as error:
-        raise SpecError(f"output: cannot look at {path}: {error.strerror}") from error
+        raise SpecError(f"output: cannot inspect {path}: {error.strerror}") from error
 
 
 def _check_existing(output: str, if_exists: IfExists) -> None:
     if os.path.lexists(output) and not os.path.isdir(output):
         raise SpecError(f"output: {output} is a file; expected a directory that is absent or empty")
-    if os.path.ismount(output):  # No rename can put another directory there.
-        raise SpecError(f"output: {output} is a mount point, which cannot be replaced; name a directory below it")
+    if os.path.ismount(output):  # A rename cannot replace a mount point.
+        raise SpecError(f"output: {output} is a mount point, which cannot be replaced; use a subdirectory")
     current = _inspect(output)
     if current.job is not None and if_exists == "replace":
         if not os.access(output, os.W_OK | os.X_OK):
@@ -67,17 +67,17 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
     if current.job is not None:
         exists = f"{output} exists (the output of {current.job})"
         raise SpecError(f"output: {exists}; name another, or use --if-exists replace")
-    hint = "; --if-exists replace replaces only outputs of jobrunner" if if_exists == "replace" else ""
+    hint = "; --if-exists replace replaces only jobrunner outputs" if if_exists == "replace" else ""
     raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
 
 
 def refuse_foreign_files(names: Sequence[str], output: str) -> None:
-    """Raise SpecError if there are files in an output that its manifest does not list."""
+    """Raise SpecError if an output contains files that its manifest does not list."""
     if names:
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         raise SpecError(
             f"output: {output} holds {names[0]}{more}, which no job wrote there and --if-exists replace would delete; "
-            "move it away, or name another output"
+            "move it away, or choose another output"
         )
 
 
@@ -86,17 +86,17 @@ def _check_parent(output: str) -> None:
     while not os.path.lexists(above):
         above = os.path.dirname(above)
     if not os.path.isdir(above):
-        raise SpecError(f"output: {above} is a file; {output} cannot be made below it")
+        raise SpecError(f"output: {above} is a file; {output} cannot be created under it")
     if not os.access(above, os.W_OK | os.X_OK):
         raise SpecError(f"output: no permission to write in {above}")
 
 
 def _check_above(output: str) -> None:
-    """Refuse an output inside another output: replacing the outer one would delete it."""
+    """Reject an output nested in another output, since replacing the outer one would delete it."""
     above = os.path.dirname(output)
     while above != os.path.dirname(above):
         if os.path.lexists(os.path.join(above, SUCCESS)) and (job := _inspect(above).job) is not None:
-            raise SpecError(f"output: {output} is inside {above}, the output of {job}; name a directory outside")
+            raise SpecError(f"output: {output} is inside {above}, the output of {job}; choose a directory outside it")
         above = os.path.dirname(above)
 
 
@@ -118,7 +118,7 @@ def _check_inputs(output: str, inputs: Iterable[str]) -> None:
 
 
 def _check_glob(output: str, path: str, url: str) -> None:
-    """Refuse an output that a pattern certainly matches. Only a listing can tell the rest."""
+    """Reject an output that an input pattern definitely matches. Other overlaps would require a listing."""
     path = os.path.abspath(path)
     prefix = _fixed_prefix(path)
     fixed = os.path.realpath(prefix)
@@ -130,7 +130,7 @@ def _check_glob(output: str, path: str, url: str) -> None:
 
 
 def _fixed_prefix(path: str) -> str:
-    """Return the directory above the first component with a wildcard."""
+    """Return the longest directory prefix without wildcards."""
     while glob.has_magic(path):
         path = os.path.dirname(path)
     return path

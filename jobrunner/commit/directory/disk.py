@@ -1,7 +1,7 @@
-"""File operations of a commit, and retries of operations that fail.
+"""The file operations that a commit uses, and their retry policy.
 
-`Disk` is an interface, so that tests can stop, crash or fail between any two operations. Other processes see the effect
-of each operation at once. `remove_tree` is the exception, and only deletes paths that belong to one job.
+`Disk` is an interface so that tests can inject pauses, crashes and failures between any two operations. Each operation
+is atomic to other processes, except `remove_tree`, which only deletes paths private to one job.
 """
 
 import contextlib
@@ -22,18 +22,18 @@ from jobrunner.files import name_in_errors
 
 T = TypeVar("T")
 
-OCCUPIED = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})  # A directory cannot be renamed to this target.
+OCCUPIED = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})  # The target of a directory rename is in use.
 DEFINITE = frozenset(
     {errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EXDEV,
      errno.ENAMETOOLONG,
-     errno.EIO}  # After a failed sync, the next one may succeed although the data was never written.
+     errno.EIO}  # After a failed fsync, the next one may succeed even though the data was lost.
 )  # fmt: skip
-AHEAD_BYTES = 1 << 25  # A file is synced each time that so much was written to it.
-_ROUNDS_MAX = 1000  # Tries to delete a tree in which others delete or still create files.
+AHEAD_BYTES = 1 << 25  # Start a background sync after this many bytes.
+_ROUNDS_MAX = 1000  # Retry limit for deleting a tree that other processes are modifying.
 
 
 class SinkLike(Protocol):
-    """A file that is being written."""
+    """A file open for writing."""
 
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None:
@@ -44,7 +44,7 @@ class SinkLike(Protocol):
 
 
 def fill(sink: SinkLike, data: bytes) -> None:
-    """Write a whole file, sync and close it. Raises OSError; the file is closed then too."""
+    """Write `data`, then sync and close the file. The file is closed even if OSError is raised."""
     try:
         sink.write(memoryview(data))
         sink.sync()
@@ -53,18 +53,18 @@ def fill(sink: SinkLike, data: bytes) -> None:
 
 
 class FileSink:
-    """A local file that is being written. A thread syncs it meanwhile, so that `sync` has little left to wait for.
+    """A local file open for writing. A background thread syncs it periodically, so the final `sync` is short.
 
-    Asking the kernel to start write-back would not do: a disk with its own cache keeps the data there until a sync.
+    Merely starting kernel write-back is not enough: a disk with a write cache holds the data until it is synced.
     """
 
     def __init__(self, descriptor: int, path: str | None = None) -> None:
-        """`path` is for errors: a user must know which disk is full."""
+        """Wrap a descriptor. `path` appears in errors, so that users can tell which disk is full."""
         self._descriptor = descriptor
         self._path = path
         self._written = self._sync_begun = 0  # In bytes.
         self._thread: ThreadPoolExecutor | None = None
-        self._last_sync: Future[None] | None = None  # In the thread.
+        self._last_sync: Future[None] | None = None  # The most recent background sync.
 
     def write(self, data: memoryview) -> None:
         with name_in_errors(self._path):
@@ -82,20 +82,20 @@ class FileSink:
             os.fsync(self._descriptor)
 
     def _wait_for_thread(self) -> None:
-        """Raise the error of the thread's last sync, at each call, because the kernel reports an error only once."""
+        """Wait for the background sync. Its error is re-raised on every call, since the kernel reports it only once."""
         if self._last_sync is not None:
             self._last_sync.result()
 
     def close(self) -> None:
         if self._thread is not None:
-            self._thread.shutdown()  # The thread must be done before another file gets this descriptor's number.
+            self._thread.shutdown()  # The thread must finish before the descriptor number can be reused.
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
 
 class Disk(Protocol):
-    """Raises OSError as the system calls do."""
+    """File system operations. Errors are raised as the corresponding system calls raise them."""
 
     @property
     def must_verify(self) -> bool:
@@ -104,20 +104,20 @@ class Disk(Protocol):
 
     def mkdir(self, path: str) -> None: ...
     def claim(self, path: str) -> None:
-        """Make a directory. Only one caller ever succeeds; others get FileExistsError."""
+        """Create a directory exclusively: one caller succeeds, and all others get FileExistsError."""
         ...
 
     def make_parents(self, path: str) -> None:
-        """Make `path` and the missing directories above it, durably. Does nothing if `path` exists."""
+        """Durably create `path` and any missing parents. Does nothing if `path` exists."""
         ...
 
     def rename(self, source: str, target: str) -> None: ...
     def rename_record(self, source: str, target: str) -> None:
-        """Rename a file. If the target exists, it has the same content."""
+        """Rename a file whose target, if it exists, has identical content."""
         ...
 
     def write_new(self, path: str, data: bytes) -> None:
-        """Create a file and sync its content, but not its name."""
+        """Create a file and sync its content, but not its directory entry."""
         ...
 
     def open_new(self, path: str) -> SinkLike:
@@ -130,17 +130,17 @@ class Disk(Protocol):
         ...
 
     def stat(self, path: str) -> os.stat_result | None:
-        """Return the status of a path, or None if it does not exist. Does not follow a link."""
+        """Return a path's status without following symlinks, or None if it does not exist."""
         ...
 
     def sync_directory(self, path: str) -> None: ...
     def remove_tree(self, path: str) -> None:
-        """Delete a tree, even while others delete it too. Does nothing if it does not exist."""
+        """Delete a tree, tolerating concurrent deletion. Does nothing if it does not exist."""
         ...
 
 
 class PosixDisk:
-    """A file system of the operating system."""
+    """A Disk backed by a locally mounted file system."""
 
     must_verify = False
 
@@ -154,7 +154,7 @@ class PosixDisk:
         make_parents(self, path, self.list_two)
 
     def list_two(self, path: str) -> list[str]:
-        """Return up to two of the names in a directory, which may have millions."""
+        """Return up to two entries of a directory, which may have millions."""
         with os.scandir(path) as entries:
             return [entry.name for entry in islice(entries, 2)]
 
@@ -203,11 +203,11 @@ class PosixDisk:
             except OSError as error:
                 if error.errno != errno.ENOTEMPTY:
                     raise
-        raise OSError(errno.ENOTEMPTY, "somebody keeps writing there", path)
+        raise OSError(errno.ENOTEMPTY, "another process keeps writing there", path)
 
 
 def write_all(descriptor: int, data: bytes | bytearray | memoryview) -> None:
-    """Write every byte. One call of os.write may write less."""
+    """Write all of `data`, continuing after short writes."""
     rest = memoryview(data).cast("B")
     while rest:
         rest = rest[os.write(descriptor, rest) :]
@@ -218,10 +218,10 @@ def is_directory(status: os.stat_result | None) -> bool:
 
 
 def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -> None:
-    """Make `path` and the missing directories above it. Sync each new name before anything is made below it.
+    """Create `path` and any missing parents, syncing each new entry before creating its children.
 
-    An existing directory that is empty, or holds only such a directory, may have a name that is not durable yet: its
-    maker may sync it later, or never. So this syncs such names too. `list_some` may stop after two names.
+    An existing directory that is empty, or contains only such a directory, may not be durable yet, because its creator
+    may sync it later or never. Such entries are synced too. `list_some` may stop after two names.
     """
     missing = []
     while disk.stat(path) is None:
@@ -244,7 +244,7 @@ def _holds_only(list_some: Callable[[str], list[str]], path: str, names: list[st
 
 
 def _sync_if_allowed(disk: Disk, path: str) -> None:
-    with contextlib.suppress(PermissionError):  # A directory that we may write but not read cannot be synced.
+    with contextlib.suppress(PermissionError):  # A writable but unreadable directory cannot be synced.
         disk.sync_directory(path)
 
 
@@ -254,8 +254,7 @@ def mkdir_unless_there(disk: Disk, path: str) -> None:
 
 
 def rename_unless_occupied(disk: Disk, source: str, target: str) -> bool:
-    """Rename a directory. Return False, and change nothing, if the target is a file or a directory that is not
-    empty."""
+    """Rename a directory. Return False, changing nothing, if the target is a file or a non-empty directory."""
     try:
         disk.rename(source, target)
     except OSError as error:
@@ -266,14 +265,14 @@ def rename_unless_occupied(disk: Disk, source: str, target: str) -> bool:
 
 
 class RetryPolicy(msgspec.Struct, frozen=True):
-    """How often to try an operation that may succeed later, as on a full disk or a busy server."""
+    """The retry policy for transient errors, such as a full disk or a busy server."""
 
     tries_max: int
     retry_ms: int
     sleep: Callable[[float], None] = time.sleep
 
     def run(self, action: Callable[[], T], *, what: str, url: str) -> T:
-        """Call `action`, which must be safe to repeat. Raises CommitRefused if its OSError is definite or persists."""
+        """Call the idempotent `action`, with retries. Raises CommitRefused for a permanent or persistent OSError."""
         for tried in range(1, self.tries_max + 1):
             try:
                 return action()
@@ -287,7 +286,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
         raise AssertionError("tries_max is at least 1")
 
     def run_unrefusable(self, action: Callable[[], T], *, what: str, url: str) -> T:
-        """Like `run`, for a step that must be done: raises StorageFailed, and the masters assign the step again."""
+        """Run a mandatory step as `run` does, but raise StorageFailed, so that the masters reassign it."""
         try:
             return self.run(action, what=what, url=url)
         except CommitRefused as error:

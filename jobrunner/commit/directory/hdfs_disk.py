@@ -1,17 +1,16 @@
-"""File operations of a commit on HDFS and similar systems, whose renames are atomic but differ from POSIX.
+"""Commit file operations on HDFS and similar systems, whose renames are atomic but lack POSIX semantics.
 
-The differences, and what this module does about them:
+The differences, and how they are handled:
 
-- A rename to an existing directory may move into it, report success without doing anything, or fail after it has
-  succeeded. So each rename is checked afterwards, and one that moved into a directory is undone (storage/hdfs.py).
-- A file does not replace another one. COMMIT.json and _SUCCESS are always written with the same content, so the first
-  one may stay.
-- A directory is made with all missing directories above it. So a late attempt can leave an empty staging directory,
-  which `jobrunner gc` deletes. It cannot publish, because only the first instance has `final`, and that is gone.
-- A closed file is as durable as the store promises, so there is nothing to sync.
+- A rename onto an existing directory may move the source into it, report success without effect, or report failure
+  after succeeding. Each rename is therefore verified, and undone if it moved into a directory (storage/hdfs.py).
+- A rename cannot overwrite a file. COMMIT.json and _SUCCESS are deterministic, so the first copy can stay.
+- mkdir creates missing parents, so a stale attempt can leave an empty staging directory, which `jobrunner gc` deletes.
+  It cannot be published, because only the first instance has `final`, and that is gone.
+- A closed file is as durable as the store guarantees, so there is nothing to sync.
 
-`refuses`: the store refuses to rename a directory to an existing one, as a probe has shown. Only then may an output be
-replaced. Elsewhere a publisher that wakes up late would move the new output away.
+`refuses` means that a probe has shown that the store rejects a rename onto an existing directory. Only then can an
+output be replaced; otherwise a stale publisher could move the new output away.
 """
 
 import errno
@@ -25,12 +24,12 @@ from jobrunner.errors import CommitRefused
 from jobrunner.storage.hdfs import FileStatus, RenameResult, Tree, rename_and_check
 from jobrunner.storage.object_store import to_os_error
 
-_TRIES = 3  # For a rename that reports success and has no effect.
+_TRIES = 3  # For renames that report success but have no effect.
 _MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}
 
 
 class RenameDisk:
-    """A Disk on a Tree."""
+    """A Disk backed by a Tree."""
 
     must_verify = True
 
@@ -45,7 +44,7 @@ class RenameDisk:
         self._tree.make(path)
 
     def claim(self, path: str) -> None:
-        """Rename a directory of a unique name, because only one such rename succeeds."""
+        """Create a directory exclusively by renaming a uniquely named one, since only one such rename can succeed."""
         self._need_parent(path)
         drawn = uuid.uuid4().hex
         mine = f"{posixpath.dirname(path)}/.{drawn}"
@@ -64,14 +63,14 @@ class RenameDisk:
     def rename(self, source: str, target: str) -> None:
         if not self._refuses:
             self._make_way(source, target)
-        for _ in range(_TRIES):  # Safe to repeat: the source exists only once.
+        for _ in range(_TRIES):  # Retrying is safe, because the source can be moved only once.
             result = rename_over_empty(self._tree, source, target)
             if result is not RenameResult.NOTHING:
                 break
         if result is RenameResult.GONE:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
         if result is RenameResult.NOTHING:
-            raise OSError(errno.EAGAIN, "the rename was answered, and had no effect", target)
+            raise OSError(errno.EAGAIN, "the rename reported success but had no effect", target)
         if result is RenameResult.INSIDE and self._refuses:
             message = f"{target}: a rename moved into a directory that exists, although the store refused that before"
             raise CommitRefused(message, url=target)
@@ -119,8 +118,10 @@ class RenameDisk:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), parent)
 
     def _make_way(self, source: str, target: str) -> None:
-        """Delete an empty target, and refuse any other. So a rename moves into a directory only if that appears between
-        this check and the rename."""
+        """Delete an empty target and reject any other.
+
+        A rename can then move into a directory only if that directory appears after this check.
+        """
         entry = self._tree.info(target)
         if entry is None or self._tree.info(source) is None:
             return
@@ -141,7 +142,7 @@ def rename_over_empty(tree: Tree, source: str, target: str) -> RenameResult:
 
 
 class TreeSink:
-    """A file that is being written. `sync` closes it, because only a closed file is whole."""
+    """A file open for writing. `sync` closes it, because only a closed file is complete."""
 
     def __init__(self, tree: Tree, path: str) -> None:
         self._path = path

@@ -1,23 +1,23 @@
-"""Paths of a job's output and of its staging directory, on file systems that rename directories. Pure functions.
+"""Layout of a job's output and staging directory on file systems with atomic rename. Pure functions.
 
-    <parent>/<name>                              the output; appears by one rename
-    <parent>/.<name>.jr-<job>/                   the staging directory, on the file system of the output
-        attempts/<partition>-<attempt>-<token>/  files of one attempt, with hidden names; the token makes it unique
-        tmp/<uuid>                               files and directories before they get their names
-        commit/<instance>/final/                 files of the winners; becomes the output
+    <parent>/<name>                              the output; published by one rename
+    <parent>/.<name>.jr-<job>/                   the staging directory, on the same file system
+        attempts/<partition>-<attempt>-<token>/  one attempt's files, with hidden names; the token makes it unique
+        tmp/<uuid>                               files and directories before they are renamed into place
+        commit/<instance>/final/                 the winners' files; becomes the output
         commit/<instance>/old/output/            the output that this job replaces
         COMMIT.json                              the winners
-    <parent>/.<name>.jr-<job>-trash/             the staging directory after the job, so that late steps find nothing
-    <parent>/.<name>.jr-<job>-check/             the sentinel: an empty directory that the submitter makes
+    <parent>/.<name>.jr-<job>-trash/             the staging directory, renamed after the job to fence stale steps
+    <parent>/.<name>.jr-<job>-check/             the sentinel: an empty directory created by the submitter
 
-Globs such as `lake/**/*.parquet` enter the staging directory. So a file has its part name there only just before the
-output appears, and a replaced file only until just after. At all other times it has a name that no such glob matches.
+Globs such as `lake/**/*.parquet` descend into the staging directory. A staged file therefore gets its part name only
+just before publication, and a replaced file loses it just after. At all other times no such glob matches it.
 
-Only a host that finds the sentinel sees the same storage as the submitter. If `<parent>` does not exist yet, the
-sentinel is in the nearest directory above it: parents that the submitter made might not be writable for workers.
+Seeing the sentinel proves that a host shares the submitter's storage. If `<parent>` does not exist yet, the sentinel
+goes in its nearest existing ancestor, because directories created by the submitter might not be writable by workers.
 
-The set-up that makes the staging directory draws `<instance>`. A set-up that wakes up after clean-up makes the
-directory again, but with another instance. So a publisher that wakes up too finds neither source nor target of its
+The setup that creates the staging directory chooses a random `<instance>`. A stale setup that resumes after cleanup
+recreates the directory with a different instance, so a stale publisher finds neither the source nor the target of its
 renames.
 """
 
@@ -32,7 +32,7 @@ from jobrunner.ids import JobId, parse_job_id
 from jobrunner.storage.urls import local_path
 
 SUCCESS = "_SUCCESS"
-BAD_RECORDS = "_bad_records"  # Directory in an output for records that the job left out. Also the name of that output.
+BAD_RECORDS = "_bad_records"  # Name of the output, and of its subdirectory, that holds skipped records.
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 HIDDEN_SUFFIX = ".jr"
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
@@ -41,7 +41,7 @@ _STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?:(?P<tr
 
 
 class Instance(msgspec.Struct, frozen=True):
-    """`commit/<instance>/` of a staging directory. It appears whole, by one rename, and is never made again."""
+    """The `commit/<instance>/` directory. It is created atomically by one rename and never recreated."""
 
     path: str
 
@@ -55,7 +55,7 @@ class Instance(msgspec.Struct, frozen=True):
 
 
 class StagingPaths(msgspec.Struct, frozen=True):
-    """All paths of one job's commit. `output` is absolute, without a slash at its end."""
+    """The paths of one job's commit. `output` is absolute and has no trailing slash."""
 
     output: str
     job: JobId
@@ -73,7 +73,7 @@ class StagingPaths(msgspec.Struct, frozen=True):
         return self.staging + "-trash"
 
     def sentinels(self) -> Iterator[str]:
-        """Yield each path where the sentinel may be, the nearest to the output first."""
+        """Yield the possible sentinel paths, nearest to the output first."""
         name, below = f"{posixpath.basename(self.staging)}-check", self.output
         while (directory := posixpath.dirname(below)) != below:
             yield posixpath.join(directory, name)
@@ -81,7 +81,7 @@ class StagingPaths(msgspec.Struct, frozen=True):
 
     @property
     def set_aside(self) -> str:
-        """Path for a replaced output that must come back while its own name is taken."""
+        """The fallback path for restoring a replaced output when its original path is occupied."""
         return f"{self.output}.before-{self.job}"
 
     @property
@@ -104,28 +104,28 @@ class StagingPaths(msgspec.Struct, frozen=True):
         return posixpath.join(self.attempts, attempt_directory(partition=partition, attempt=attempt, token=token))
 
     def trashed(self, path: str) -> str:
-        """Return the new path of something in the staging directory after that has become trash."""
+        """Map a path in the staging directory to its location in the trash."""
         return self.trash + path.removeprefix(self.staging)
 
 
 def staging_paths(url: str, job: JobId) -> StagingPaths:
-    """Return the paths for the canonical URL of a local output. Raises SpecError if no output can be there."""
+    """Return the paths for a local output's canonical URL. Raises SpecError if it is not a valid output."""
     return staging_paths_at(local_path(url, "output"), job)
 
 
 def staging_paths_at(path: str, job: JobId) -> StagingPaths:
-    """Return the paths for an output's path on any file system. Raises SpecError if no output can be there."""
+    """Return the paths for an output path on any file system. Raises SpecError if it is not a valid output."""
     path = path.rstrip("/")
     if not path.startswith("/"):
         raise SpecError(f"output: {path!r} is not the absolute path of a directory below /")
     paths = StagingPaths(path, job)
     if len(posixpath.basename(paths.trash).encode()) > NAME_BYTES_MAX:
-        raise SpecError(f"output: {posixpath.basename(path)!r} is too long a name (we add {len(job) + 11} characters)")
+        raise SpecError(f"output: {posixpath.basename(path)!r} is too long (staging adds {len(job) + 11} characters)")
     return paths
 
 
 def parse_staging_path(path: str) -> tuple[StagingPaths, bool] | None:
-    """Return the paths of the job that a staging directory, its trash or a sentinel belongs to, and True for trash.
+    """Parse the path of a staging directory, trash directory or sentinel into (the job's paths, is trash).
 
     Return None for any other path.
     """
@@ -144,21 +144,21 @@ def attempt_directory(*, partition: int, attempt: int, token: int) -> str:
 
 
 def part_name(partition: int, extension: str) -> str:
-    """Return `part-00000` and the extension, which has its dot. The names sort by partition up to 99999."""
+    """Return a name such as `part-00000.txt`; `extension` includes the dot. Names sort by partition up to 99999."""
     return f"part-{partition:05d}{extension}"
 
 
 def is_part_name(name: str) -> bool:
-    """True for one path component that begins with neither `_` nor `.`, and for `_bad_records/` with such a name."""
+    """Return True for a single path component that does not start with `_` or `.`, optionally under `_bad_records/`."""
     name = name.removeprefix(f"{BAD_RECORDS}/")
     return bool(name) and "/" not in name and "\0" not in name and name[0] not in "._"
 
 
 def hidden_name(name: str) -> str:
-    """Return a name for an output's file that neither `*.parquet`, `*.csv*` nor `part-*` matches. It has no slash."""
+    """Return a slash-free name for an output file that `*.parquet`, `*.csv*` and `part-*` do not match."""
     return f"_{name.replace('/', '-').replace('.', '_')}{HIDDEN_SUFFIX}"
 
 
 def staged_name(name: str, *, is_hidden: bool) -> str:
-    """Return the name of an output's file in the attempt's directory, which has no subdirectories."""
+    """Return an output file's name in the attempt directory, which is flat."""
     return hidden_name(name) if is_hidden else name.replace("/", "-")

@@ -1,24 +1,23 @@
-"""Publish a decided output on a file system, or retract it. Runs in worker processes.
+"""Publication and retraction of a decided output on a file system. Runs in worker processes.
 
     COMMIT.json ──► winners' files into final/ ──► _SUCCESS ──► (old output moved away) ──► rename(final, output)
 
-Any process may do or repeat any step, after a pause of any length. This is safe because each operation either touches
-only paths that belong to this job alone, or is one of two renames:
+Any process may run or repeat any step after an arbitrary pause. This is safe because each operation either touches only
+paths private to this job, or is one of two renames:
 
-- rename(final, output): there is only one `final`. After the rename it is gone, and nobody can make it again.
-- rename(output, old/output): `old/output` is occupied before the output gets its name, even if nothing was replaced. So
-  this rename can never take away our own output. After the staging directory has become trash, it can take away no
-  later output either.
+- rename(final, output): there is only one `final`. The rename consumes it, and it is never recreated.
+- rename(output, old/output): `old/output` is occupied before publication, even if nothing was replaced, so this rename
+  can never remove this job's own output. Once the staging directory is in the trash, it cannot remove a later output
+  either.
 
-A publisher may lose the staging directory at any point, because another process has published or retracted, and has
-cleaned up. The publisher then gets FileNotFoundError and looks again: first at the staging directory, then at the
-output. If the staging directory is gone at the first look, and the output is not ours at the second, this can never
-change.
+The staging directory may vanish at any point because another process has published or retracted the job and cleaned up.
+The publisher then gets FileNotFoundError and rechecks the staging directory and the output, in that order. If the
+staging directory is gone and the output does not belong to this job, that outcome is final.
 
-Files get their part names by the move into final/. Those of the old output lose them when the rename is durable, and
-not before, because a retraction must be able to put the old output back by one rename.
+Files get their part names when they move into final/. The old output's files are hidden only once the publishing rename
+is durable, because until then a retraction must be able to restore the old output with a single rename.
 
-All this assumes that the host sees the job's storage. The committer proves that before it reports a refusal.
+All of this assumes that the host sees the job's storage, which the committer verifies before reporting a refusal.
 """
 
 import errno
@@ -51,14 +50,14 @@ from jobrunner.ids import JobId
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
 
-_ROUNDS_MAX = 20  # A round ends early only if another process got further meanwhile, so a few are enough.
+_ROUNDS_MAX = 20  # A round is retried only if another process made progress, so a few suffice.
 
 
 class OutputState(msgspec.Struct, frozen=True):
-    """The state of an output's path.
+    """The state of an output path.
 
-    `is_free`: nothing is there, or an empty directory. `job`: the job whose output is there. Neither is set if anything
-    else is there.
+    `is_free` means that the path is absent or an empty directory. `job` is the job whose output is there. Neither is
+    set if anything else occupies the path.
     """
 
     is_free: bool = False
@@ -66,7 +65,7 @@ class OutputState(msgspec.Struct, frozen=True):
 
 
 def inspect_output(path: str, disk: Disk) -> OutputState:
-    """Return what stood at `path` at some moment during this call."""
+    """Return the state of `path` at some instant during this call."""
     status = disk.stat(path)
     if status is None:
         return OutputState(is_free=True)
@@ -93,7 +92,7 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
 
 
 def find_foreign_files(path: str, disk: Disk) -> list[str]:
-    """Return files that somebody else has put into an output of ours. Replacing the output would delete them."""
+    """Return the files in a job output that its manifest does not list. Replacing the output would delete them."""
     listed, present = listed_names(disk.read(os.path.join(path, SUCCESS))), set(disk.list(path))
     if BAD_RECORDS in present & listed:
         present |= {f"{BAD_RECORDS}/{name}" for name in disk.list(os.path.join(path, BAD_RECORDS))}
@@ -101,7 +100,7 @@ def find_foreign_files(path: str, disk: Disk) -> list[str]:
 
 
 class Publisher:
-    """Publishes one commit record. Several processes may do so at once."""
+    """The publisher of one commit record. Several processes may publish concurrently."""
 
     def __init__(self, paths: StagingPaths, record: CommitRecord, disk: Disk) -> None:
         assert paths.job == record.job
@@ -110,10 +109,10 @@ class Publisher:
         self._disk = disk
 
     def publish(self) -> None:
-        """Move the winners' files to the output's path, durably.
+        """Durably move the winners' files to the output path.
 
-        Raises CommitRefused if this is impossible, CorruptData if a winner's file is lost, and OSError if a later try
-        may succeed.
+        Raises CommitRefused if that is impossible, CorruptData if a winner's file is lost, and OSError if a retry may
+        succeed.
         """
         for _ in range(_ROUNDS_MAX):
             try:
@@ -129,14 +128,14 @@ class Publisher:
         failpoint("commit.publish.reported")
 
     def _publish_once(self) -> bool:
-        """Return False if another process interfered: look again."""
+        """Try to publish. Return False if another process interfered and the caller should retry."""
         instance = find_instance(self._paths, self._disk)
         has_final = instance is not None and self._disk.stat(instance.final) is not None
         current = inspect_output(self._paths.output, self._disk)
         if current.job == self._paths.job:
             return True
         if instance is None:
-            message = f"nothing was published: somebody has deleted the staging directory {self._paths.staging}"
+            message = f"nothing was published: the staging directory {self._paths.staging} was deleted"
             raise CommitRefused(message, url=self._paths.output)
         if not has_final:
             return self._refuse_if_removed()
@@ -152,10 +151,12 @@ class Publisher:
         return not self._disk.must_verify or inspect_output(self._paths.output, self._disk).job == self._paths.job
 
     def _refuse_if_removed(self) -> bool:
-        """`final` is gone, and the output is not ours: either the staging directory has become trash, or somebody has
-        removed the output after it was published."""
+        """Handle a missing `final` when the output does not belong to this job.
+
+        Either the staging directory was moved to the trash, or the output was removed after publication.
+        """
         if find_instance(self._paths, self._disk) is not None:
-            message = f"{self._paths.output} was published, and somebody has removed it since"
+            message = f"{self._paths.output} was published but has since been removed"
             raise CommitRefused(message, url=self._paths.output)
         return False
 
@@ -164,13 +165,12 @@ class Publisher:
         if current.is_free:
             return
         if current.job is None:
-            raise CommitRefused(f"{output} exists and is not an output of jobrunner", url=output)
+            raise CommitRefused(f"{output} exists and is not a jobrunner output", url=output)
         if self._record.if_exists == "error":
             raise CommitRefused(f"{output} exists (the output of {current.job})", url=output)
 
     def _write_record(self) -> None:
-        """Write COMMIT.json. From now on anybody can finish the job without the masters. Each try writes equal
-        bytes."""
+        """Write COMMIT.json, after which any process can finish the job without the masters. Idempotent."""
         temporary = self._write_temporary(encode_record(self._record))
         failpoint("commit.record.temp")
         self._disk.rename_record(temporary, self._paths.record)
@@ -178,15 +178,15 @@ class Publisher:
         failpoint("commit.record.after")
 
     def _fill_final(self, instance: Instance) -> None:
-        """Move the winners' files and _SUCCESS into final/, durably.
+        """Durably move the winners' files and _SUCCESS into final/.
 
-        Globs find a file from its move on. So everything that takes time or may fail comes before the first move.
+        Globs match a file as soon as it is moved, so all slow or fallible work happens before the first move.
         """
         directories = self._directories(instance)
         for directory in directories:
             self._make_directory(directory)
         if directories:
-            self._disk.sync_directory(instance.final)  # Otherwise a power cut may take a directory and its files.
+            self._disk.sync_directory(instance.final)  # Otherwise a power failure could lose a directory and its files.
         files = [(winner, file) for winner in self._record.winners for file in winner.files]
         sources = [self._find_file(winner, file, instance) for winner, file in files]
         success = self._write_temporary(encode_manifest(make_manifest(self._record)))
@@ -207,20 +207,19 @@ class Publisher:
         failpoint("commit.success.after")
 
     def _directories(self, instance: Instance) -> set[str]:
-        """Return the directories in final/ that winners' files need."""
+        """Return the subdirectories of final/ that the winners' files need."""
         names = {os.path.dirname(file.file) for winner in self._record.winners for file in winner.files}
         return {os.path.join(instance.final, name) for name in names if name}
 
     def _make_directory(self, path: str) -> None:
-        """Make a directory in final/ by a rename, which fails if `final` is gone. On some stores mkdir would make
-        `final` again."""
+        """Create a directory in final/ by a rename, since on some stores mkdir would recreate a missing `final`."""
         if self._disk.stat(path) is None:
             rename_unless_occupied(self._disk, self._make_temporary(), path)
 
     def _find_file(self, winner: Winner, file: OutputFile, instance: Instance) -> str:
-        """Return the path of a winner's file, in its attempt's directory or in final/, and check its size.
+        """Locate a winner's file in its attempt directory or in final/, and check its size.
 
-        The file has a hidden name unless an older version has planned the job.
+        The file has a hidden name unless an older version planned the job.
         """
         directory = self._paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
         sources = [os.path.join(directory, staged_name(file.file, is_hidden=is_hidden)) for is_hidden in (True, False)]
@@ -232,22 +231,22 @@ class Publisher:
                 what = f"{path} of attempt {_describe(winner)} has {status.st_size} bytes, not {file.bytes}"
                 raise CorruptData(what, url=path)
             return path
-        # Files move only from source to target. If neither exists, but `final` still does, the file is lost.
+        # Files only move from source to target. If neither exists but `final` does, the file is lost.
         if self._disk.stat(instance.final) is None:
             raise FileNotFoundError(errno.ENOENT, "moved on", instance.final)
         what = f"{file.file}, written and synced by attempt {_describe(winner)}, is neither in {directory} nor moved"
         raise CorruptData(what, url=sources[0])
 
     def _move_old_output(self, current: OutputState, instance: Instance) -> bool:
-        """Move an old output of ours to old/output, and occupy that path in any case. Return False to look again."""
+        """Move any previous job output to old/output, or occupy that path with a placeholder. Return False to retry."""
         if current.job is not None:
             if not rename_unless_occupied(self._disk, self._paths.output, instance.old):
                 self._refuse_if_still_there(current.job)
                 return False
             failpoint("commit.replace.moved")
             if inspect_output(instance.old, self._disk).job is None:
-                message = f"{self._paths.output} was changed by somebody else meanwhile"
-                raise CommitRefused(message, url=self._paths.output)  # A retraction puts it back.
+                message = f"{self._paths.output} was modified concurrently"
+                raise CommitRefused(message, url=self._paths.output)  # Retraction restores it.
             return True
         occupant = self._make_temporary()
         self._disk.mkdir(os.path.join(occupant, PLACEHOLDER))
@@ -255,14 +254,13 @@ class Publisher:
         return True
 
     def _refuse_if_still_there(self, job: JobId) -> None:
-        """old/output is occupied, so the old output was moved away before. Refuse if it is at the output's path
-        again."""
+        """Refuse if the old output is back at the output path, although old/output shows that it was moved away."""
         if inspect_output(self._paths.output, self._disk).job == job:
-            message = f"{self._paths.output} (the output of {job}) came back after it was moved away"
+            message = f"{self._paths.output} (the output of {job}) reappeared after it was moved away"
             raise CommitRefused(message, url=self._paths.output)
 
     def _make_temporary(self) -> str:
-        """Make a directory that will be renamed."""
+        """Create a temporary directory to be renamed into place."""
         path = os.path.join(self._paths.temporary, uuid.uuid4().hex)
         self._disk.mkdir(path)
         return path
@@ -278,13 +276,13 @@ def _describe(winner: Winner) -> str:
 
 
 def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = lambda: None) -> bool:
-    """Make publication impossible after a refusal. Return True if the output had been published before.
+    """Fence off publication after a refusal. Return True if the output was already published.
 
-    False means that it is not published and never will be, and that an output that was moved away is back.
-    The result is durable. `prove_access` raises if this host does not see the job's storage.
+    False means that it is not and never will be published, and that any replaced output has been restored. The result
+    is durable. `prove_access` raises if this host cannot see the job's storage.
     """
     is_published = _retract_once(paths, disk)
-    if is_published is None:  # Either somebody has deleted the job's files, or a mount was missing.
+    if is_published is None:  # Either the job's files were deleted, or a mount was missing.
         prove_access()
         is_published = _retract_once(paths, disk)
         prove_access()
@@ -296,7 +294,7 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
 
 
 def _retract_once(paths: StagingPaths, disk: Disk) -> bool | None:
-    """Return whether the job is published, or None if no file shows it."""
+    """Return whether the job is published, or None if the files give no evidence either way."""
     move_to_trash(paths, disk)
     failpoint("commit.retract.trash")
     try:

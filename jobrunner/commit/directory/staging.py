@@ -1,7 +1,7 @@
-"""The staging directory of a job: made by set-up, deleted by clean-up. Runs in worker processes.
+"""Setup and cleanup of a job's staging directory. Runs in worker processes.
 
-Each function may run twice, at once with itself, or long after the job has ended. A mount may disappear between any two
-operations. So nothing is deleted because a path is missing, only because of what a successful listing shows.
+Each function may run repeatedly, concurrently with itself, or long after the job has finished. A mount may disappear
+between any two operations, so deletions are based only on successful listings, never on a path being absent.
 """
 
 import contextlib
@@ -22,11 +22,11 @@ from jobrunner.commit.directory.paths import (
 from jobrunner.errors import CommitRefused, StageGone
 from jobrunner.failpoints import failpoint
 
-_ROUNDS_MAX = 20  # Tries to clean up while set-ups wake up and make the directory again.
+_ROUNDS_MAX = 20  # Retry limit for cleanup while stale setups recreate the directory.
 
 
 def write_sentinel(paths: StagingPaths, disk: Disk) -> None:
-    """Make the sentinel in the nearest existing directory above the output. Runs in the client. Raises OSError."""
+    """Create the sentinel in the output's nearest existing ancestor. Runs in the client. Raises OSError."""
     for path in paths.sentinels():
         with contextlib.suppress(FileNotFoundError):
             mkdir_unless_there(disk, path)
@@ -35,12 +35,12 @@ def write_sentinel(paths: StagingPaths, disk: Disk) -> None:
 
 
 def find_sentinel(paths: StagingPaths, disk: Disk) -> str | None:
-    """Return the path of the sentinel, or None if it was deleted or this host does not see it."""
+    """Return the sentinel's path, or None if it was deleted or is not visible from this host."""
     return next((path for path in paths.sentinels() if disk.stat(path) is not None), None)
 
 
 def delete_sentinel(paths: StagingPaths, disk: Disk) -> bool:
-    """Return False if there was none."""
+    """Delete the sentinel. Return False if there was none."""
     path = find_sentinel(paths, disk)
     if path is not None:
         with contextlib.suppress(PermissionError):  # In a sticky directory, such as /tmp, only its owner may delete it.
@@ -49,22 +49,22 @@ def delete_sentinel(paths: StagingPaths, disk: Disk) -> bool:
 
 
 def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = None) -> None:
-    """Make the staging directory and what is missing above the output, and test renames there.
+    """Create the staging directory and any missing parents of the output, and test rename semantics there.
 
-    `tested`: devices on which renames were tested. They are not tested there again.
+    `tested` caches the devices that have passed the rename test.
 
-    Only this step makes directories above the staging directory. Raises CommitRefused if renames do not behave as on a
-    POSIX file system, StageGone if the job is cleaned up meanwhile, OSError if a directory cannot be made.
+    Only this step creates ancestors of the staging directory. Raises CommitRefused if renames lack POSIX semantics,
+    StageGone if the job is cleaned up concurrently, and OSError if a directory cannot be created.
 
-    If the masters then answer that the job is over, the caller must run `clean_up`: a set-up that was paused before its
-    first mkdir has made the staging directory again.
+    If the masters then report that the job has finished, the caller must run `clean_up`, because a setup paused before
+    its first mkdir will have recreated the staging directory.
     """
     failpoint("commit.setup.before")
     disk.make_parents(paths.parent)
     mkdir_unless_there(disk, paths.staging)
     try:
         _fill(paths, disk, set() if tested is None else tested)
-    except FileNotFoundError as error:  # No other try: it would make the directory again after the clean-up.
+    except FileNotFoundError as error:  # Do not retry, since that would recreate the directory after cleanup.
         raise staging_gone(paths, disk) from error
     disk.sync_directory(paths.parent)
     failpoint("commit.setup.after")
@@ -73,34 +73,34 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
 def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
     """Return the error for a missing staging directory.
 
-    Only the user of a running job reads it. So somebody has deleted the directory, or this host does not see it.
+    Users see it only for a running job, so the directory was either deleted or is not visible from this host.
     """
     if disk.stat(paths.parent) is None:
-        text = f"{paths.parent} is not there: somebody has deleted it, or this host does not see it"
+        text = f"{paths.parent} does not exist: it was deleted, or is not visible from this host"
     else:
         text = (
-            f"the staging directory {paths.staging} is gone: somebody has deleted it, "
-            f"unless the job is over or this host sees another {paths.parent}"
+            f"the staging directory {paths.staging} is gone: it was deleted, "
+            f"the job has finished, or this host sees a different {paths.parent}"
         )
     return StageGone(text, url=paths.output)
 
 
 def find_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
-    """Return the instance that counts, or None if the staging directory is gone."""
+    """Return the current instance, or None if the staging directory is gone."""
     try:
         names = disk.list(paths.commit)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    if len(names) > 1:  # Some stores move a second set-up's directory into this one. Its instance is one level deeper.
+    if len(names) > 1:  # Some stores move a second setup's directory into this one; its instance is a level deeper.
         names = [name for name in names if disk.stat(os.path.join(paths.commit, name, "old")) is not None]
     path = os.path.join(paths.commit, names[0]) if len(names) == 1 else ""
     return Instance(path) if path and is_directory(disk.stat(path)) else None
 
 
 def clean_up(paths: StagingPaths, disk: Disk) -> bool:
-    """Delete everything of the job except its output. Return True if the sentinel was among it.
+    """Delete all of the job's files except its output. Return True if the sentinel was found.
 
-    A rename comes first, so that late steps find nothing. An old output that was never replaced is put back.
+    The staging directory is renamed first, to fence stale steps. An old output that was never replaced is restored.
     """
     for _ in range(_ROUNDS_MAX):
         if disk.stat(paths.staging) is not None:
@@ -112,16 +112,16 @@ def clean_up(paths: StagingPaths, disk: Disk) -> bool:
         if disk.stat(paths.staging) is None and disk.stat(paths.trash) is None:
             failpoint("commit.cleanup.after")
             return delete_sentinel(paths, disk)
-    raise OSError(errno.EBUSY, "somebody keeps making it again", paths.staging)
+    raise OSError(errno.EBUSY, "another process keeps recreating it", paths.staging)
 
 
 def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
-    """Put back the old output that is in the trash of an unpublished job. Return True if the trash shows such a job.
+    """Restore the old output from an unpublished job's trash. Return True if the trash shows an unpublished job.
 
-    `final` exists until the rename that publishes it. If it is gone, the old output stays replaced, whatever happened
-    to the new one since. If the output's path is taken, the old output gets one beside it.
+    `final` exists until the rename that publishes it. If it is gone, the old output stays replaced, regardless of what
+    has since happened to the new one. If the output path is occupied, the old output is restored next to it.
 
-    Raises FileNotFoundError if there is no trash, or if it changes meanwhile. Otherwise the trash may be deleted.
+    Raises FileNotFoundError if the trash is missing or changes concurrently. Otherwise the trash is safe to delete.
     """
     commit = paths.trashed(paths.commit)
     is_unpublished = False
@@ -139,9 +139,9 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
 
 
 def hide_replaced_output(paths: StagingPaths, disk: Disk) -> None:
-    """Hide the files of the old output. The caller has found the job's own output, and has made its name durable.
+    """Hide the old output's files. The caller must have seen the job's own output and synced its directory entry.
 
-    The old output will never be put back if a listing shows that `final` is gone, as in `restore_old_output`.
+    Once a listing shows that `final` is gone, `restore_old_output` will never restore the old output.
     """
     with contextlib.suppress(OSError):
         instance = find_instance(paths, disk)
@@ -150,7 +150,7 @@ def hide_replaced_output(paths: StagingPaths, disk: Disk) -> None:
 
 
 def hide_withdrawn_output(paths: StagingPaths, disk: Disk) -> None:
-    """Hide the files in the trash that a publisher had moved into final/. Nobody can publish them any more."""
+    """Hide the files in the trash that a publisher had moved into final/, since they can no longer be published."""
     commit = paths.trashed(paths.commit)
     with contextlib.suppress(OSError):
         for name in disk.list(commit):
@@ -158,24 +158,27 @@ def hide_withdrawn_output(paths: StagingPaths, disk: Disk) -> None:
 
 
 def _hide_files(directory: str, disk: Disk) -> None:
-    """Give hidden names to the files of an output that only waits for clean-up. So a failure here is harmless.
+    """Give hidden names to the files of an output that awaits cleanup. Failures are harmless.
 
-    Renaming takes the same time for any size, unlike deleting, and the directory stays occupied.
+    Unlike deletion, renaming takes constant time per file and keeps the directory occupied.
     """
-    if not is_directory(disk.stat(directory)):  # Never follow a link.
+    if not is_directory(disk.stat(directory)):  # Never follow a symlink.
         return
     for name in disk.list(directory):
         path = os.path.join(directory, name)
         if name == BAD_RECORDS:
             _hide_files(path, disk)
         elif name not in (SUCCESS, PLACEHOLDER) and not name.endswith(HIDDEN_SUFFIX):
-            with contextlib.suppress(FileNotFoundError):  # Another process was faster.
+            with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.
                 disk.rename(path, os.path.join(directory, hidden_name(name)))
 
 
 def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:
-    """Rename the staging directory. Return False if there is trash already, because a set-up has woken up since: the
-    caller must delete the trash first."""
+    """Rename the staging directory to its trash path.
+
+    Return False if the trash already exists, because a stale setup recreated the staging directory. The caller must
+    then delete the trash first.
+    """
     try:
         return rename_unless_occupied(disk, paths.staging, paths.trash)
     except FileNotFoundError:
@@ -185,7 +188,7 @@ def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:
 def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
     parent, staging = disk.stat(paths.parent), disk.stat(paths.staging)
     if parent is not None and staging is not None and parent.st_dev != staging.st_dev:
-        raise CommitRefused(f"{paths.staging} is another file system than {paths.parent}", url=paths.output)
+        raise CommitRefused(f"{paths.staging} is on a different file system than {paths.parent}", url=paths.output)
     mkdir_unless_there(disk, paths.attempts)
     mkdir_unless_there(disk, paths.temporary)
     _make_instance(paths, disk)
@@ -198,7 +201,7 @@ def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
 
 
 def _make_instance(paths: StagingPaths, disk: Disk) -> None:
-    """Make `commit/<instance>/` with final/ and old/ by one rename. Only the first set-up succeeds."""
+    """Create `commit/<instance>/` with final/ and old/ in one rename. Only the first setup succeeds."""
     drawn = uuid.uuid4().hex
     top = os.path.join(paths.temporary, drawn)
     instance = Instance(os.path.join(top, drawn))
@@ -210,8 +213,7 @@ def _make_instance(paths: StagingPaths, disk: Disk) -> None:
 
 
 def _test_renames(paths: StagingPaths, disk: Disk) -> None:
-    """Raise CommitRefused if a directory can replace one that is not empty, or move into it. Publishing relies on
-    this."""
+    """Raise CommitRefused if a rename can replace or move into a non-empty directory, which would break publication."""
     probe = os.path.join(paths.temporary, uuid.uuid4().hex)
     disk.mkdir(probe)
     disk.mkdir(os.path.join(probe, "probe"))

@@ -1,10 +1,10 @@
-"""Output files of one attempt on an object store: durable, but not yet released. Runs in slot processes.
+"""The output files of one attempt on an object store: durable, but not yet released. Runs in slot processes.
 
     open_store_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; a publisher releases them
                            <file>.begun                   sealed.json
 
-An attempt never releases its files, so the files of a loser never become visible.
-`<file>.begun` is written before the first byte of a file, so that others can withdraw what a killed attempt has left.
+Attempts never release their own files, so a losing attempt's files never become visible.
+`<file>.begun` is written before a file's first byte, so that other processes can withdraw a killed attempt's files.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from jobrunner.protocol.values import OutputFile
 from jobrunner.storage.object_store import ObjectStore, Sink, Staged
 from jobrunner.storage.urls import shown_url
 
-JOB, TOKEN = "jr-job", "jr-token"  # Metadata of each file: the job and the attempt that wrote it.
+JOB, TOKEN = "jr-job", "jr-token"  # Object metadata keys for the job and attempt that wrote a file.
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
 _staged = msgspec.json.Decoder(Staged)
@@ -30,7 +30,7 @@ _sealed = msgspec.json.Decoder(dict[str, Staged])
 
 
 class StoreAttempt:
-    """The files of one attempt. Leaving the context discards them, unless they were sealed."""
+    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
 
     def __init__(
         self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
@@ -41,7 +41,7 @@ class StoreAttempt:
         self._is_sealed = False
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file of the named output."""
+        """Create a file in the named output."""
         assert not self._is_sealed and is_part_name(file_name), file_name
         name = hidden_name(file_name) if self._hides_parts else file_name
         source = f"{self._paths.data(**self._identity)}/{name}"
@@ -68,7 +68,7 @@ class StoreAttempt:
         return [writer.describe(output) for _, (output, writer, _) in sorted(self._writers.items())]
 
     def discard(self) -> None:
-        """Withdraw and delete all files. Allowed after `seal` too, if the attempt has lost. Safe to repeat."""
+        """Withdraw and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""
         for _, writer, sink in self._writers.values():
             with contextlib.suppress(OSError):
                 writer.abandon()
@@ -86,14 +86,14 @@ class StoreAttempt:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if not self._is_sealed:
-            with contextlib.suppress(OSError):  # The first error matters more, and clean-up deletes the rest.
+            with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
                 self.discard()
 
 
 def open_store_attempt(
     paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
 ) -> StoreAttempt:
-    """Begin an attempt. Raises StageGone if the job is over, Refused if this attempt has run before."""
+    """Start an attempt. Raises StageGone if the job has finished, and Refused if this attempt has already run."""
     if store.head(paths.marker) is None:
         raise StageGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
     claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
@@ -104,7 +104,7 @@ def open_store_attempt(
 
 
 def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:
-    """Delete the files of an attempt that has lost or died. Never call this for a winner. Safe to repeat."""
+    """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
     identity = {"partition": partition, "attempt": attempt, "token": token}
     notes = store.list_files(paths.attempt(**identity))
     withdraw_begun(store, notes)
@@ -113,17 +113,17 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
 
 
 def withdraw_begun(store: ObjectStore, notes: list[str]) -> None:
-    """Withdraw the files that the `.begun` notes among these paths describe. Nobody can release them any more."""
+    """Withdraw the files described by the `.begun` markers among these paths, so that they cannot be released."""
     for path in notes:
         if path.endswith(".begun"):
             with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
                 staged = _staged.decode(store.read(path)[0])
-                if staged.target != staged.source:  # Otherwise the file has its final path, and may count.
+                if staged.target != staged.source:  # Otherwise the file is at its final path and may be committed.
                     store.withdraw(staged)
 
 
 def read_sealed(
     paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
 ) -> dict[str, Staged]:
-    """Return the staged files of an attempt by name. Raises FileNotFoundError if it never sealed, or is cleaned up."""
+    """Return an attempt's staged files by name. Raises FileNotFoundError if it is unsealed or was cleaned up."""
     return _sealed.decode(store.read(paths.sealed(partition=partition, attempt=attempt, token=token))[0])

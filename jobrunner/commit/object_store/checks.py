@@ -1,6 +1,6 @@
-"""Checks of an output on HDFS or an object store before a job is submitted, and a probe of what the store supports.
+"""Pre-submission validation of an output on HDFS or an object store, and probing of the store's capabilities.
 
-The checks only spare the user a long wait. The path lock and the requests that publish the output decide.
+These checks only serve to fail fast. Safety comes from the path lock and the requests that publish the output.
 """
 
 import errno
@@ -34,9 +34,9 @@ _NO_JOB = job_id_from_number(0)
 def check_store_output(
     url: str, if_exists: IfExists, inputs: Iterable[str] = (), *, as_manifest: bool = False
 ) -> tuple[str, StoreCapabilities]:
-    """Return the output's canonical URL and what its store supports. Raises SpecError if a job may not write there now.
+    """Return the output's canonical URL and the store's capabilities. Raises SpecError if a job cannot write there.
 
-    `as_manifest`: leave files where attempts wrote them, even if the store could release them.
+    With `as_manifest`, files stay where the attempts wrote them, even if the store could release them.
     """
     output = canonical_url(url)
     check_store_url(output)
@@ -59,7 +59,7 @@ def check_store_output(
 
 
 def _try_renames(tree: Tree, path: str) -> RenameResult:
-    """Probe renames in the nearest existing directory above the output."""
+    """Probe rename semantics in the output's nearest existing ancestor."""
     above = posixpath.dirname(path)
     while (entry := tree.info(above)) is None and above != "/":
         above = posixpath.dirname(above)
@@ -72,8 +72,8 @@ def _check_tree(tree: Tree, path: str, shown: str, if_exists: IfExists, *, refus
     staging_paths_at(path, _NO_JOB)
     if if_exists == "replace" and not refuses:
         raise SpecError(
-            f"output: {shown}: a rename there moves into a directory that exists, so --if-exists replace could take "
-            "away what another job wrote; name another output"
+            f"output: {shown}: a rename there moves into an existing directory, so --if-exists replace could "
+            "remove another job's output; choose another output"
         )
     disk = RenameDisk(tree, refuses=refuses)
     current = inspect_output(path, disk)
@@ -84,7 +84,7 @@ def _check_tree(tree: Tree, path: str, shown: str, if_exists: IfExists, *, refus
     if current.job is not None:
         refuse_foreign_files(find_foreign_files(path, disk), shown)
     if current.is_free and not refuses and tree.info(path) is not None:
-        raise SpecError(f"output: {shown} exists; expected a directory that is absent, since none is replaced there")
+        raise SpecError(f"output: {shown} exists; it must not exist, since this store cannot replace it")
 
 
 def _exists(shown: str, current: OutputState) -> str:
@@ -106,8 +106,8 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
         raise SpecError(_exists(shown, current))
     if if_exists == "replace" and not can_swap:
         raise SpecError(
-            f"output: {shown}: this store cannot replace or delete one version of a file only, so --if-exists replace "
-            "could destroy what another job wrote there; name another output"
+            f"output: {shown}: this store has no conditional overwrite or delete, so --if-exists replace "
+            "could destroy another job's output; choose another output"
         )
     if current.job is not None:
         files = [path.removeprefix(f"{paths.output}/") for path in store.list_files(paths.output)]
@@ -128,7 +128,7 @@ def _check_inputs(output: str, inputs: Iterable[Any]) -> None:
 
 
 def _matches(output: str, pattern: str) -> bool:
-    """True if a glob matches an output or its files."""
+    """Return True if a glob matches an output or its files."""
     if not glob.has_magic(pattern):
         return False
     return fnmatch.fnmatchcase(output, pattern) or fnmatch.fnmatchcase(f"{output}/part", pattern)

@@ -1,11 +1,11 @@
-"""Paths of a job's output and of its staging files on an object store, where names are flat. Pure functions.
+"""Layout of a job's output and staging files in an object store's flat namespace. Pure functions.
 
 <output>/part-00000.txt                      winners' files, if the store can release them (`multipart`, `move`)
-<output>/_SUCCESS                            the manifest; the output counts from the moment that this file exists
-<output>/_jobrunner/LOCK                     the job that may release files here now (publish.py)
-<output>/_jobrunner/<job>/                   staging files; readers skip names that begin with `_`
-    SUBMITTED                                the sentinel: only who finds it sees the same store as the submitter
-    STAGE.json                               what set-up reserved; a step that does not find this file is late
+<output>/_SUCCESS                            the manifest; creating it commits the output
+<output>/_jobrunner/LOCK                     the job that may currently release files here (publish.py)
+<output>/_jobrunner/<job>/                   staging files; readers skip names that start with `_`
+    SUBMITTED                                the sentinel; seeing it proves access to the submitter's store
+    STAGE.json                               the reservation made by setup; a step that finds it missing is stale
     attempts/<partition>-<attempt>-<token>/  `claim`; `<file>.begun`, to withdraw a file; `sealed.json`, to release it
     data/<partition>-<attempt>-<token>/      files with hidden names, until they move; with `manifest` they stay here
     COMMIT.json                              the winners
@@ -25,7 +25,7 @@ ROOT = "_jobrunner"
 
 
 class StorePaths(msgspec.Struct, frozen=True):
-    """All paths of one job's commit. `output` is the path that fsspec uses, `url` the canonical URL."""
+    """The paths of one job's commit. `output` is the fsspec path and `url` the canonical URL."""
 
     url: str
     output: str
@@ -89,13 +89,13 @@ class StorePaths(msgspec.Struct, frozen=True):
 
 
 def kept_path(job: JobId, winner: Winner, file: str, *, is_hidden: bool) -> str:
-    """Return the final path of a file of a `manifest` output, relative to the output."""
+    """Return the final path of a file in a `manifest` output, relative to the output."""
     directory = attempt_directory(partition=winner.partition, attempt=winner.attempt, token=winner.token)
     return f"{ROOT}/{job}/data/{directory}/{hidden_name(file) if is_hidden else file}"
 
 
 def check_store_url(url: str) -> None:
-    """Raise SpecError if no output can be at this canonical URL of a store."""
+    """Raise SpecError if this canonical store URL is not a valid output location."""
     refuse_password(url, "output")
     path = url.partition("://")[2]
     if "::" in url or "\0" in url:
@@ -107,7 +107,7 @@ def check_store_url(url: str) -> None:
 
 
 def job_of_staging_path(path: str) -> JobId | None:
-    """Return the job that a path below `<output>/_jobrunner/` belongs to, or None."""
+    """Return the job that owns a path under `<output>/_jobrunner/`, or None."""
     parts = path.split("/")
     try:
         return parse_job_id(parts[parts.index(ROOT) + 1])

@@ -1,25 +1,25 @@
-"""Publish an output on an object store, or retract it. Runs in worker processes.
+"""Locking, publication and retraction of an output on an object store. Runs in worker processes.
 
     lock ──► COMMIT.json ──► (old _SUCCESS deleted) ──► winners' files released ──► _SUCCESS
 
-To release a file is to give it its final path. Any process may do or repeat any step, after a pause of any length:
+Releasing a file means moving it to its final path. Any process may run or repeat any step after an arbitrary pause:
 
-- A file is released from its source (an upload or a staged object). This uses up the source, so a second release does
-  nothing. Until clean-up, the lock keeps other jobs away, those of other clusters too (publish.py).
-- Files of another output are deleted by their version. So a late request finds another version and does nothing.
-- _SUCCESS makes the output visible. There are three ways to write it. In each, one request decides:
+- Releasing consumes the file's source (an upload or a staged object), so a second release is a no-op. Until cleanup,
+  the lock excludes other jobs, including those of other clusters.
+- Files of another output are deleted conditionally by version, so a delayed request has no effect.
+- _SUCCESS makes the output visible. It is written in one of three ways, each with a single deciding request:
 
-    Capability                            Way      Risk of a publisher that wakes up after its job was retracted
+    Capability                            Method   Risk from a stale publisher that resumes after retraction
     the store can withdraw a reservation  release  none: the reservation for _SUCCESS is withdrawn
-    the store cannot                      create   it creates a _SUCCESS that lists deleted files; readers refuse that
-    any store, where an output of kind    replace  none: retraction has given the old _SUCCESS a new version
+    the store cannot                      create   it creates a _SUCCESS that lists deleted files; readers reject it
+    any store, where an output of kind    replace  none: retraction gives the old _SUCCESS a new version
     `manifest` replaces another one
 
-With `manifest` no other file is released: files keep the paths where attempts wrote them.
+With `manifest`, no other files are released: they stay where the attempts wrote them.
 
-Readers that wait for _SUCCESS see the whole output or nothing. Whoever lists the directory sees files appear one by
-one. While one output replaces another there is no _SUCCESS for a time, except with `manifest`. New files overwrite the
-old ones of the same name. From the first of them on there is no way back, so a retraction finishes the publication.
+Readers that wait for _SUCCESS see the whole output or nothing; a directory listing shows files appearing one by one.
+During a replacement, _SUCCESS is temporarily absent, except with `manifest`. New files overwrite old ones of the same
+name. The first overwrite is the point of no return, after which a retraction rolls the publication forward.
 """
 
 import contextlib
@@ -54,24 +54,24 @@ from jobrunner.protocol.worker import Winner
 from jobrunner.storage.object_store import UNKNOWN_REQUEST, Head, ObjectStore, Staged, create_or_read
 from jobrunner.storage.urls import shown_url
 
-# --- store lock ------------------------------------------------------------------------------------------------------
-# Lock of an output on an object store: one job at a time may release files there. Runs in worker processes.
+# --- output lock -----------------------------------------------------------------------------------------------------
+# Only one job at a time may release files into an output.
 #
-#     lock ──► release parts ──► release _SUCCESS ──► clean-up unlocks
+#     lock ──► release parts ──► release _SUCCESS ──► cleanup unlocks
 #
-# Two clusters do not see each other's path locks, and a store does not keep their publishers apart. Parts are released
-# without a condition, so a late request could replace a committed part. Some stores (SeaweedFS) even accept two
-# conditional completions of `_SUCCESS` at once. Therefore `_jobrunner/LOCK` names the one job that may release files.
-# One conditional request creates it, and every store that knows conditions accepts only one such request.
+# Clusters cannot see each other's path locks, and the store does not isolate their publishers. Parts are released
+# unconditionally, so a delayed request could overwrite a committed part. Some stores (SeaweedFS) even accept two
+# concurrent conditional completions of `_SUCCESS`. `_jobrunner/LOCK` therefore names the one job that may release
+# files. It is created by a single conditional request, which is atomic on every store that supports conditions.
 #
-# A lock is void when its job can release nothing more. A job that has been silent for long keeps its lock, because one
-# of its requests may still be on its way. `jobrunner recover` finishes such a job.
+# A lock is void once its job can no longer release anything. Locks never time out, because one of the job's requests
+# may still be in flight. `jobrunner recover` finishes such a job.
 
 _ROUNDS_MAX = 20
 
 
 def lock_output(paths: StorePaths, store: ObjectStore) -> None:
-    """Return when this job may release files. Safe to repeat. Raises OSError (EBUSY) while another job may."""
+    """Acquire the output lock for this job. Idempotent. Raises OSError (EBUSY) while another job holds it."""
     data = paths.job.encode()
     for _ in range(_ROUNDS_MAX):
         content, version = create_or_read(store, paths.lock, data)
@@ -86,19 +86,19 @@ def lock_output(paths: StorePaths, store: ObjectStore) -> None:
 
 
 def unlock_output(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete the lock if this job holds it. Call this when the job can release nothing more. Safe to repeat."""
+    """Delete the lock if this job holds it. Idempotent. Call only when the job can no longer release files."""
     lock = _read_lock(paths, store)
     if lock is None or lock[0] != paths.job:
         return
     try:
         store.delete_version(paths.lock, lock[1])
-    except OSError as error:  # If the store cannot delete one version, the void lock stays.
+    except OSError as error:  # If the store lacks conditional deletes, the void lock remains.
         if error.errno not in UNKNOWN_REQUEST:
             raise
 
 
 def find_lock_holder(paths: StorePaths, store: ObjectStore) -> JobId | None:
-    """Return another job that may release files at the output now, or None."""
+    """Return the other job that holds a valid lock on the output, or None."""
     lock = _read_lock(paths, store)
     if lock is None or lock[0] == paths.job or _is_void(paths.of(lock[0]), store):
         return None
@@ -111,7 +111,7 @@ def describe_lock_holder(paths: StorePaths, holder: JobId) -> str:
 
 
 def _read_lock(paths: StorePaths, store: ObjectStore) -> tuple[JobId, str] | None:
-    """Return the job that holds the lock, and the version of the lock."""
+    """Return the lock's holder and version, or None if there is no lock."""
     try:
         data, version = store.read(paths.lock)
     except FileNotFoundError:
@@ -124,26 +124,26 @@ def _job_in(data: bytes) -> JobId:
 
 
 def _is_void(paths: StorePaths, store: ObjectStore) -> bool:
-    """True if the job of `paths` can release nothing more."""
+    """Return True if the job of `paths` can no longer release anything."""
     reserved = read_reservation(paths, store)
-    if reserved is None:  # Retracted, or cleaned up. A retraction still at work needs REPLACED.json until clean-up.
+    if reserved is None:  # Retracted or cleaned up. A retraction in progress keeps REPLACED.json until cleanup.
         return store.head(paths.replaced) is None
     if inspect_store_output(paths, store).job != paths.job:
         return False
-    # The job is published, so its parts are released. Another publisher of it finds the reservation withdrawn.
+    # The job is published, so its parts are released. Withdrawing the reservation fences its other publishers.
     if reserved:
         store.withdraw(Staged(paths.success, reserved))
     return True
 
 
-# --- store publish ---------------------------------------------------------------------------------------------------
+# --- publication and retraction --------------------------------------------------------------------------------------
 
 T = TypeVar("T")
-_REQUESTS_MAX = 16  # At once.
+_REQUESTS_MAX = 16  # Concurrent requests.
 
 
 class StorePublisher:
-    """Publishes one commit record. Several processes may do so at once."""
+    """The publisher of one commit record. Several processes may publish concurrently."""
 
     def __init__(self, paths: StorePaths, record: CommitRecord, store: ObjectStore) -> None:
         assert paths.job == record.job
@@ -154,8 +154,8 @@ class StorePublisher:
     def publish(self) -> None:
         """Release the winners' files and write _SUCCESS.
 
-        Raises CommitRefused if this is impossible, CorruptData if a winner's file is lost, and OSError if a later try
-        may succeed.
+        Raises CommitRefused if that is impossible, CorruptData if a winner's file is lost, and OSError if a retry may
+        succeed.
         """
         try:
             if not any(self._publish_once() for _ in range(_ROUNDS_MAX)):
@@ -167,10 +167,10 @@ class StorePublisher:
         failpoint("commit.publish.reported")
 
     def _delete_late_notes(self) -> None:
-        """Delete what this process has written after the job was cleaned up. Nobody else would look for it.
+        """Delete the files that this process wrote after the job's cleanup, which would otherwise be orphaned.
 
-        Clean-up deletes STAGE.json first and the files of the attempts later. While these exist, clean-up is still to
-        come, and a retraction may need REPLACED.json.
+        Cleanup deletes STAGE.json before the attempts' files. While those exist, cleanup is still pending and a
+        retraction may need REPLACED.json.
         """
         paths, store = self._paths, self._store
         if read_reservation(paths, store) is not None:
@@ -181,11 +181,11 @@ class StorePublisher:
             unlock_output(paths, store)
 
     def _publish_once(self) -> bool:
-        """Return False if another process interfered: look again."""
+        """Try to publish. Return False if another process interfered and the caller should retry."""
         paths, store = self._paths, self._store
         if read_reservation(paths, store):  # Without a reservation nothing is released, and _SUCCESS alone decides.
             lock_output(paths, store)
-        # Look at the output before STAGE.json: while that exists, no later job can have written what was seen.
+        # Read the output before STAGE.json: if that still exists, the state read cannot come from a later job.
         current = inspect_store_output(paths, store)
         reserved = read_reservation(paths, store)
         if current.job == paths.job:
@@ -204,7 +204,7 @@ class StorePublisher:
         failpoint("commit.success.after")
         is_reservation_gone = bool(reserved) and staged is None
         if current.job is not None:
-            if is_reservation_gone:  # This job cannot publish any more: leave the old output alone.
+            if is_reservation_gone:  # This job can no longer publish, so keep the old output.
                 return self._refuse_unless_published()
             store.put(paths.replaced, current.data)
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
@@ -221,7 +221,7 @@ class StorePublisher:
             return
         url = shown_url(self._paths.url)
         if current.job is None:
-            raise CommitRefused(f"{url}/_SUCCESS is not of jobrunner", url=self._paths.url)
+            raise CommitRefused(f"{url}/_SUCCESS was not written by jobrunner", url=self._paths.url)
         if self._record.if_exists == "error":
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
 
@@ -229,25 +229,24 @@ class StorePublisher:
         return inspect_store_output(self._paths, self._store).job == self._paths.job
 
     def _refuse_unless_published(self) -> bool:
-        """The reservation for _SUCCESS is gone: another process has used it to publish, or nobody can publish any
-        more."""
+        """Handle a missing _SUCCESS reservation: either another process published, or publication is impossible."""
         if self._is_published():
             return True
         url = self._paths.url
         reasons = "this job was withdrawn, or replaced since, or the store deletes unfinished uploads"
-        raise CommitRefused(f"{shown_url(url)}: what was reserved for _SUCCESS is gone: {reasons}", url=url)
+        raise CommitRefused(f"{shown_url(url)}: the reservation for _SUCCESS is gone: {reasons}", url=url)
 
-    # Three ways to write _SUCCESS. The table above compares them.
+    # The three ways to write _SUCCESS; see the module docstring.
 
     def _stage_success(self, reserved: str) -> Staged | None:
-        """Write the manifest to the reserved upload or object. Return None if nothing is reserved, or no longer."""
+        """Write the manifest to the reserved upload or object. Return None if there is no reservation."""
         try:
             return self._store.fill(self._paths.success, reserved, self._manifest) if reserved else None
         except FileNotFoundError:
             return None
 
     def _write_success(self, staged: Staged | None, current: StoreOutputState) -> bool:
-        """Return False if another process interfered."""
+        """Write _SUCCESS. Return False if another process interfered."""
         failpoint("commit.publish.before")
         if self._is_manifest and current.job is not None:
             is_written = self._replace_success(current.version)
@@ -270,7 +269,7 @@ class StorePublisher:
     def _replace_success(self, old_version: str) -> bool:
         return self._store.replace(self._paths.success, self._manifest, old_version)
 
-    # Files of winners.
+    # Winners' files.
 
     def _release_winner(self, winner: Winner) -> None:
         try:
@@ -294,7 +293,7 @@ class StorePublisher:
                 self._refuse_foreign(head, target)
                 head = self._release_to(target, winner, staged)
         if head is None:
-            if read_reservation(self._paths, self._store) is None:  # The job was cleaned up, so no file is missing.
+            if read_reservation(self._paths, self._store) is None:  # The job was cleaned up, so this is not data loss.
                 raise CommitRefused(f"{shown_url(self._paths.url)}: the job is over", url=self._paths.url)
             message = f"{file.file}, written by attempt {winner.attempt} of partition {winner.partition}, is lost"
             raise CorruptData(message, url=target)
@@ -318,13 +317,13 @@ class StorePublisher:
         return (head.metadata.get(JOB), head.metadata.get(TOKEN)) == (self._paths.job, str(winner.token))
 
     def _refuse_foreign(self, head: Head | None, target: str) -> None:
-        """Only a file of another job, of an output that may be replaced, may stand at the path of a part."""
+        """Refuse to overwrite an existing file, unless it belongs to a job output that may be replaced."""
         if head is None or (head.metadata.get(JOB) and self._record.if_exists == "replace"):
             return
-        raise CommitRefused(f"{shown_url(target)} exists, and is not of this job", url=self._paths.url)
+        raise CommitRefused(f"{shown_url(target)} exists and does not belong to this job", url=self._paths.url)
 
     def _delete_replaced(self) -> None:
-        """Delete the files of the old output that no new file has replaced."""
+        """Delete the old output's files that were not overwritten."""
         paths, store = self._paths, self._store
         try:
             old = decode_manifest(store.read(paths.replaced)[0], where=paths.replaced)
@@ -338,25 +337,25 @@ class StorePublisher:
 
 
 def _in_parallel(action: Callable[[T], object], items: Iterable[T]) -> None:
-    """Call `action` for each item. Raises the first error after all running calls have ended."""
+    """Call `action` on each item concurrently. The first error is raised after all calls finish."""
     with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
         for done in [pool.submit(action, item) for item in items]:
             done.result()
 
 
 def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> bool:
-    """Make publication impossible after a refusal. Return True if the output had been published before.
+    """Fence off publication after a refusal. Return True if the output was already published.
 
-    False means that released files are deleted again, and that the replaced output is back unless one of its files is
-    lost. Its _SUCCESS gets a new version, so that a publisher that was paused before deleting the old version does
-    nothing. Without `can_swap` the store cannot delete by version, so released files stay.
+    False means that released files have been deleted, and that the replaced output has been restored unless one of its
+    files is lost. Its _SUCCESS gets a new version, so a stale publisher's conditional delete has no effect. Without
+    `can_swap` the store cannot delete by version, so released files remain.
 
-    If the store cannot withdraw a reservation, a publisher that was paused before its last request can still create
-    _SUCCESS. It then lists files that do not exist; open_output and verify_output refuse it.
+    If the store cannot withdraw a reservation, a publisher paused before its last request can still create _SUCCESS.
+    That manifest lists nonexistent files, and open_output and verify_output reject it.
     """
     if _is_half_replaced(paths, store):
         record = decode_record(store.read(paths.record)[0], where=paths.record)
-        with contextlib.suppress(CommitRefused, CorruptData):  # Then neither output can be made whole.
+        with contextlib.suppress(CommitRefused, CorruptData):  # Neither output can be completed in that case.
             StorePublisher(paths, record, store).publish()
     withdraw_all(paths, store)
     store.delete(paths.marker)
@@ -370,13 +369,13 @@ def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> b
 
 
 def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
-    """Delete everything of the job except its output, and release its lock. Return True if the sentinel was among it.
+    """Delete all of the job's files except its output, and release its lock. Return True if the sentinel was found.
 
-    Raises OSError, also if the staged files are needed to finish a replacement.
+    Raises OSError on failure, or if the staged files are needed to finish a replacement.
     """
     if _is_half_replaced(paths, store):
         advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
-        raise OSError(errno.EPERM, f"the job has replaced a part of the old output; {advice}", paths.output)
+        raise OSError(errno.EPERM, f"the job has partially replaced the old output; {advice}", paths.output)
     delete_staging_files(paths, store)
     unlock_output(paths, store)
     if store.head(paths.sentinel) is None:
@@ -396,7 +395,7 @@ def _is_half_replaced(paths: StorePaths, store: ObjectStore) -> bool:
 
 
 def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
-    """Give the _SUCCESS of the replaced output a version that no publisher has seen. False: the job was published."""
+    """Restore the replaced output's _SUCCESS under a new version. Return False if the job was published instead."""
     for _ in range(_ROUNDS_MAX):
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
@@ -414,7 +413,7 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
 
 
 def _delete_released(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete files of this job that were released."""
+    """Delete the files that this job has released."""
     for path in store.list_files(paths.output):
         head = store.head(path) if not path.startswith(f"{paths.root}/") else None
         if head is not None and head.metadata.get(JOB) == paths.job:

@@ -1,7 +1,7 @@
-"""Staging files of a job on an object store: made by set-up, deleted by clean-up. Runs in worker processes.
+"""Setup and cleanup of a job's staging files on an object store. Runs in worker processes.
 
-Each function may run twice, at once with itself, or long after the job has ended. The paths belong to the job alone,
-and clean-up withdraws the staged files, so that a late step has nothing to release.
+Each function may run repeatedly, concurrently with itself, or long after the job has finished. The paths are private to
+the job, and cleanup withdraws the staged files, so a stale step has nothing to release.
 """
 
 import contextlib
@@ -19,13 +19,13 @@ from jobrunner.failpoints import failpoint
 from jobrunner.storage.object_store import ObjectStore, Staged
 from jobrunner.storage.urls import shown_url
 
-_ROUNDS_MAX = 20  # Tries to delete files while others still write.
+_ROUNDS_MAX = 20  # Retry limit for deleting files while other processes are still writing.
 
 
 class Marker(msgspec.Struct, frozen=True):
     """STAGE.json. `reserved` is the upload or object from which this job's _SUCCESS is released.
 
-    It is "" if the store cannot withdraw such a reservation: then nothing is reserved.
+    It is empty if the store cannot withdraw reservations, in which case nothing is reserved.
     """
 
     job: str
@@ -37,10 +37,10 @@ _decoder = msgspec.json.Decoder(Marker)
 
 
 def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, can_withdraw: bool) -> None:
-    """Write STAGE.json, and test that this worker reaches the store that the client has probed.
+    """Write STAGE.json, and verify that the store behaves as it did in the client's probe.
 
-    `can_withdraw`: reserve _SUCCESS. `needs_create`: raise CommitRefused if conditional requests, which the plan relies
-    on, are not honoured from here.
+    With `can_withdraw`, reserve _SUCCESS. With `needs_create`, raise CommitRefused if the store ignores this worker's
+    conditional requests, on which the plan relies.
     """
     failpoint("commit.setup.before")
     if store.head(paths.marker) is None:
@@ -48,7 +48,7 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
         reserved = store.reserve(paths.success, paths.staged_success, metadata) if can_withdraw else ""
         data = msgspec.json.encode(Marker(paths.job, paths.url, reserved))
         if not store.create(paths.marker, data) and read_reservation(paths, store) != reserved and reserved:
-            store.withdraw(Staged(paths.success, reserved))  # Another set-up was first, and its reservation counts.
+            store.withdraw(Staged(paths.success, reserved))  # A concurrent setup won the race.
     if needs_create:
         probe = f"{paths.staging}/probe-{uuid.uuid4().hex}"
         store.create(probe, b"first")
@@ -60,7 +60,7 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
 
 
 def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
-    """Return what set-up reserved for _SUCCESS ("": nothing), or None if the job was cleaned up or retracted."""
+    """Return the reservation for _SUCCESS ("" if there is none), or None if the job was cleaned up or retracted."""
     try:
         return _decoder.decode(store.read(paths.marker)[0]).reserved
     except FileNotFoundError:
@@ -90,9 +90,9 @@ def inspect_store_output(paths: StorePaths, store: ObjectStore) -> StoreOutputSt
 
 
 def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
-    """Withdraw everything that this job has staged: first _SUCCESS, which would make all other files count.
+    """Withdraw everything that this job has staged, starting with _SUCCESS, which would commit the other files.
 
-    Files of a `manifest` output already have their final paths, so they stay. Clean-up decides which of them count.
+    Files of a `manifest` output are already at their final paths and are left for cleanup to keep or delete.
     """
     reserved = read_reservation(paths, store)
     if reserved:
@@ -102,7 +102,7 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
 
 
 def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete the job's files but for its sentinel and output, and what is left of an output that it replaced."""
+    """Delete the job's files other than its sentinel and output, and the remains of any output that it replaced."""
     withdraw_all(paths, store)
     failpoint("commit.cleanup.trash")
     current = inspect_store_output(paths, store)
@@ -111,7 +111,7 @@ def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
     if is_committed:
         _delete_replaced(paths, store)
     for _ in range(_ROUNDS_MAX):
-        # Delete the marker first: without it no attempt and no publisher begins.
+        # Delete the marker first, so that no new attempt or publisher can start.
         left = [path for path in store.list_files(paths.staging) if path not in kept and path != paths.sentinel]
         for path in sorted(left, key=lambda path: path != paths.marker):
             store.delete(path)
@@ -121,7 +121,7 @@ def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
 
 
 def _delete_replaced(paths: StorePaths, store: ObjectStore) -> None:
-    """Delete the files of a replaced `manifest` output. Their paths contain its job, so nobody else writes there."""
+    """Delete the files of a replaced `manifest` output. Their paths contain its job id, so no other job uses them."""
     with contextlib.suppress(FileNotFoundError):
         replaced = decode_manifest(store.read(paths.replaced)[0], where=paths.replaced)
         for part in replaced.files:

@@ -125,7 +125,7 @@ def test_a_deleted_staging_directory_is_called_that(home: Path, held: str) -> No
         shutil.rmtree(stage)
         gate.touch()
         error = handle.ended(120).error
-    assert error is not None and f"the staging directory {stage} is gone: somebody has deleted it" in error.message
+    assert error is not None and f"the staging directory {stage} is gone: it was deleted" in error.message
     jobrunner("cluster", "down", "--dir", home)
 
 

@@ -222,7 +222,7 @@ def test_stopped_worker_and_dead_master_are_reported_once(cluster: Deployment, u
     number = cluster.masters.index(follower)
     assert problems(cluster, BOOKS, *SHORT) == [
         ("masters", [], f"master {number} at {follower}:7100 is down, or the leader cannot reach it"),
-        ("workers", [2], "worker 2 on e did not answer (no answer within 5 s)"),
+        ("workers", [2], "worker 2 on e did not respond (no answer within 5 s)"),
     ]
 
 

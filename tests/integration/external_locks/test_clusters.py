@@ -126,7 +126,7 @@ def test_output_written_by_interim_lock_holder_is_not_overwritten(
     (life.output / "theirs").write_text("precious")
     other.release()
     status = handle.ended(60)
-    assert status.error is not None and "is not an output of jobrunner" in status.error.message
+    assert status.error is not None and "is not a jobrunner output" in status.error.message
     assert (life.output / "theirs").read_text() == "precious"
 
 

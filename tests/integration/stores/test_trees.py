@@ -147,8 +147,8 @@ def test_what_is_wrong_with_an_output_is_one_line() -> None:
         promises = check_store_output(f"{host}/r/out", "error")[1]
         assert promises.kind == "rename" and promises.missing() == ["an output that exists cannot be replaced"]
         for name, if_exists, words in (
-            ("out", "replace", "moves into a directory that exists"),
-            ("empty", "error", "expected a directory that is absent"),
+            ("out", "replace", "moves into an existing directory"),
+            ("empty", "error", "it must not exist"),
             ("full", "error", "is not empty"),
             ("full/mine.csv/out", "error", "cannot write"),
         ):

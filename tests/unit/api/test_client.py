@@ -10,7 +10,7 @@ import pytest
 
 from jobrunner import Client, Job, Sum
 from jobrunner.api.client import parse_addresses
-from jobrunner.api.cluster_connection import usual_token
+from jobrunner.api.cluster_connection import default_token
 from jobrunner.api.prepare import HASH_VERSION
 from jobrunner.checksum import crc32
 from jobrunner.errors import (
@@ -314,9 +314,9 @@ def test_the_token_is_found_where_the_command_line_finds_it(tmp_path: Path, monk
     (tmp_path / ".jobrunner").mkdir()
     (tmp_path / ".jobrunner" / "token").write_text("of here\n")
     (tmp_path / "named").write_text("of the environment\n")
-    assert usual_token() == "of here"
+    assert default_token() == "of here"
     monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(tmp_path / "named"))
-    assert usual_token() == "of the environment"
+    assert default_token() == "of the environment"
     Client("127.0.0.1:7100").close()
     monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(tmp_path / "nothing"))
     with pytest.raises(SpecError, match="nothing: cannot be read"):

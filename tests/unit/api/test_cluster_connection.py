@@ -27,7 +27,7 @@ def remote() -> Iterator[ClusterConnection]:
 
 
 def test_results_and_errors_come_back_to_whichever_thread_asked(remote: ClusterConnection) -> None:
-    """Several threads of a program share a client: each must get its own answer."""
+    """Several threads of a program share a client: each must get its own response."""
     answers: list[int | str] = []
 
     async def double(number: int) -> int:
@@ -82,7 +82,7 @@ def test_an_interrupt_that_comes_just_before_the_wait_is_not_lost(remote: Cluste
 def test_an_interrupt_between_the_start_of_a_call_and_the_wait_cancels_it(
     remote: ClusterConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody would wait for the answer, and the masters would carry out what was asked."""
+    """Nobody would wait for the response, and the masters would carry out what was asked."""
     begun, cancelled = threading.Event(), threading.Event()
 
     class Interrupted:
@@ -123,11 +123,11 @@ def test_who_waits_for_masters_that_are_down_is_told_so(
     async def connect() -> Calls:
         return Slow()
 
-    monkeypatch.setattr("jobrunner.api.cluster_connection._SILENT_S", 0.01)
+    monkeypatch.setattr("jobrunner.api.cluster_connection._WARN_AFTER_S", 0.01)
     remote = ClusterConnection(connect, LimitsSection())
     remote.call(GetCluster(), ClusterInfo)
     remote.close()
-    assert caplog.messages == ["no master has answered for 0.01 s; giving up after 60 s"]
+    assert caplog.messages == ["no master has responded for 0.01 s; timing out after 60 s"]
 
 
 def test_a_call_that_waits_when_the_client_is_closed_ends(remote: ClusterConnection) -> None:

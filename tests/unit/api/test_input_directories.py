@@ -125,7 +125,7 @@ def test_named_files_are_read_unless_a_shell_expanded_a_glob(tmp_path: Path, cap
     [
         ("delete", "part-00001.txt is missing"),
         ("truncate", "part-00001.txt has 3 bytes"),
-        ("edit", "part-00001.txt has another checksum"),
+        ("edit", "part-00001.txt has a different checksum"),
         ("add", "part-00009.txt is not listed"),
         ("manifest", "_SUCCESS is damaged"),
     ],

@@ -207,7 +207,7 @@ def test_silence_of_the_masters_means_doubt_and_then_loss(masters: FakeMasters, 
     """A program that cannot hear must stop before the masters give the lock away."""
     seen: list[LeaseState] = []
     lock = client.lock("x", ttl=TTL, delay=0, on_doubt=lambda lock: seen.append(lock.state))
-    with pytest.raises(LockLost, match="while it was used"), lock:  # noqa: PT012
+    with pytest.raises(LockLost, match="lost while in use"), lock:  # noqa: PT012
         masters.silent = True
         wait_for(lambda: lock.state is LeaseState.IN_DOUBT)
         with pytest.raises(LockInDoubt):

@@ -123,7 +123,7 @@ def test_deleted_staging_directory_is_a_refusal_for_a_host_that_sees_the_sentine
     commit = submitted(committer("/out", 1, disk))
     winners = prepare(commit)
     disk.remove_tree(commit.paths.staging)
-    with pytest.raises(CommitRefused, match="has deleted the staging directory"):
+    with pytest.raises(CommitRefused, match=r"the staging directory .* was deleted"):
         commit.publish(winners)
     assert commit.retract() == "withdrawn"
     assert commit.clean_up() and disk.list("/") == []

@@ -136,7 +136,7 @@ def test_a_manifest_that_contradicts_itself_is_named(output: Path) -> None:
     (output / "_SUCCESS").write_text(json.dumps(manifest))
     problems = "\n".join(verify_output(str(output)).problems)
     for words in ("partition 0 has parts of 2 attempts", "partition 1 has no part", "is listed 2 times",
-                  "checksum 'md5:00' is of a kind", "'../x' is not the name of a part"):  # fmt: skip
+                  "checksum 'md5:00' uses an unsupported", "'../x' is not a valid part name"):  # fmt: skip
         assert words in problems
 
 

@@ -34,7 +34,7 @@ def test_a_file_has_its_own_name_or_a_given_one() -> None:
     ("files", "line"),
     [
         (["none.txt"], "files: found 'none.txt', but there is no such file"),
-        (["s3://bucket/a"], "allowed: files of this machine; a function can open a URL by itself"),
+        (["s3://bucket/a"], "allowed: local files; open URLs in the function instead"),
         (["data/a.txt", "./data/a.txt"], "files: found two named 'a.txt'"),
         (["data/a.txt#../x"], "allowed: a relative path without .."),
         (["large"], r"found .*large of 9 MiB, allowed: 1000 bytes .* \(fsspec\.open\)"),
@@ -50,7 +50,7 @@ def test_a_wrong_file_is_refused_by_name(files: list[str], line: str) -> None:
 def test_a_job_that_brings_too_much_names_the_largest() -> None:
     """The masters replicate it: the limit is theirs."""
     Path("noise").write_bytes(os.urandom(5000))
-    with pytest.raises(SpecError, match=r"brings \d+ bytes along, most of it in noise of 0.0 MiB"):
+    with pytest.raises(SpecError, match=r"ships \d+ bytes, mostly in noise of 0.0 MiB"):
         pack_job(Job(map=str.split, files=["data", "noise"]), bytes_max=2000)
     with pytest.raises(SpecError, match="files: found 'data', allowed: a list of paths"):
         Job(map=str.split, files="data")

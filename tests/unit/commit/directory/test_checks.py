@@ -80,7 +80,7 @@ def test_foreign_outputs_are_refused_with_and_without_replace(tmp_path: Path) ->
         assert "is a file" in refused(tmp_path / "file", if_exists=if_exists)
         assert "is a file" in refused(tmp_path / "dangling", if_exists=if_exists)
         assert "exists and is not empty" in refused(tmp_path / "dir", if_exists=if_exists)
-    assert "replaces only outputs of jobrunner" in refused(tmp_path / "dir", if_exists="replace")
+    assert "replaces only jobrunner outputs" in refused(tmp_path / "dir", if_exists="replace")
     assert "is a file" in refused(tmp_path / "file" / "out")
 
 
@@ -136,7 +136,7 @@ def test_what_no_local_directory_can_be_is_refused() -> None:
     assert "is not a local path" in refused("s3://bucket/out")
     assert "is not the path of a directory" in refused("")
     assert "is not UTF-8" in refused("/tmp/\udcff/out")
-    assert "too long a name" in refused("/tmp/" + "x" * 240)
+    assert "is too long" in refused("/tmp/" + "x" * 240)
     assert "is not the absolute path of a directory below /" in refused("/")
 
 

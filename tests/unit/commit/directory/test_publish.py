@@ -107,7 +107,7 @@ def test_a_foreign_output_is_refused_and_untouched(output: Path, foreign: str, i
         output.mkdir()
         (output / ("_SUCCESS" if foreign == "spark" else "data")).write_text("")
     before = state_of(output)
-    with pytest.raises(CommitRefused, match="not an output of jobrunner"):
+    with pytest.raises(CommitRefused, match="not a jobrunner output"):
         commit.publish(winners)
     assert commit.retract() == "withdrawn"
     commit.clean_up()
@@ -178,7 +178,7 @@ def test_publication_is_impossible_after_a_retraction(output: Path) -> None:
     commit = make_commit(output)
     winners = prepare(commit)
     assert commit.retract() == "withdrawn"
-    with pytest.raises(CommitRefused, match="nothing was published: somebody has deleted the staging directory"):
+    with pytest.raises(CommitRefused, match=r"nothing was published: the staging directory .* was deleted"):
         commit.publish(winners)
     assert not output.exists()
 
@@ -189,7 +189,7 @@ def test_an_output_that_was_removed_before_the_answer_is_refused_at_once(output:
     winners = prepare(commit)
     commit.publish(winners)
     os.rename(output, output.parent / "mine")
-    with pytest.raises(CommitRefused, match="was published, and somebody has removed it since"):
+    with pytest.raises(CommitRefused, match="was published but has since been removed"):
         commit.publish(winners)
     assert commit.retract() == "withdrawn"
 
@@ -273,7 +273,7 @@ def test_an_attempt_after_clean_up_makes_nothing(output: Path) -> None:
     commit = make_commit(output)
     commit.set_up()
     commit.clean_up()
-    with pytest.raises(StageGone, match=r"staging directory .* is gone: somebody has deleted it, unless the job is"):
+    with pytest.raises(StageGone, match=r"staging directory .* is gone: it was deleted, the job has finished"):
         commit.open_attempt(0, 0, 1)
     assert beside(output) == []
 

@@ -246,7 +246,7 @@ def test_a_refused_publication_is_withdrawn_and_its_files_are_gone(store: FakeSt
     commit = make_commit(store, 2)
     winners = prepare(commit)
     store.put(f"{OUTPUT}/_SUCCESS", b"foreign")
-    with pytest.raises(CommitRefused, match="not of jobrunner"):
+    with pytest.raises(CommitRefused, match="not written by jobrunner"):
         commit.publish(winners)
     assert commit.retract() == "withdrawn"
     commit.clean_up()
@@ -264,7 +264,7 @@ def test_a_foreign_file_at_a_parts_name_is_not_overwritten(kind: Kind) -> None:
     commit = make_commit(store)
     winners = prepare(commit)
     store.put(f"{OUTPUT}/part-00001.txt", b"mine")
-    with pytest.raises(CommitRefused, match="not of this job"):
+    with pytest.raises(CommitRefused, match="does not belong to this job"):
         commit.publish(winners)
     assert commit.retract() == "withdrawn"
     commit.clean_up()

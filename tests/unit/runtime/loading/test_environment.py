@@ -34,7 +34,7 @@ def test_files_are_read_into_one_text_with_the_packages_that_they_name(
         ("none.txt", r"none\.txt cannot be read: No such file"),
         (["-e ."], r"found '-e \.', allowed: .* built packages"),
         (["./x.whl"], r"found '\./x\.whl', but there is no such file"),
-        (["-r loop.txt"], "name each other by -r"),
+        (["-r loop.txt"], "levels of -r includes"),
     ],
 )
 def test_what_no_worker_could_install_is_refused(
