@@ -1,4 +1,4 @@
-"""Bad records beside an output: a job of hours goes on, and what was left out can be mended and run again."""
+"""Bad records: a job can skip them and keep them with its output, to be fixed and reprocessed."""
 
 import json
 from collections.abc import Iterator
@@ -13,11 +13,11 @@ from jobrunner.spec.load import load_settings
 from jobrunner.testing import LocalCluster, run_inline
 
 ROWS = [f"{number},{'n/a' if number % 50 == 7 else number}" for number in range(200)]
-ROWS[60] = "60"  # Its reader refuses it, the map function those with n/a.
+ROWS[60] = "60"  # The reader rejects this row; the map function rejects those with n/a.
 
 
 def prices(row: dict[str, str]) -> Iterator[tuple[str, int]]:
-    yield "seen", 1  # Does not count for a record that raises.
+    yield "seen", 1  # Discarded if the record later raises.
     yield "sum", int(row["price"])
 
 
@@ -37,8 +37,8 @@ def kept_in(output: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("reduce", [Sum(), None], ids=["reduce", "map only"])
-def test_bad_records_are_kept_beside_the_output(cluster: LocalCluster, tmp_path: Path, reduce: Any) -> None:
-    """Each is there once, with its place and reason, whatever the number of tasks; and is no part of the result."""
+def test_bad_records_are_kept_with_output(cluster: LocalCluster, tmp_path: Path, reduce: Any) -> None:
+    """Each is stored once with its position and reason, regardless of the task count, and excluded from the result."""
     source, output = tmp_path / "in.csv", tmp_path / "out"
     source.write_text("id,price\n" + "\n".join(ROWS) + "\n")
     job = Job(map=prices, reduce=reduce, input_format=Csv(), on_error="keep")
@@ -60,8 +60,8 @@ def test_bad_records_are_kept_beside_the_output(cluster: LocalCluster, tmp_path:
     assert verify_output(str(output)).problems == []
 
 
-def test_more_than_the_maximum_fail_the_job(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Each task has fewer; all of them together have too many."""
+def test_exceeding_bad_record_limit_fails_job(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Each task stays under the limit, but the total exceeds it."""
     source = tmp_path / "in.csv"
     source.write_text("id,price\n" + "\n".join([*ROWS, "201"]) + "\n")
     job = Job(map=prices, reduce=Sum(), input_format=Csv(), on_error="skip")
@@ -70,8 +70,8 @@ def test_more_than_the_maximum_fail_the_job(cluster: LocalCluster, tmp_path: Pat
     assert not (tmp_path / "out").exists()
 
 
-def test_run_inline_leaves_out_what_a_cluster_does(capsys: pytest.CaptureFixture[str]) -> None:
-    """One record that raises took the whole test, and only there."""
+def test_run_inline_skips_same_records_as_cluster(capsys: pytest.CaptureFixture[str]) -> None:
+    """Regression test: one bad record failed the whole job, but only inline."""
     rows = [{"price": text} for text in ("1", "n/a", "3")]
     assert run_inline(Job(map=prices, reduce=Sum(), on_error="skip"), rows) == [("seen", 2), ("sum", 4)]
     assert "skipped: a record without a source file: ValueError" in capsys.readouterr().err
@@ -86,8 +86,8 @@ def tags(record: str) -> Iterator[tuple[str, dict[str, str]]]:
         yield "", entry
 
 
-def test_a_value_may_be_filled_anew_for_each_pair() -> None:
-    """The pairs of a record wait until map is done with it, and all had the value of the last one."""
+def test_value_object_may_be_reused_across_pairs() -> None:
+    """A record's pairs are buffered until map finishes it, so they must not all end up with the last value."""
     for on_error in ("fail", "skip"):
         job = Job(map=tags, on_error=cast(Any, on_error))
         assert run_inline(job, ["ab"]) == [("", {"tag": "a"}), ("", {"tag": "b"})]
@@ -97,8 +97,8 @@ def import_what_is_missing(record: str) -> None:
     import no_such_module  # noqa: F401
 
 
-def test_a_missing_module_is_no_bad_record() -> None:
-    """Its worker lacks something. The result would lack every record that the worker read."""
+def test_missing_module_is_not_a_bad_record() -> None:
+    """This is a fault of the worker, and skipping would drop every record that it reads."""
     with pytest.raises(ModuleNotFoundError):
         run_inline(Job(map=import_what_is_missing, on_error="skip"), ["a"])
 
@@ -108,8 +108,8 @@ def take_apart(row: dict[str, str]) -> Iterator[tuple[str, int]]:
     yield row["id"], int(price)
 
 
-def test_a_record_is_kept_as_it_was_read(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The map function may have changed it by the time it raises."""
+def test_bad_record_is_kept_unmodified(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The map function may mutate the record before raising."""
     source, output = tmp_path / "in.csv", tmp_path / "out"
     source.write_text("id,price\n1,2\n2,n/a\n")
     job = Job(map=take_apart, reduce=Sum(), input_format=Csv(), on_error="keep")
@@ -121,8 +121,8 @@ def by_price(row: dict[str, str]) -> list[tuple[int, int]]:
     return [(int(row["price"]), 1)]
 
 
-def test_a_total_order_is_sampled_without_bad_records(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The sample is taken before the job is there, and would end it."""
+def test_total_order_sampling_skips_bad_records(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Sampling runs before submission, where a bad record would abort the job."""
     source = tmp_path / "in.csv"
     source.write_text("id,price\n" + "\n".join(ROWS) + "\n")
     job = Job(map=by_price, reduce=Sum(), partition=TotalOrder(), input_format=Csv(), on_error="skip")
@@ -135,8 +135,8 @@ def ratio(key: str, values: Iterator[int]) -> list[tuple[str, float]]:
     return [(key, 1 / (sum(values) - 2))]
 
 
-def test_the_failing_reduce_names_its_key(cluster: LocalCluster, tmp_path: Path) -> None:
-    """One key of a million, and a traceback without it."""
+def test_reduce_error_names_key(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The traceback alone does not identify one key among millions."""
     (tmp_path / "in").write_text("a b b c c c")
     job = Job(map=lambda line: [(word, 1) for word in line.split()], reduce=ratio)
     with pytest.raises(TaskError, match=r"ZeroDivisionError: .*\n\(at key 'b'\)"):

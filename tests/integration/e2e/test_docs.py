@@ -1,4 +1,4 @@
-"""Every command and every block of Python in docs/ does what the page says, in order."""
+"""Every command and Python block in docs/, run in order and compared with the documented output."""
 
 import shutil
 import subprocess
@@ -14,12 +14,12 @@ pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the m
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if page not in [*FIRST_PAGES, *SERVER_PAGES]], ids=lambda page: page.name
 )
-def test_a_page_does_what_it_says(page: Path, tmp_path: Path) -> None:
+def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)
 
 
-def test_the_installation_ends_well_in_a_fresh_clone(tmp_path: Path) -> None:
-    """The other tests have it installed already. This one asks the package index, as a newcomer's pip does."""
+def test_installation_succeeds_in_fresh_clone(tmp_path: Path) -> None:
+    """Unlike the other tests, this one installs from the package index, as a new user would."""
     clone = tmp_path / "clone"
     clone.mkdir()
     for name in ("README.md", "LICENSE", "pyproject.toml", "jobrunner", "examples"):

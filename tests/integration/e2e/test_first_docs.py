@@ -1,4 +1,4 @@
-"""A newcomer types what README and tutorial say."""
+"""The examples in the README and the tutorial."""
 
 from pathlib import Path
 
@@ -10,5 +10,5 @@ pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the m
 
 
 @pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)
-def test_a_page_does_what_it_says(page: Path, tmp_path: Path) -> None:
+def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)

@@ -1,6 +1,6 @@
-"""A job on a cluster behaves as the same code does in a plain Python process.
+"""Job code behaves the same on a cluster as in a plain Python process.
 
-The workers have another working directory and environment than the submitter, as on other hosts.
+The workers have a different working directory and environment from the submitter, as they would on other hosts.
 """
 
 import json
@@ -48,7 +48,7 @@ class Project:
         (self.directory / name).write_text(dedent(text))
 
     def start(self, top: str, main: str = "submit(job)", *, style: str = "guard") -> "subprocess.CompletedProcess[str]":
-        """Run a script. `main` comes under its main guard, or at the top level, or all of it is run as a cell is."""
+        """Run a script. Depending on `style`, `main` runs under a main guard, at top level, or as a notebook cell."""
         main = dedent(main)
         tail = f'if __name__ == "__main__":\n{indent(main, "    ")}' if style == "guard" else main
         script = f"{HEADER}{dedent(top)}\n{tail}\n"
@@ -81,8 +81,8 @@ STYLES = ["guard", "no guard", "cell"]
 
 
 @pytest.mark.parametrize("style", STYLES)
-def test_submitters_values_reach_every_task(project: Project, style: str) -> None:
-    """On the workers, most of these statements give another value, or raise."""
+def test_submitter_values_reach_every_task(project: Project, style: str) -> None:
+    """On the workers, most of these statements would evaluate differently or raise."""
     project.write("stop.txt", "the a")
     project.write(
         "helper.py",
@@ -228,15 +228,13 @@ def test_import_provides_large_and_unpicklable_objects_and_library_settings(proj
         ("__import__('contextvars').ContextVar('n')", "TABLE.set(1)", "guard"),
     ],
 )
-def test_value_that_cannot_reach_tasks_is_refused_by_name(
-    project: Project, value: str, change: str, style: str
-) -> None:
+def test_error_names_value_that_cannot_be_shipped(project: Project, value: str, change: str, style: str) -> None:
     top = f"TABLE = {value}\njob = Job(map=lambda line: [(line, int(bool(TABLE)))])"
     done = project.start(top, f"{change}\nsubmit(job)", style=style)
     assert done.returncode != 0 and "global 'TABLE' of __main__ cannot be sent to workers" in done.stderr
 
 
-def test_files_and_connections_that_the_import_opens_work_in_every_task(project: Project) -> None:
+def test_files_and_connections_opened_on_import_work_in_every_task(project: Project) -> None:
     project.write("words.txt", "a b")
     with closing(sqlite3.connect(project.directory / "words.db")) as database:
         database.executescript("create table words(word); insert into words values ('c');")
@@ -264,7 +262,7 @@ def test_files_and_connections_that_the_import_opens_work_in_every_task(project:
     assert project.output()["words"] == [["a b", [["c"]]]] * TASKS
 
 
-def test_submitters_values_also_reach_tasks_indirectly(project: Project) -> None:
+def test_indirectly_referenced_submitter_values_reach_tasks(project: Project) -> None:
     project.write("config.py", "LEVEL = 0")
     project.write("lazy.py", "import config\ndef level(): return config.LEVEL")
     top = f"""
@@ -306,7 +304,7 @@ def test_submitters_values_also_reach_tasks_indirectly(project: Project) -> None
     assert project.run(top, main)["seen"] == [[[True, False], 1, 2, 3, 4, "5", 1, ["5"]]] * TASKS
 
 
-def test_random_numbers_differ_between_runs_and_in_modules_that_tasks_import(project: Project) -> None:
+def test_random_numbers_differ_between_runs_and_in_lazily_imported_modules(project: Project) -> None:
     project.write("lazy.py", "import random\nrandom.seed(42)")
     top = """
         import numpy as np, random
@@ -341,7 +339,7 @@ def test_import_on_worker_starts_no_job_and_destroys_no_file(project: Project) -
     assert len(project.cluster.client.jobs()) == before + 3
 
 
-def test_state_stays_in_its_task_unless_the_job_asks_for_reuse(project: Project) -> None:
+def test_state_is_isolated_per_task_unless_job_reuses_processes(project: Project) -> None:
     top = """
         import types
         STATE = types.SimpleNamespace(lines=[])
@@ -403,5 +401,5 @@ def test_random_numbers_differ_between_tasks_repeat_on_retry_and_follow_the_seed
     assert [len(set(column)) for column in zip(*tasks, strict=True)] == [TASKS] * 10
     assert project.output("same")["numbers"] == tasks
     inline = json.loads((project.directory / "inline.json").read_text())
-    assert [numbers[:-1] for numbers in inline] == [numbers[:-1] for numbers in tasks]  # All but those of `lazy`.
+    assert [numbers[:-1] for numbers in inline] == [numbers[:-1] for numbers in tasks]  # Except for those from `lazy`.
     assert not set(project.output("other")["numbers"][0][:5]) & set(tasks[0])

@@ -1,4 +1,4 @@
-"""Generated jobs give the same pairs, order, counters and errors in a cluster, in run_inline and in a reference."""
+"""Generated jobs produce the same pairs, order, counters and errors on a cluster, in run_inline and in a reference."""
 
 from collections.abc import Iterator
 from pathlib import Path

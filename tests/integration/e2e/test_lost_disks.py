@@ -1,4 +1,4 @@
-"""Machines of the systemd units and of the Kubernetes manifest that come back without what their disks held."""
+"""Masters deployed with the systemd units or the Kubernetes manifest that restart after losing their disks."""
 
 import os
 import shutil
@@ -23,7 +23,7 @@ IMPATIENT = {"limits.reach_timeout_ms": 3000}
 
 
 class Machines:
-    """Three machines, each with its own copy of the cluster's files and the master of the systemd unit."""
+    """Three machines, each with its own copy of the cluster files and a master run as in the systemd unit."""
 
     def __init__(self, home: Path, files: Path) -> None:
         self.home, self.files = home, files
@@ -31,7 +31,7 @@ class Machines:
         self.starts = 0
 
     def install(self, slot: int) -> None:
-        """A machine with an empty disk gets the cluster's files, as the unit says."""
+        """Install the cluster files on an empty disk, as the unit file instructs."""
         shutil.rmtree(self.machine(slot), ignore_errors=True)
         shutil.copytree(self.files, self.machine(slot))
 
@@ -64,7 +64,7 @@ class Machines:
 
 
 class Pods(Machines):
-    """The same as pods of the Kubernetes manifest, each on a volume of its own."""
+    """Three pods of the Kubernetes manifest, each with its own volume."""
 
     def install(self, slot: int) -> None:
         shutil.rmtree(self.machine(slot), ignore_errors=True)
@@ -75,7 +75,7 @@ class Pods(Machines):
 
 
 class Restored(Machines):
-    """The same with the files of a restored cluster, in which every master has a directory already."""
+    """Three machines with the files of a restored cluster, in which every master already has a directory."""
 
     def __init__(self, home: Path, files: Path) -> None:
         cluster = ClusterDir.read(files)
@@ -103,7 +103,7 @@ def three(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Machines]:
 
 
 def whole_group(client: Client) -> ClusterInfo | None:
-    """The group when three masters vote and run."""
+    """Return the cluster status if three voting masters are running, else None."""
     try:
         info = client.cluster()
     except Unavailable:
@@ -112,8 +112,8 @@ def whole_group(client: Client) -> ClusterInfo | None:
 
 
 def wait_whole(client: Client) -> list[MasterInfo]:
-    """The leader, then the followers."""
-    seen: list[MasterInfo] = []  # Of the look that finds them: on a busy machine the next one may not.
+    """Wait for a full group and return its masters, leader first."""
+    seen: list[MasterInfo] = []  # Keep the successful poll's result; on a busy machine the next may differ.
 
     def is_whole() -> bool:
         info = whole_group(client)
@@ -136,8 +136,8 @@ def wait_whole(client: Client) -> list[MasterInfo]:
     ],
     indirect=["three"],
 )
-def test_a_machine_without_its_disk_does_not_make_the_group_forget(three: Machines, order: str) -> None:
-    """It voted, under its old uuid, for a master that had missed acknowledged writes; and nobody was told."""
+def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) -> None:
+    """It must not vote under its old UUID for a master that has missed acknowledged writes."""
     with Client.from_dir(three.files) as client:
         leader, behind, blank = wait_whole(client)
         three.kill(behind.id)
@@ -160,18 +160,18 @@ def test_a_machine_without_its_disk_does_not_make_the_group_forget(three: Machin
         assert {leader.member, behind.member} < {one.member for one in masters}
         if order == "both at once":
             three.kill(blank.id)
-            shutil.copy(three.files / "cluster.json", three.machine(blank.id))  # As what looks after machines does.
+            shutil.copy(three.files / "cluster.json", three.machine(blank.id))  # As configuration management would.
             three.start(blank.id)
             wait_until(lambda: three.log_of(blank.id).count("listens on"), what="the master, with the first files")
             assert {one.member for one in wait_whole(client)} == {one.member for one in masters}
 
 
-def test_a_restored_image_of_a_master_is_refused(three: Machines) -> None:
-    """It had acknowledged what it no longer has: its vote could make the group forget that."""
+def test_master_restored_from_disk_image_is_rejected(three: Machines) -> None:
+    """It has lost entries that it acknowledged, so its vote could cause the group to lose them."""
     with Client.from_dir(three.files) as client:
         _, restored, other = wait_whole(client)
         three.kill(restored.id)
-        with pytest.raises(SpecError, match="runs at"):  # What goes on elsewhere must not be begun anew here.
+        with pytest.raises(SpecError, match="runs at"):  # A cluster running elsewhere must not be bootstrapped here.
             Recovery(three.machine(restored.id))
         image = three.home / "image"
         shutil.copytree(three.machine(restored.id), image)

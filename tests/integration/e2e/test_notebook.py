@@ -1,4 +1,4 @@
-"""Jobs in a notebook, run by a real kernel: what its cells show."""
+"""Cell output of jobs run in a real notebook kernel."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ CELLS = [
 
 @pytest.fixture
 def outputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[list[Any]]:
-    """What each of the cells gave."""
+    """The outputs of each cell."""
     for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_CONFIG_DIR", "TMPDIR"):
         monkeypatch.setenv(name, str(tmp_path / name.lower()))
         (tmp_path / name.lower()).mkdir()
@@ -30,8 +30,8 @@ def outputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[list[Any]]:
     return [cell.outputs for cell in book.cells]
 
 
-def test_cells_show_progress_results_and_the_users_own_line(outputs: list[list[Any]], tmp_path: Path) -> None:
-    """The logs of masters went to the cell, a result was its fields, and an error a traceback through jobrunner."""
+def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]], tmp_path: Path) -> None:
+    """Cells must not show master logs, raw result fields or jobrunner's internal frames."""
     good, bad = outputs
     assert [output.output_type for output in good] == ["display_data", "execute_result"], good
     assert good[0].data["text/plain"].startswith("words committed: map 1/1, reduce ")

@@ -1,6 +1,6 @@
-"""What we write, others read: the same values in pandas, pyarrow, DuckDB and Polars, and in jobrunner itself.
+"""Interoperability: pandas, pyarrow, DuckDB, Polars and jobrunner read the same values from a job's output.
 
-Each output has a part without rows, one with nothing but None, and two whose values alone would make other columns.
+Each output has an empty part, a part with only None, and two parts whose values would infer different column types.
 """
 
 import datetime as dt
@@ -57,7 +57,7 @@ WITHOUT_NONE = [name for name, (one, two) in VALUES.items() if not isinstance(on
 
 
 def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
-    """Commit pairs of each value with itself, as workers and masters do: until all parts have one schema."""
+    """Commit a (value, value) pair per value as a cluster would, rewriting parts until they share one schema."""
     plan, schema, before = OutputPlan("", "error", shape, EXTENSIONS[type(shape)]), "", None
     commit = make_commit(directory)
     commit.set_up()
@@ -84,7 +84,7 @@ def pandas_table(table: Any) -> list[Any]:
 
 
 def read_again(directory: Path, shape: InputFormat) -> list[Any]:
-    """Records of the parts, as a job's map function gets them that has this output for its input."""
+    """Return the records that a map function receives when this output is its input."""
     paths = sorted(directory.glob("part-*"))
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
     pieces = [Piece(number, 0, file.bytes) for number, file in enumerate(files)]
@@ -92,7 +92,7 @@ def read_again(directory: Path, shape: InputFormat) -> list[Any]:
 
 
 def read_rows(directory: Path, kind: str) -> Iterator[tuple[str, Callable[[], list[Any]]]]:
-    """Rows as each library reads the whole output."""
+    """Yield (library name, function that reads all output rows with that library)."""
     parts = f"{directory}/part-*"
     if kind == "parquet":
         yield "jobrunner", lambda: read_again(directory, Parquet())
@@ -106,7 +106,7 @@ def read_rows(directory: Path, kind: str) -> Iterator[tuple[str, Callable[[], li
 
 
 def plain(value: Any) -> Any:
-    """A tuple as tables have it: fields by their place."""
+    """Convert a tuple to its table representation, with positional field names."""
     if isinstance(value, dict) and "f0" in value:
         return [plain(item) for item in value.values()]
     return list(value) if isinstance(value, tuple) else value
@@ -114,8 +114,8 @@ def plain(value: Any) -> Any:
 
 @pytest.mark.parametrize("kind", VALUES)
 @pytest.mark.parametrize("shape", [Parquet(), Arrow()])
-def test_tables_are_read_by_others_as_they_were_written(tmp_path: Path, shape: Any, kind: str) -> None:
-    """Readers take the schema of the first part: others would fail, or be rounded without a word."""
+def test_tables_round_trip_through_other_libraries(tmp_path: Path, shape: Any, kind: str) -> None:
+    """Readers use the first part's schema, so other parts could fail to load or be silently rounded."""
     one, two = VALUES[kind]
     directory = write_output(tmp_path / "out", shape, [[], [None], one, two])
     expected = [None, *one, *two]
@@ -133,9 +133,9 @@ def _arrow_name(shape: Any) -> str:
 
 
 @pytest.mark.parametrize("kind", WITHOUT_NONE)
-def test_json_lines_are_read_by_others_as_they_were_written(tmp_path: Path, kind: str) -> None:
-    """What JSON has no type for is the text of ISO 8601, or a decimal number's own."""
-    two, one = VALUES[kind]  # Polars and Arrow take the types of the first part.
+def test_json_lines_round_trip_through_other_libraries(tmp_path: Path, kind: str) -> None:
+    """Types that JSON lacks are written as ISO 8601 or decimal strings."""
+    two, one = VALUES[kind]  # Polars and Arrow infer types from the first part.
     directory = write_output(tmp_path / "out", JsonLines(), [one, [], two, [None]])
     expected = [value if isinstance(value, bool | int | float) else text_of(value) for value in [*one, *two]]
     texts = [line for part in sorted(directory.glob("part-*")) for line in part.read_text().split("\n") if line]
@@ -146,14 +146,14 @@ def test_json_lines_are_read_by_others_as_they_were_written(tmp_path: Path, kind
     found = duckdb.sql(f"select value from read_json('{parts}', columns={columns})").fetchall()
     assert [json.loads(value) if value else None for (value,) in found] == [*expected, None]
     assert pl.read_ndjson(parts)["value"].to_list() == [*expected, None]
-    if kind != "int of any size":  # pandas refuses those, Arrow makes floats of them.
+    if kind != "int of any size":  # pandas rejects these, and Arrow converts them to floats.
         frames = [pd.read_json(part, lines=True, dtype=False) for part in sorted(directory.glob("part-*"))]
         values = [value for frame in frames if len(frame) for value in frame["value"].tolist()]
         assert values[:-1] == expected
 
 
 def text_of(value: Any) -> str:
-    """The text that stands for a value in JSON and CSV."""
+    """Return a value's string representation in JSON and CSV."""
     if isinstance(value, bytes):
         return "".join(chr(byte) if 32 <= byte < 127 and byte != 92 else "\\\\" if byte == 92 else f"\\x{byte:02x}"
                        for byte in value)  # fmt: skip
@@ -163,8 +163,8 @@ def text_of(value: Any) -> str:
 
 
 @pytest.mark.parametrize("kind", WITHOUT_NONE)
-def test_csv_is_read_by_others_as_it_was_written(tmp_path: Path, kind: str) -> None:
-    """Quotes within quotes, a line end in a field, or an empty text that is taken for None."""
+def test_csv_round_trips_through_other_libraries(tmp_path: Path, kind: str) -> None:
+    """Covers nested quotes, newlines in fields, and empty strings that could be read as None."""
     one, two = VALUES[kind]
     empty = [""] if kind == "str" else []
     directory = write_output(tmp_path / "out", Csv(), [one, [], two, [None], empty])
@@ -185,11 +185,11 @@ def test_csv_is_read_by_others_as_it_was_written(tmp_path: Path, kind: str) -> N
 
 @pytest.mark.parametrize("kind", VALUES)
 @pytest.mark.parametrize("shape", [Text(), Csv(), Csv(delimiter=";"), JsonLines(), Parquet(), Arrow()])
-def test_an_output_gives_back_the_pairs_with_their_types(tmp_path: Path, shape: Any, kind: str) -> None:
-    """`for word, count in output` gave texts, and of a Parquet file pieces of its bytes."""
+def test_output_iteration_preserves_types(tmp_path: Path, shape: Any, kind: str) -> None:
+    """Regression test: `for word, count in output` yielded strings, or raw bytes for Parquet."""
     one, two = VALUES[kind]
     parts = [[], one, two]
-    if isinstance(shape, Csv) and kind == "list":  # A field each: a row has as many as the others.
+    if isinstance(shape, Csv) and kind == "list":  # Each element is a field, and rows must be equally long.
         parts = [one, [[2.5, 1]]]
     elif not (isinstance(shape, Csv) and isinstance(one[0], tuple)):
         parts.append([None])
@@ -203,8 +203,8 @@ def test_an_output_gives_back_the_pairs_with_their_types(tmp_path: Path, shape: 
 @pytest.mark.parametrize(
     ("shape", "values"), [(Text(), [1, "1"]), (Text(), ["", None]), (Csv(), ["a", b"a"]), (JsonLines(), [b"a", "a"])]
 )
-def test_pairs_that_nobody_can_tell_apart_are_refused(tmp_path: Path, shape: Any, values: list[Any]) -> None:
-    """A guess would be right until it is not."""
+def test_ambiguous_pairs_are_rejected(tmp_path: Path, shape: Any, values: list[Any]) -> None:
+    """Guessing could silently return wrong values."""
     output = open_output(str(write_output(tmp_path / "out", shape, [values])))
     with pytest.raises(SpecError, match=r"its keys are of several types.* read lines\(\) or arrow\(\)"):
         list(output)
@@ -213,10 +213,8 @@ def test_pairs_that_nobody_can_tell_apart_are_refused(tmp_path: Path, shape: Any
 
 @pytest.mark.parametrize("shape", [JsonLines(), Parquet(), Arrow()])
 @pytest.mark.parametrize("value", ["M\udcfcller", [{"name": ["M\udcfcller"]}], {"M\udcfcller": 1}])
-def test_bytes_that_are_no_text_are_refused_with_their_key_and_the_setting(
-    tmp_path: Path, shape: Any, value: Any
-) -> None:
-    """One value of a million: without its key nobody finds it."""
+def test_non_text_bytes_error_names_key_and_setting(tmp_path: Path, shape: Any, value: Any) -> None:
+    """The key is needed to find one bad value among millions."""
     plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)])
     empty = type(value)()
     with (
@@ -242,14 +240,14 @@ def test_bytes_that_are_no_text_are_refused_with_their_key_and_the_setting(
         (JsonLines(), [dt.timedelta(1)], "cannot be written as JSON"),
     ],
 )
-def test_what_a_format_cannot_hold_is_refused_by_name(tmp_path: Path, shape: Any, values: list[Any], said: str) -> None:
-    """Else it would be another value, and nobody would look again."""
+def test_error_names_value_unsupported_by_format(tmp_path: Path, shape: Any, values: list[Any], said: str) -> None:
+    """Otherwise the value would be silently altered."""
     with pytest.raises(BadOutput, match=said):
         write_output(tmp_path / "out", shape, [values])
 
 
-def test_a_timestamp_of_pandas_is_a_datetime() -> None:
-    """A job that worked stopped working where pandas was installed: Arrow then gives these for nanoseconds."""
+def test_pandas_timestamp_is_treated_as_datetime() -> None:
+    """Arrow returns these for nanosecond timestamps if pandas is installed, which must not break a working job."""
     moment = pd.Timestamp("2023-11-14 22:13:20")
     assert encode_key(moment) == encode_key(dt.datetime(2023, 11, 14, 22, 13, 20))
     with pytest.raises(UnsupportedKey):

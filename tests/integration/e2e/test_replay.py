@@ -1,4 +1,4 @@
-"""`jobrunner replay`: an attempt that failed on a cluster runs again here, fails in the same way, and can be mended."""
+"""`jobrunner replay`: reproducing a failed cluster attempt locally, and verifying a fix."""
 
 import os
 import subprocess
@@ -39,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def fail(cluster: LocalCluster, home: Path, where: str, job: Job = JOB) -> str:
-    """The attempt in which a job has failed."""
+    """Run a failing job and return the failed attempt."""
     (home / "in").mkdir()
     for number, line in enumerate(LINES):
         (home / "in" / f"{number}.txt").write_text(line + "\n")
@@ -57,10 +57,8 @@ def replay(*words: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
 
 
-def test_a_map_fails_here_too_at_the_same_record_and_ends_well_when_that_is_mended(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
-    """The code is the worker's copy, over the network: the masters have dropped it, and no directory is named."""
+def test_map_replay_fails_at_same_record_and_succeeds_after_fix(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The code is fetched from a worker, since the masters have deleted it and no directory is given."""
     attempt = fail(cluster, tmp_path, "map")
     where = ["--cluster", ",".join(cluster.client.addresses), "--token-file", cluster.directory / "token"]
     found = replay(attempt, *where)
@@ -75,8 +73,8 @@ def test_a_map_fails_here_too_at_the_same_record_and_ends_well_when_that_is_mend
     assert not (tmp_path / "out").exists()
 
 
-def test_an_input_that_was_mended_is_not_called_the_same_failure(cluster: LocalCluster, tmp_path: Path) -> None:
-    """People mend the line first, and then try again."""
+def test_fixed_input_is_not_reported_as_same_failure(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Users often fix the input before replaying."""
     attempt = fail(cluster, tmp_path, "map")
     (tmp_path / "in/1.txt").write_text("good c\n")
     found = replay(attempt, "--dir", cluster.directory)
@@ -84,8 +82,8 @@ def test_an_input_that_was_mended_is_not_called_the_same_failure(cluster: LocalC
     assert f"{tmp_path / 'in/1.txt'} has changed since the job was submitted" in found.stderr
 
 
-def test_a_reduce_reads_what_the_maps_make_again(cluster: LocalCluster, tmp_path: Path) -> None:
-    """From the directory, without asking any master. Its part is the one that the job would have had."""
+def test_reduce_replay_reads_recomputed_map_output(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Replays from the cluster directory without any master, and produces the same part as the job would have."""
     attempt = fail(cluster, tmp_path, "reduce")
     where = ["--dir", cluster.directory]
     found = replay(attempt, *where)
@@ -99,8 +97,8 @@ def test_a_reduce_reads_what_the_maps_make_again(cluster: LocalCluster, tmp_path
     assert not (tmp_path / "out").exists()
 
 
-def test_the_task_that_writes_bad_records_can_be_run_again(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Its file is in a directory of the output. The command ended with a traceback."""
+def test_task_that_writes_bad_records_can_be_replayed(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Its file is in a subdirectory of the output, which once caused a traceback."""
     (tmp_path / "poison-map").touch()
     attempt = fail(cluster, tmp_path, "reduce", replace(JOB, on_error="keep"))
     last = attempt.replace("/reduce/0/", "/reduce/1/")
@@ -109,7 +107,7 @@ def test_the_task_that_writes_bad_records_can_be_run_again(cluster: LocalCluster
     assert '"record":"bad c"' in (tmp_path / "part" / "_bad_records" / "part-00000.jsonl").read_text()
 
 
-def test_what_cannot_be_run_again_is_told_in_one_line(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_unreplayable_attempt_gives_one_line_error(cluster: LocalCluster, tmp_path: Path) -> None:
     attempt = fail(cluster, tmp_path, "map")
     job = attempt.partition("/")[0]
     where = ["--dir", cluster.directory]

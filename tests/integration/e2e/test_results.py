@@ -1,4 +1,4 @@
-"""Results as users first see them: printed by `run`, and read by others where the parts know nothing of each other."""
+"""Results as users first see them: printed by `run`, or read by other tools from independently written parts."""
 
 import os
 import subprocess
@@ -30,8 +30,8 @@ def words(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_run_without_an_output_prints_the_result(words: Path) -> None:
-    """Nothing but pairs on stdout, what functions print on stderr, and no directory that stays."""
+def test_run_without_output_prints_result(words: Path) -> None:
+    """Stdout contains only pairs, function output goes to stderr, and no directory is left behind."""
     environment = {**os.environ, "TMPDIR": str(words)}
     command = [*RUN, "job.py", "in.txt", "--masters", "1", "--reducers", "1"]
     done = subprocess.run(command, cwd=words, env=environment, capture_output=True, text=True, check=True)
@@ -39,8 +39,8 @@ def test_run_without_an_output_prints_the_result(words: Path) -> None:
     assert sorted(path.name for path in words.iterdir() if path.name != "__pycache__") == ["in.txt", "job.py"]
 
 
-def test_parts_of_one_table_have_one_schema(tmp_path: Path) -> None:
-    """One part without rows, one of None alone, two of prices: who reads the directory takes the first one's types."""
+def test_table_parts_share_one_schema(tmp_path: Path) -> None:
+    """Readers use the first part's schema, and here one part is empty, one has only None, and two have prices."""
     (tmp_path / "in.txt").write_text("1 none\n2 1.5\n3 1.55\n")
     job = Job(map=prices, reduce=first, output_format="parquet", partition=lambda key, reducers: key)
     with LocalCluster(masters=1, workers=1) as cluster:

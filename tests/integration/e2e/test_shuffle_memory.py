@@ -1,4 +1,4 @@
-"""Memory follows the buffer, not the data: peak memory of a process that maps and reduces much more than its buffer."""
+"""Peak memory of map and reduce tasks whose data is much larger than the shuffle buffer."""
 
 import os
 import subprocess
@@ -75,7 +75,7 @@ print(max(seen) - before, spills, pairs)
 
 
 def measure(directory: Path, what: str, *, count: int, buffer: int) -> tuple[int, int]:
-    """How many MiB the peak grew by, and how many spills there were."""
+    """Return the growth in peak memory in MiB, and the number of spills."""
     answer = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(directory), what, str(count), str(buffer)],
         capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3],
@@ -87,8 +87,8 @@ def measure(directory: Path, what: str, *, count: int, buffer: int) -> tuple[int
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("what", ["one_key", "sorted", "many_keys", "sums", "text"])
-def test_memory_follows_the_buffer(tmp_path: Path, what: str) -> None:
-    """One heavy key, or a map that emits a hundred times its input, would be killed for its memory on some day."""
+def test_peak_memory_is_bounded_by_buffer_size(tmp_path: Path, what: str) -> None:
+    """Otherwise a hot key, or a map that emits 100 times its input, could run out of memory."""
     grown, spills = measure(tmp_path, what, count=300_000, buffer=1 << 20)
     assert spills > 3
     assert grown < 8, f"{grown} MiB above what the same work needs for little data"

@@ -1,4 +1,4 @@
-"""The code that was submitted is the code that runs: workers see nothing of the directory that a job came from."""
+"""Workers run the submitted code without access to the directory that it came from."""
 
 import shutil
 import subprocess
@@ -24,7 +24,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 class Project:
-    """A directory with a job file and what is beside it; it is deleted before a worker begins with the job."""
+    """A directory with a job file and its dependencies, which is deleted before a worker starts the job."""
 
     def __init__(self, cluster: LocalCluster, home: Path) -> None:
         self.cluster, self.home = cluster, home
@@ -38,11 +38,11 @@ class Project:
         path.write_text(text)
 
     def run(self, job: str, *words: str) -> list[str]:
-        """The lines of the job's output."""
+        """Run a job and return its output lines."""
         return list(self.submit(job, *words).wait(60).results())
 
     def submit(self, job: str, *words: str) -> JobHandle:
-        """Submit it, delete its directory, then let the worker begin."""
+        """Submit a job, delete its directory, then let the worker start."""
         self.write("job.py", job)
         client = self.cluster.client
         client.drain_worker(0)
@@ -60,8 +60,8 @@ def project(cluster: LocalCluster, tmp_path: Path) -> Project:
     return Project(cluster, tmp_path)
 
 
-def test_modules_beside_and_below_the_job_file_travel(project: Project) -> None:
-    """Those that functions import when they are called, and those that these import, are not yet loaded here."""
+def test_sibling_modules_and_subpackages_ship_with_job(project: Project) -> None:
+    """This includes function-level imports and their dependencies, which the submitter has not loaded."""
     project.write("cleaning.py", "def clean(text): return text.upper()")
     project.write("shop/late.py", "from .deep import NAME")
     project.write("shop/deep.py", "from pathlib import Path\nNAME = Path(__file__).name")
@@ -73,8 +73,8 @@ def test_modules_beside_and_below_the_job_file_travel(project: Project) -> None:
     assert sorted(project.run(job)) == ["A\t1", "deep.py\t2"]
 
 
-def test_files_and_archives_are_where_functions_look_for_them(project: Project) -> None:
-    """By their names, as on Hadoop, and by task().file(). Other relative paths of a worker go on to work."""
+def test_files_and_archives_are_available_to_tasks(project: Project) -> None:
+    """They are accessible by name, as on Hadoop, and through task().file(). Other relative paths keep working."""
     project.write("stop.txt", "the")
     project.write("data/names.txt", "ann")
     project.write("models/one.txt", "1")
@@ -93,8 +93,8 @@ def test_files_and_archives_are_where_functions_look_for_them(project: Project) 
     assert lines == ["1\tthethe", "2\tannann", "3\t11", "4\ttrue"]
 
 
-def test_required_packages_are_installed_once_a_worker(project: Project) -> None:
-    """From a package that only the client has, so that no index is asked."""
+def test_requirements_are_installed_once_per_worker(project: Project) -> None:
+    """Uses a local package file, so no package index is needed."""
     project.write("dist/.keep", "")
     with zipfile.ZipFile(project.directory / "dist" / "greeting-1.0-py3-none-any.whl", "w") as wheel:
         wheel.writestr("greeting.py", "HELLO = 'hello'")
@@ -110,8 +110,8 @@ def test_required_packages_are_installed_once_a_worker(project: Project) -> None
     assert project.run(job, "--requirements", "requirements.txt") == ["hello\ttrue"]
 
 
-def test_what_a_worker_lacks_is_said_before_its_first_task(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The import is in a function, and might come after hours."""
+def test_missing_package_is_reported_before_first_task(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The import is inside a function and might otherwise fail hours into the job."""
     project.write("libs/bought.py", "")
     project.write("libs/bought-1.0.dist-info", "")
     monkeypatch.setenv("PYTHONPATH", "libs")

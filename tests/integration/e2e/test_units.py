@@ -1,4 +1,4 @@
-"""The commands of conf/*.service and conf/kubernetes.yaml, as they stand there, each with a directory of its own."""
+"""The commands in conf/*.service and conf/kubernetes.yaml, run verbatim in separate directories."""
 
 import os
 import signal
@@ -22,7 +22,7 @@ WORDCOUNT = ROOT / "examples" / "wordcount.py"
 
 
 def check_runs(home: Path, directory: Path, daemons: list["subprocess.Popen[bytes]"]) -> None:
-    """A job on these daemons ends well; SIGTERM ends each of them with status 0."""
+    """Check that a job succeeds on these daemons, and that each exits with status 0 on SIGTERM."""
     try:
         text = make_text(home / "in", files=2)
         with Client.from_dir(directory) as client:
@@ -50,7 +50,7 @@ def probes() -> list[str]:
 
 
 def probe(path: str, address: str) -> bool:
-    """Ask as the kubelet does, which has no certificate and checks none."""
+    """Probe as the kubelet does: without a client certificate or certificate verification."""
     try:
         with urllib.request.urlopen(f"https://{address}{path}", context=ssl._create_unverified_context()) as answer:
             return bool(answer.status == 200)
@@ -58,8 +58,8 @@ def probe(path: str, address: str) -> bool:
         return False
 
 
-def test_the_systemd_units_run_a_cluster(tmp_path: Path) -> None:
-    """An option that is no more would be found out on somebody's machines."""
+def test_systemd_units_run_cluster(tmp_path: Path) -> None:
+    """Otherwise a removed option would be discovered only in production."""
     with machines(tmp_path, []) as files:
         daemons = []
         for name in ("0", "1", "2", "w"):
@@ -73,8 +73,8 @@ def test_the_systemd_units_run_a_cluster(tmp_path: Path) -> None:
         check_runs(tmp_path, files, daemons)
 
 
-def test_the_commands_of_the_kubernetes_manifest_run_a_cluster(tmp_path: Path) -> None:
-    """The same, with TLS, and a directory that is made from the secret's files."""
+def test_kubernetes_manifest_commands_run_cluster(tmp_path: Path) -> None:
+    """Uses TLS and a cluster directory built from the secret's files."""
     pytest.importorskip("cryptography")
     secret = tmp_path / "secret"
     made = make_certificates(tmp_path / "tls")

@@ -1,4 +1,4 @@
-"""What user functions give, by place and shape: taken or refused, never dropped; inline and in a cluster alike."""
+"""Return values of user functions are accepted or rejected, never silently dropped, both inline and on a cluster."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -25,23 +25,23 @@ def inline(job: Job) -> list[tuple[Any, Any]]:
 
 @pytest.mark.parametrize("shape", TAKEN)
 @pytest.mark.parametrize("place", PLACES)
-def test_pairs_count_wherever_and_however_they_are_given(place: str, shape: str) -> None:
-    """Those of a combiner's setup() and close() were dropped."""
+def test_pairs_are_emitted_from_any_method_in_any_form(place: str, shape: str) -> None:
+    """Regression test: pairs from a combiner's setup() and close() were dropped."""
     assert inline(job_of(place, TAKEN[shape])) == PAIRS
 
 
 @pytest.mark.parametrize("shape", REFUSED)
 @pytest.mark.parametrize("place", PLACES)
-def test_what_is_no_iterable_of_pairs_is_refused(place: str, shape: str) -> None:
-    """Letters of a text, names of a table's columns or the fields of one pair would be taken for pairs, or nothing."""
+def test_result_that_is_not_iterable_of_pairs_is_rejected(place: str, shape: str) -> None:
+    """A string's characters, a table's column names or a single pair's fields could be misread as pairs."""
     kind = place.partition(".")[0].replace("whole", "map")
     with pytest.raises(JobrunnerError, match=rf"{kind} function .*Giver.*: expected .*; got|: expected .*, got"):
         inline(job_of(place, REFUSED[shape]))
 
 
 @pytest.mark.parametrize("part", ["setup", "__call__", "close"])
-def test_a_batch_function_gives_a_table_or_nothing(part: str) -> None:
-    """A table in a tuple, by one comma too many, was dropped."""
+def test_batch_function_must_return_table_or_none(part: str) -> None:
+    """Regression test: a table wrapped in a tuple by a stray comma was dropped."""
     table = pa.table({"key": ["a", "b", "c"], "value": [1, 2, 3]})
     assert inline(job_of(f"batch.{part}", lambda: table)) == PAIRS
     assert inline(job_of(f"batch.{part}", lambda: None)) == []
@@ -66,8 +66,8 @@ def test_a_batch_function_gives_a_table_or_nothing(part: str) -> None:
         ([("berlin", None)], None),
     ],
 )
-def test_count_takes_keys_and_refuses_what_may_be_two_things(given: Any, keys: list[Any] | None) -> None:
-    """Of a key of two fields the second was ignored; the letters of a text were counted."""
+def test_count_accepts_keys_and_rejects_ambiguous_results(given: Any, keys: list[Any] | None) -> None:
+    """Regression test: the second field of a two-field key was ignored, and a string's characters were counted."""
     for function in (lambda line: given, whole_split(lambda lines: given)):
         job = Job(map=function, reduce=Count())
         if keys is None:
@@ -78,7 +78,7 @@ def test_count_takes_keys_and_refuses_what_may_be_two_things(given: Any, keys: l
 
 
 @pytest.mark.parametrize("given", [None, "1", 1.0, 2, -1, [0]])
-def test_a_partition_function_gives_the_number_of_a_reducer(given: Any) -> None:
+def test_partition_function_must_return_reducer_index(given: Any) -> None:
     with pytest.raises(
         JobrunnerError, match=r"partition function .*<lambda> .*: it returned .* for key 'a', .* an int"
     ):
@@ -88,8 +88,8 @@ def test_a_partition_function_gives_the_number_of_a_reducer(given: Any) -> None:
         assert run_inline(job, ["line"]) == PAIRS
 
 
-def test_a_partition_function_may_be_a_class_but_gives_no_pairs() -> None:
-    """It was called as if it were a function of key and number; no reducer would get what it yields."""
+def test_partition_function_may_be_class_but_cannot_emit_pairs() -> None:
+    """The class must be instantiated rather than called as a function, and no reducer would receive its pairs."""
 
     class First:
         given: tuple[Any, ...] = ()
@@ -109,8 +109,8 @@ def test_a_partition_function_may_be_a_class_but_gives_no_pairs() -> None:
 
 
 @pytest.mark.parametrize("place", STOPPING)
-def test_stop_iteration_is_an_error_as_any_other(place: str) -> None:
-    """Python takes it for the end of whatever loop it meets: records, or pairs, were lost."""
+def test_stop_iteration_is_reported_as_error(place: str) -> None:
+    """Otherwise it would silently end the enclosing loop and lose records or pairs."""
     with pytest.raises((RuntimeError, StopIteration)) as caught:
         run_inline(STOPPING[place], ["one", "two"], mappers=1)
     failure = describe_failure(caught.value)
@@ -118,7 +118,7 @@ def test_stop_iteration_is_an_error_as_any_other(place: str) -> None:
 
 
 class Late:
-    """Reads values when all keys are done."""
+    """A reducer that reads its values only after all keys have been processed."""
 
     def __init__(self) -> None:
         self.held: dict[Any, Any] = {}
@@ -134,7 +134,7 @@ class Late:
 
 
 class Later(Late):
-    """The same by iterators that it has begun."""
+    """Like Late, but holds partially consumed iterators."""
 
     def hold(self, values: Any) -> Any:
         next(values)
@@ -143,19 +143,19 @@ class Later(Late):
 
 @pytest.mark.parametrize("reduce", [mean, Late, Later])
 @pytest.mark.parametrize("value", [1, 1 << 70])
-def test_values_read_again_or_late_are_an_error(reduce: Any, value: int) -> None:
-    """They would be none: a mean of 0."""
+def test_reading_values_twice_or_late_is_an_error(reduce: Any, value: int) -> None:
+    """The iterator would be empty, silently producing a mean of 0."""
     job = Job(map=lambda line: [(key, value) for key in "aabbb"], reduce=reduce)
     with pytest.raises(JobrunnerError, match=r"the values of key 'a' were (already consumed|read after).* list"):
         run_inline(job, ["line"] * 4, reducers=1)
 
 
-def test_values_can_be_read_in_steps() -> None:
-    """The first one apart, or some at a time: what was not read yet is there."""
+def test_values_can_be_consumed_incrementally() -> None:
+    """After reading the first value or a few at a time, the rest remain available."""
 
     def steps(key: Any, values: Any) -> Any:
         first, some = next(values), list(islice(values, 2))
-        values = iter(values)  # From here on the end may be met twice.
+        values = iter(values)  # From here on, the iterator may be exhausted twice.
         while more := list(islice(values, 2)):
             some += more
         yield key, [first, *some]
@@ -164,8 +164,8 @@ def test_values_can_be_read_in_steps() -> None:
     assert run_inline(job, [str(number) for number in range(9)]) == [("a", list(range(9)))]
 
 
-def test_records_of_a_split_read_again_are_an_error() -> None:
-    """The second loop of a whole_split function would find nothing either."""
+def test_reading_split_records_twice_is_an_error() -> None:
+    """A second loop in a whole_split function would silently see no records."""
 
     @whole_split
     def share(lines: Any) -> Any:
@@ -176,8 +176,8 @@ def test_records_of_a_split_read_again_are_an_error() -> None:
         run_inline(Job(map=share, reduce=Sum()), ["line"])
 
 
-def test_values_themselves_are_no_value() -> None:
-    """They would be written as the name of an object, or be gone when somebody reads them."""
+def test_values_iterator_cannot_be_emitted_as_value() -> None:
+    """It would be written as an object repr, or be exhausted by the time it is read."""
     with pytest.raises(JobrunnerError, match="convert them to a list"):
         run_inline(Job(map=lambda line: PAIRS, reduce=lambda key, values: [(key, values)]), ["line"])
 
@@ -189,8 +189,8 @@ def cluster() -> Iterator[LocalCluster]:
         yield made
 
 
-def test_a_cluster_gives_and_refuses_the_same(cluster: LocalCluster, tmp_path: Path) -> None:
-    """What passes a user's tests inline must be what their cluster does."""
+def test_cluster_accepts_and_rejects_same_results_as_inline(cluster: LocalCluster, tmp_path: Path) -> None:
+    """A job that passes its inline tests must behave the same on a cluster."""
     (tmp_path / "in").write_text("line\n")
     jobs = [job_of(place, TAKEN["list"]) for place in ("whole.setup", "combine.close", "reduce.close")]
     jobs += [job_of(place, REFUSED["text"]) for place in ("map.__call__", "combine.setup", "reduce.__call__")]
@@ -214,8 +214,8 @@ def test_a_cluster_gives_and_refuses_the_same(cluster: LocalCluster, tmp_path: P
             assert sorted("".join(part.read_text() for part in parts).splitlines()) == expected == LINES
 
 
-def test_a_task_starts_from_the_state_that_the_import_left(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Each gave what those before it in its process had counted, too: 240 for 80."""
+def test_task_starts_from_post_import_state(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Regression test: counts leaked between tasks in the same process, giving 240 instead of 80."""
     (tmp_path / "in").mkdir()
     for number in range(8):
         (tmp_path / f"in/{number}").write_text("word\n" * 10)
@@ -245,7 +245,7 @@ def test_a_task_starts_from_the_state_that_the_import_left(cluster: LocalCluster
 def test_cluster_keeps_numpy_values_and_reports_unread_param(
     cluster: LocalCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Only the counters that the masters have summed tell that no task of any stage has read a parameter."""
+    """Only the counters aggregated by the masters show that no task of any stage read a parameter."""
 
     def nearest(line: str) -> Any:
         vector = np.array(line.split(), "float32") * param("scales", [1.0])[0]

@@ -1,4 +1,4 @@
-"""One server of each kind for all tests here: starting SeaweedFS takes four seconds."""
+"""Store servers shared by all tests in this directory, since SeaweedFS takes four seconds to start."""
 
 import os
 from collections.abc import Iterator
@@ -34,6 +34,6 @@ def azurite_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreSe
 
 @pytest.fixture
 def no_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing of the machine's own profiles reaches a test."""
+    """Isolate tests from the machine's own credential profiles."""
     for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_"))]:
         monkeypatch.delenv(name)

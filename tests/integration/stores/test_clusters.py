@@ -1,6 +1,6 @@
-"""Two clusters at one output on a real S3 server: they share nothing but the store, and one of them wins.
+"""Two clusters that share only a real S3 server race to publish the same output, and exactly one wins.
 
-Their publishers are threads here; what a request finds that was held on its way, a proxy shows.
+The publishers run as threads, and a proxy delays individual requests.
 """
 
 import threading
@@ -21,11 +21,11 @@ from tests.support.stores.jobs import expected, files, make_commit, seen_by_read
 from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before
 from tests.support.stores.servers import KEY, SECRET, StoreServer
 
-ROUNDS = 12  # Without the lock both win in a third of them.
+ROUNDS = 12  # Without the lock, both win in a third of the rounds.
 
 
 def store_at(endpoint: str, kind: type[S3Store] = S3Store) -> ObjectStore:
-    """A client of its own, with its own connections, that sends nothing twice."""
+    """Return a separate client with its own connections and no retries."""
     import s3fs
 
     options = {"retries": {"max_attempts": 0}, "read_timeout": 90}
@@ -50,7 +50,7 @@ def slow(seaweed_server: StoreServer) -> Iterator[tuple[ObjectStore, Proxy]]:
 
 
 class Publisher:
-    """A worker of another cluster that publishes in a thread."""
+    """Another cluster's worker, publishing in a thread."""
 
     def __init__(self, commit: ObjectStoreCommitter, winners: Winners) -> None:
         self.error: Exception | None = None
@@ -71,14 +71,14 @@ class Publisher:
 
 
 def completes(path: str) -> Matches:
-    """The completion of an upload on that name."""
+    """Match the request that completes an upload to `path`."""
     return lambda request: (
         request.command == "POST" and request.path.split("?")[0].endswith(path) and ("uploadId=" in request.path)
     )
 
 
-def test_of_two_clusters_that_publish_at_once_one_wins(store: ObjectStore, seaweed_server: StoreServer) -> None:
-    """SeaweedFS 4.48 answers two conditional completions at once with 200 each: both jobs would report a commit."""
+def test_exactly_one_of_two_concurrent_clusters_publishes(store: ObjectStore, seaweed_server: StoreServer) -> None:
+    """SeaweedFS 4.48 returns 200 for both of two concurrent conditional completions, so both jobs could commit."""
     other = store_at(seaweed_server.endpoint)
     for number in range(ROUNDS):
         path = f"test/at-once/{number}/out"
@@ -95,10 +95,10 @@ def test_of_two_clusters_that_publish_at_once_one_wins(store: ObjectStore, seawe
         assert len(files(store, path)) == 2
 
 
-def test_a_late_completion_of_another_cluster_replaces_no_committed_part(
+def test_delayed_completion_from_other_cluster_overwrites_no_committed_part(
     store: ObjectStore, slow: tuple[ObjectStore, Proxy]
 ) -> None:
-    """Parts are completed without a condition: an output that was committed would hold another job's part."""
+    """Parts are completed unconditionally, so a committed output could otherwise contain another job's part."""
     path = "test/late-part/out"
     late = make_commit(slow[0], 1, path=path, if_exists="error")
     held = slow[1].hold(completes("part-00000.txt"))
@@ -116,10 +116,10 @@ def test_a_late_completion_of_another_cluster_replaces_no_committed_part(
 
 
 @pytest.mark.parametrize("name", ["part-00000.txt", "_SUCCESS"])
-def test_what_a_failed_job_sent_late_finds_nothing(
+def test_delayed_request_of_failed_job_has_no_effect(
     store: ObjectStore, slow: tuple[ObjectStore, Proxy], name: str
 ) -> None:
-    """Its cluster gave it up, and its request arrives only now: at an empty place, or at another job's output."""
+    """The request arrives after the job was aborted, when the output is absent or belongs to another job."""
     path = f"test/failed/{name}/out"
     failed = make_commit(slow[0], 1, path=path, if_exists="error")
     held = slow[1].hold(completes(name))
@@ -141,10 +141,8 @@ def test_what_a_failed_job_sent_late_finds_nothing(
     assert seen_by_readers(store, path) == expected(second) and len(files(store, path)) == 3
 
 
-def test_a_publisher_of_what_was_replaced_since_takes_nothing_away(
-    store: ObjectStore, slow: tuple[ObjectStore, Proxy]
-) -> None:
-    """Its cluster died before it cleaned up: the next job's output is not the one that it was to replace."""
+def test_publisher_of_superseded_job_deletes_nothing(store: ObjectStore, slow: tuple[ObjectStore, Proxy]) -> None:
+    """Its cluster died before cleanup, and it must not replace the next job's output."""
     path = "test/replaced/out"
     commit = make_commit(store, 1, path=path)
     winners = prepare(commit)
@@ -156,10 +154,10 @@ def test_a_publisher_of_what_was_replaced_since_takes_nothing_away(
     assert seen_by_readers(store, path) == expected(second)
 
 
-def test_an_output_that_a_lost_cluster_was_publishing_is_finished_first(
+def test_unfinished_publication_of_lost_cluster_must_be_recovered_first(
     store: ObjectStore, slow: tuple[ObjectStore, Proxy], seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody can tell a dead publisher from a slow one; the line says what to do."""
+    """A dead publisher is indistinguishable from a slow one, so the error explains how to recover."""
     for variable, value in seaweed_server.env.items():
         monkeypatch.setenv(variable, value)
     path = "test/lost/out"
@@ -181,8 +179,8 @@ def refuses_conditions(request: object) -> bool:
     return "If-None-Match" in headers or "If-Match" in headers
 
 
-def test_a_server_that_refuses_conditions_is_told_and_used(slow: tuple[ObjectStore, Proxy]) -> None:
-    """Some answer 501 where others ignore a header; the job must not end with that after all its work."""
+def test_server_that_rejects_conditions_is_detected_and_usable(slow: tuple[ObjectStore, Proxy]) -> None:
+    """Some servers return 501 instead of ignoring the header, which must not fail the job after all its work."""
     store, proxy = slow
     proxy.refuses = refuses_conditions
     promises = probe(store, "test/refusing/probe")
@@ -193,8 +191,8 @@ def test_a_server_that_refuses_conditions_is_told_and_used(slow: tuple[ObjectSto
     assert seen_by_readers(store, "test/refusing/out") == expected(commit)
 
 
-def test_the_probe_lets_two_publishers_meet_at_the_lock(slow: tuple[ObjectStore, Proxy]) -> None:
-    """SeaweedFS 4.48 accepts two completions at once. Clusters never send two: only the holder of the lock sends."""
+def test_probe_races_two_publishers_for_lock(slow: tuple[ObjectStore, Proxy]) -> None:
+    """SeaweedFS 4.48 accepts two concurrent completions, but only the lock holder ever sends one."""
     store, proxy = slow
     both_sent = threading.Barrier(2, timeout=60)
     sent: list[str] = []
@@ -218,8 +216,8 @@ def test_the_probe_lets_two_publishers_meet_at_the_lock(slow: tuple[ObjectStore,
         assert store.list_files(f"test/race/{number}") == [] and store.uploads(f"test/race/{number}") == []
 
 
-def test_the_probe_finds_a_store_that_gives_two_publishers_the_lock(seaweed_server: StoreServer) -> None:
-    """Whether it then accepts both completions is chance: the lock alone tells that two clusters are not kept apart."""
+def test_probe_detects_store_that_grants_lock_twice(seaweed_server: StoreServer) -> None:
+    """Whether both completions then succeed depends on timing, so the probe must rely on the lock alone."""
 
     class ChecksFirst(S3Store):
         def create(self, path: str, data: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""verify, recover and gc as an operator types them, on a real S3 server, with credentials from files alone."""
+"""The `verify`, `recover` and `gc` commands against a real S3 server, with credentials only in files."""
 
 import json
 import os
@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[3]
 
 
 class Shell:
-    """The commands of a host that has no cluster, and nothing of the store in its environment."""
+    """A CLI runner on a host with no cluster and no store settings in its environment."""
 
     def __init__(self, server: StoreServer, directory: Path) -> None:
         self._home = directory
@@ -36,7 +36,7 @@ class Shell:
         self._config.write_text(f'[storage]\nconfig_dir = "{directory}/stores"\n')
 
     def run(self, *words: str, status: int = 0) -> str:
-        """What it prints, on whichever stream. Never a traceback, and never the secret."""
+        """Run a command and return its combined output, which must contain neither a traceback nor the secret."""
         env = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "FSSPEC_"))}
         env |= {"PYTHONPATH": str(ROOT), "HOME": str(self._home), "AWS_EC2_METADATA_DISABLED": "true"}
         command = [sys.executable, "-m", "jobrunner", *words, "--config", str(self._config)]
@@ -62,7 +62,7 @@ def shell(seaweed_server: StoreServer, tmp_path: Path) -> Shell:
 
 
 def stop_at(point: str, commit: ObjectStoreCommitter) -> None:
-    """The workers die at a step of the publication, and the masters with them."""
+    """Simulate the loss of all workers and masters at a publication step."""
     winners = prepare(commit, 3)
     arm(f"{point}=error")
     try:
@@ -72,15 +72,15 @@ def stop_at(point: str, commit: ObjectStoreCommitter) -> None:
         arm("")
 
 
-def test_a_decided_output_is_finished_and_verified(shell: Shell, store: ObjectStore) -> None:
-    """When every master is lost between the decision and _SUCCESS, the operator has the store and its credentials."""
+def test_decided_output_is_recovered_and_verified(shell: Shell, store: ObjectStore) -> None:
+    """If all masters are lost between the decision and _SUCCESS, store credentials must suffice to recover."""
     path = "test/commands/decided"
     commit = make_commit(store, 1, path=path)
     stop_at("commit.publish.before", commit)
     assert "is missing: there is no committed output" in shell.run("verify", f"s3://{path}", status=5)
     said = shell.run("gc", f"s3://{path}", "--delete", "--yes")
     assert f"ready to publish: `jobrunner recover s3://{path}` finishes it" in said
-    assert len(store.uploads(path)) == 1  # That of _SUCCESS: the command was asked to delete, and did not.
+    assert len(store.uploads(path)) == 1  # The _SUCCESS upload, which is kept despite --delete.
     found = json.loads(shell.run("recover", f"s3://{path}", "--json"))
     assert [(one["job"], one["outcome"]) for one in found["jobs"]] == [(job_id_from_number(1), "published")]
     assert seen_by_readers(store, path) == expected(commit, 3) and len(files(store, path)) == 4
@@ -89,8 +89,8 @@ def test_a_decided_output_is_finished_and_verified(shell: Shell, store: ObjectSt
     assert "part-00001.txt has checksum" in shell.run("verify", f"s3://{path}", status=5)
 
 
-def test_what_the_dead_left_is_shown_and_deleted(shell: Shell, store: ObjectStore) -> None:
-    """Uploads that nobody completes are paid for, and seen by nobody; the output itself stays."""
+def test_leftovers_of_dead_jobs_are_listed_and_deleted(shell: Shell, store: ObjectStore) -> None:
+    """Incomplete uploads are invisible but still billed. The output itself is kept."""
     path = "test/commands/dead"
     run_job(make_commit(store, 1, path=path), 2)
     prepare(make_commit(store, 2, path=path), 3)
@@ -116,7 +116,7 @@ job = Job(map=copy)
 """
 
 
-def test_next_run_deletes_what_a_killed_run_has_staged(
+def test_next_run_deletes_staged_files_of_killed_run(
     shell: Shell, store: ObjectStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, flag = "test/commands/killed", tmp_path / "held"

@@ -1,4 +1,4 @@
-"""docs/object-stores.md on a real S3 server."""
+"""The examples in docs/object-stores.md, run against a real S3 server."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from tests.support.documentation import ROOT, read
 from tests.support.stores.servers import StoreServer
 
 
-def test_the_page_does_what_it_says(
+def test_documented_examples_run(
     seaweed_server: StoreServer, no_credentials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for variable, value in seaweed_server.env.items():

@@ -12,7 +12,7 @@ import pytest
 from jobrunner.storage.filesystem import open_input
 
 WORDCOUNT = Path(__file__).parents[3] / "examples" / "wordcount.py"
-# Each serves its working directory, and prints its port.
+# Each script serves its working directory and prints its port.
 SERVERS = {
     "ftp": """
 from pyftpdlib import handlers, servers
@@ -57,7 +57,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_files_directories_globs_and_links_are_read(url: str, tmp_path: Path) -> None:
-    """No SFTP server could be opened, and a file on FTP was taken for a directory."""
+    """Regression test: SFTP servers could not be opened, and FTP files were mistaken for directories."""
     for number in range(5):
         (tmp_path / "tree" / str(number)).mkdir(parents=True)
         (tmp_path / "tree" / str(number) / "a#b?").write_text("tree\n")
@@ -70,7 +70,7 @@ def test_files_directories_globs_and_links_are_read(url: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("url", ["ftp without MLSD"], indirect=True)
-def test_a_link_of_unknown_size_is_not_taken_for_an_empty_file(url: str, tmp_path: Path) -> None:
+def test_link_of_unknown_size_is_not_treated_as_empty(url: str, tmp_path: Path) -> None:
     (tmp_path / "in").mkdir()
     (tmp_path / "target").write_text("link\n" * 100)
     (tmp_path / "in" / "link").symlink_to("../target")
@@ -78,10 +78,8 @@ def test_a_link_of_unknown_size_is_not_taken_for_an_empty_file(url: str, tmp_pat
     assert done.returncode and "/in/link" in done.stderr, done
 
 
-def test_a_file_is_read_on_after_its_connection_has_ended(
-    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Servers end connections that are idle, as while a slow map works on one range."""
+def test_read_resumes_after_connection_closes(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Servers close idle connections, for example while a slow map processes one range."""
     monkeypatch.setitem(fsspec.config.conf, url.partition(":")[0], {"password": "pin"})
     (tmp_path / "a").write_bytes(b"text")
     with open_input(f"{url}/a") as file:
@@ -89,7 +87,7 @@ def test_a_file_is_read_on_after_its_connection_has_ended(
         assert file.read() == b"text"
 
 
-def test_an_output_is_refused() -> None:
-    """A reader might find half a manifest there."""
+def test_output_on_file_server_is_rejected() -> None:
+    """A reader could see a partially written manifest there."""
     done = run(__file__, "--output", "sftp://127.0.0.1/out")
     assert done.returncode == 2 and "FTP and SFTP are only read" in done.stderr

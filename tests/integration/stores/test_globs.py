@@ -28,7 +28,7 @@ def points(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(seaweed_server: StoreServer, points: Path) -> Iterator[LocalCluster]:
-    """With one slot, nothing else happens while it is paused."""
+    """A cluster with one slot, so that nothing else runs while that slot is paused."""
     env = {**seaweed_server.env, "JOBRUNNER_FAILPOINTS_DIR": str(points)}
     with LocalCluster(masters=1, workers=1, slots=1, env=env) as made:
         yield made
@@ -41,7 +41,7 @@ def reader_of(lake: str, server: StoreServer) -> Callable[[], list[str]]:
     if lake.startswith("s3:"):
         options = {"aws_access_key_id": KEY, "aws_secret_access_key": SECRET, "aws_endpoint_url": server.endpoint,
                    "aws_region": "us-east-1", "aws_allow_http": "true"}  # fmt: skip
-        # DuckDB would download its own client for S3.
+        # DuckDB would otherwise download its S3 extension.
         s3 = fsspec.filesystem("s3", key=KEY, secret=SECRET, endpoint_url=server.endpoint, use_listings_cache=False)
         database.register_filesystem(s3)
 
@@ -83,7 +83,7 @@ def test_globs_find_no_unfinished_or_replaced_part(
         pl.DataFrame({"key": ["monday"], "value": [1]}).write_parquet(file)
     for key in ("old", "new"):
         before = read()
-        after = ["monday"] if kind == "manifest" else ["monday", key]  # Only the manifest names such parts.
+        after = ["monday"] if kind == "manifest" else ["monday", key]  # Only the manifest lists such parts.
         for name in BEFORE + AFTER:
             (points / name).write_text("pause")
         (tmp_path / key).write_text(key)
@@ -97,7 +97,7 @@ def test_globs_find_no_unfinished_or_replaced_part(
             finally:
                 os.kill(pid, signal.SIGCONT)
         cluster.client.job(submitted).wait(120)
-        # The job ends before its clean-up does, and Polars fails if a directory is deleted while it lists it.
+        # The job finishes before its cleanup, and Polars fails if a directory is deleted while being listed.
         wait_until(lambda: not list(tmp_path.glob("lake/.day=2.*")), what="the clean-up")
         assert seen == dict.fromkeys(BEFORE, before) | dict.fromkeys(AFTER, after)
         assert read() == after and list(open_output(f"{lake}/day=2")) == [(key, 1)]

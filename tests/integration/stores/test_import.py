@@ -1,4 +1,4 @@
-"""What a store costs those who do not use it."""
+"""Lazy loading and configuration of storage libraries."""
 
 import subprocess
 import sys
@@ -9,8 +9,8 @@ import pytest
 from jobrunner.storage.filesystem import use_config_dir
 
 
-def test_no_library_of_a_store_is_imported_before_a_url_needs_it() -> None:
-    """s3fs alone is half a second and 40 MB in every agent and slot."""
+def test_store_libraries_are_imported_only_when_needed() -> None:
+    """s3fs alone costs half a second and 40 MB in every agent and slot process."""
     code = (
         "import sys\n"
         "import jobrunner.worker.daemon.agent\n"
@@ -27,8 +27,8 @@ def test_no_library_of_a_store_is_imported_before_a_url_needs_it() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=150)
 
 
-def test_a_missing_library_is_one_line_that_names_the_command() -> None:
-    """An ImportError says nothing of extras."""
+def test_missing_library_error_names_install_command() -> None:
+    """A bare ImportError does not mention the package extra."""
     code = (
         "import sys\n"
         "sys.modules['gcsfs'] = None\n"
@@ -44,10 +44,8 @@ def test_a_missing_library_is_one_line_that_names_the_command() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=150)
 
 
-def test_options_of_stores_are_those_of_the_directory_named_last(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An agent cleans up for jobs of several directories; a client submits one after another."""
+def test_store_options_come_from_latest_config_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One agent or client may handle successive jobs with different configuration directories."""
     import fsspec.config
 
     monkeypatch.setenv("FSSPEC_CONFIG_DIR", "")

@@ -1,4 +1,4 @@
-"""Maps run where their input lies. The workers are real processes, with host names and disks of their own."""
+"""Data-local scheduling of map tasks, with real worker processes that have separate host names and disks."""
 
 import shutil
 import socket
@@ -27,7 +27,7 @@ TEXT = b"".join(b"block %d\n" % number * (BLOCK_BYTES // LINE_BYTES) for number 
 
 @pytest.fixture(scope="module")
 def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory whose files host d1 does not see."""
+    """A directory whose files are not visible from host d1."""
     return tmp_path_factory.mktemp("disk")
 
 
@@ -46,10 +46,10 @@ def cluster(disk: Path) -> Iterator[LocalCluster]:
 
 
 def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]:
-    """Return which host has read which block, and the number of local maps."""
+    """Return which host read which block, and the number of data-local maps."""
     job = Job(map=lambda line: [(f"{line} on {socket.gethostname()}", 1)], reduce=Sum())
     settings = resolve_settings({"input.split_bytes": BLOCK_BYTES})
-    # The client itself would take a cluster on loopback for one host.
+    # The client would otherwise treat a loopback cluster as a single host.
     built = prepare(job, make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
     handle = cluster.client.submit_built(built)
     handle.wait()
@@ -58,10 +58,10 @@ def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]
     return set(counts), handle.counters()["input.local_maps"]
 
 
-def test_maps_run_on_the_one_host_that_has_a_file(
+def test_maps_run_on_only_host_that_has_file(
     cluster: LocalCluster, disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first map on the other host would fail the job, and say that the file is gone."""
+    """A map on the other host would fail the job with a missing-file error."""
     monkeypatch.setattr(socket, "gethostname", lambda: "d0")
     monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
     mounts.MOUNTS.write_text(f"files:/ / nfs rw 0 0\n/dev/sdb {disk} ext4 rw 0 0\n")
@@ -69,8 +69,8 @@ def test_maps_run_on_the_one_host_that_has_a_file(
     assert run(cluster, str(disk), tmp_path / "out") == ({f"block {number} on d0" for number in range(4)}, 4)
 
 
-def test_maps_run_on_the_data_nodes_of_their_blocks(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Each block would cross the network."""
+def test_maps_run_on_datanodes_of_their_blocks(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Otherwise every block would cross the network."""
     with webhdfs() as (url, tree):
         tree.make("/in")
         with tree.write("/in/a.txt") as file:
@@ -79,8 +79,8 @@ def test_maps_run_on_the_data_nodes_of_their_blocks(cluster: LocalCluster, tmp_p
         assert run(cluster, f"{url}/in", tmp_path / "out") == (wanted, 4)
 
 
-def test_a_file_is_read_from_its_first_byte_through_pyarrow() -> None:
-    """The first map of every file on hdfs:// would fail."""
+def test_file_is_read_from_first_byte_through_pyarrow() -> None:
+    """Otherwise the first map of every hdfs:// file would fail."""
     tree = MovesInside()
     with tree.write("/a.txt") as file:
         file.write(TEXT)
@@ -89,16 +89,16 @@ def test_a_file_is_read_from_its_first_byte_through_pyarrow() -> None:
         assert ranged.read(LINE_BYTES) == TEXT[:LINE_BYTES]
 
 
-def test_a_listed_file_keeps_the_name_node_of_its_input() -> None:
-    """Workers would look for the file in the default file system, or in none."""
+def test_listed_file_keeps_namenode_of_its_input() -> None:
+    """Otherwise workers would resolve the file against the default file system, if any."""
     with webhdfs() as (url, tree):
         tree.make("/in")
         tree.write("/in/a.txt").close()
         assert [file.url for file in list_inputs([f"{url}/in"]).files] == [f"{url}/in/a.txt"]
 
 
-def test_a_tiny_job_on_webhdfs_knows_the_time_of_its_file_and_may_run_anywhere(tmp_path: Path) -> None:
-    """Without the time, a file that is written again with the same size would go unnoticed."""
+def test_tiny_webhdfs_job_records_mtime_and_may_run_anywhere(tmp_path: Path) -> None:
+    """Without the mtime, a file rewritten with the same size would go undetected."""
     with webhdfs() as (url, tree):
         tree.make("/in")
         with tree.write("/in/a.txt") as file:

@@ -1,10 +1,10 @@
-"""The word count on GCS and Azure, struck as test_stores_torture.py strikes it on S3, for what README promises there.
+"""Word count on GCS and Azure with the faults of test_torture.py, checking the documented guarantees.
 
-    gcs        a fake of the real one's API, which moves objects: parts at their names, and one output replaces another
-    fake-gcs   fake-gcs-server, which cannot: files stay where they were written, and only the manifest counts
-    azurite    the same, through adlfs
+    gcs        a fake of the real API that supports moves: parts get their final names, and outputs can be replaced
+    fake-gcs   fake-gcs-server, which cannot move: files stay where they were written, and the manifest lists them
+    azurite    likewise, through adlfs
 
-Each gets a cluster of its own, whose workers reach the server as they would reach the real one.
+Each store gets its own cluster, whose workers connect to it as they would to the real service.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from tests.support.crash_faults import process_state, worker_of
 from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
 from tests.support.stores.gcs_server import gcs_endpoint
 
-# One job dies at each kind of step, a publisher three times, as often as a task may. The rest is for bad days.
+# One job crashes at each kind of step, and its publisher three times (the task limit). Other cases are optional.
 STRUCK = [
     ["commit.setup.after", "commit.attempt.synced", "commit.record.after", "commit.publish.before",
      "commit.publish.after", "commit.cleanup.trash"],
@@ -48,8 +48,8 @@ def torn(shared: Field) -> Iterator[Field]:
 
 
 @pytest.mark.parametrize("points", STRUCK, ids=lambda points: points[0])
-def test_steps_whose_processes_are_killed_are_done_by_others(torn: Field, points: list[str]) -> None:
-    """Each request must be safe to repeat from wherever it was cut off; else a kill loses or doubles output."""
+def test_killed_steps_are_finished_by_other_processes(torn: Field, points: list[str]) -> None:
+    """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
     for point in points:
         torn.faults.arm(point, "kill")
@@ -60,8 +60,8 @@ def test_steps_whose_processes_are_killed_are_done_by_others(torn: Field, points
     assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
-def test_one_output_replaces_another_or_is_refused_before_any_work(torn: Field) -> None:
-    """A store that cannot replace one version alone could lose what another job wrote."""
+def test_output_is_replaced_or_rejected_before_any_work(torn: Field) -> None:
+    """A store without conditional overwrites could lose another job's output."""
     path = torn.new_output()
     status = torn.submit(path).ended(240, tidy=True)
     if torn.replaces:
@@ -75,8 +75,8 @@ def test_one_output_replaces_another_or_is_refused_before_any_work(torn: Field) 
     torn.check(status)
 
 
-def test_a_publisher_that_wakes_after_another_did_its_work_changes_nothing(torn: Field) -> None:
-    """A stopped machine comes back with the last request in its hands."""
+def test_stale_publisher_changes_nothing(torn: Field) -> None:
+    """A paused machine resumes just before its final request."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.before", "pause")
     with Poller(torn.store, path, torn.text.counts):
@@ -92,8 +92,8 @@ def test_a_publisher_that_wakes_after_another_did_its_work_changes_nothing(torn:
     torn.check(status)
 
 
-def test_a_failed_job_leaves_what_was_there(torn: Field) -> None:
-    """A foreign _SUCCESS came to the output's name: it stays, and nothing of ours is left."""
+def test_failed_job_preserves_existing_files(torn: Field) -> None:
+    """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files remain."""
     path = torn.new_output()
     torn.faults.arm("commit.setup.after", "pause")
     handle = torn.submit(path)

@@ -1,4 +1,4 @@
-"""Every store does what publishing rests on: real servers, fakes, and what fsspec makes of its own memory."""
+"""Contract tests for the store operations that publication relies on: real servers, fakes and fsspec's memory store."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -48,12 +48,12 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 
 @pytest.fixture
 def path(request: pytest.FixtureRequest) -> str:
-    """A name of its own for each test."""
+    """A unique path per test."""
     return f"test/{abs(hash(request.node.name))}/out"
 
 
-def test_a_name_is_created_once_and_read_back(store: ObjectStore, path: str) -> None:
-    """The path lock's last line of defence, and how a lost answer is resolved."""
+def test_create_is_exclusive_and_readable(store: ObjectStore, path: str) -> None:
+    """This backs up the path lock, and is how a lost response is resolved."""
     assert store.create(f"{path}/a", b"first") and not store.create(f"{path}/a", b"second")
     assert store.read(f"{path}/a")[0] == b"first"
     head = store.head(f"{path}/a")
@@ -66,8 +66,8 @@ def test_a_name_is_created_once_and_read_back(store: ObjectStore, path: str) -> 
     assert store.list_files(path) == []
 
 
-def test_a_version_is_replaced_and_deleted_alone(store: ObjectStore, path: str) -> None:
-    """A late delete or replacement must find another version, and do nothing."""
+def test_replace_and_delete_are_conditional_on_version(store: ObjectStore, path: str) -> None:
+    """A delayed delete or replace must find a different version and have no effect."""
     if isinstance(store, GenericStore) and store.kind == "manifest":
         pytest.skip("not promised there")
     store.create(path, b"one")
@@ -79,8 +79,8 @@ def test_a_version_is_replaced_and_deleted_alone(store: ObjectStore, path: str) 
 
 
 @pytest.mark.parametrize("size", [0, 5, 9_000_000])
-def test_a_staged_file_gets_its_name_once(store: ObjectStore, path: str, size: int) -> None:
-    """Invisible before, whole after; what is released late, or after it was withdrawn, brings nothing back."""
+def test_staged_file_is_released_once(store: ObjectStore, path: str, size: int) -> None:
+    """The file appears atomically, and a delayed release or one after withdrawal does not resurrect it."""
     target, source = f"{path}/part", f"{path}/_stage/part"
     sink = store.stage(target, source, {"jr-job": "j"})
     sink.write(memoryview(b"x" * size))
@@ -93,7 +93,7 @@ def test_a_staged_file_gets_its_name_once(store: ObjectStore, path: str, size: i
         return
     head = store.head(target)
     assert head is not None and (head.bytes, head.metadata) == (size, {"jr-job": "j"})
-    store.withdraw(sink.staged)  # Clean-up withdraws winners as well.
+    store.withdraw(sink.staged)  # Cleanup also withdraws winners.
     assert store.head(target) is not None
     store.delete(target)
     with pytest.raises(FileNotFoundError):
@@ -101,8 +101,8 @@ def test_a_staged_file_gets_its_name_once(store: ObjectStore, path: str, size: i
     assert store.head(target) is None and store.list_files(path) == []
 
 
-def test_a_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> None:
-    """A loser that wakes must not become visible, nor a job that was retracted."""
+def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> None:
+    """Neither a stale losing attempt nor a retracted job may become visible."""
     target = f"{path}/_SUCCESS"
     reserved = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
     if not store.can_withdraw:
@@ -125,8 +125,8 @@ def test_a_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> N
     assert store.head(target) is None
 
 
-def test_the_probe_sees_what_holds_and_leaves_nothing(store: ObjectStore, path: str) -> None:
-    """What is promised to the user before the job starts."""
+def test_probe_detects_capabilities_and_cleans_up(store: ObjectStore, path: str) -> None:
+    """The result determines the guarantees reported to the user before the job starts."""
     if isinstance(store, ManifestStore):
         pytest.skip("what is probed is the store below it")
     promises = probe(store, f"{path}/probe")
@@ -135,8 +135,8 @@ def test_the_probe_sees_what_holds_and_leaves_nothing(store: ObjectStore, path: 
     assert store.list_files(path) == []
 
 
-def test_jobs_follow_each_other_at_one_output(store: ObjectStore, path: str) -> None:
-    """The whole commit, on each store: nothing, the first, the second; nothing of ours is left beside it."""
+def test_successive_jobs_commit_to_same_output(store: ObjectStore, path: str) -> None:
+    """Runs two full commits on each store and checks that no staging files remain."""
     can_swap = not isinstance(store, GenericStore) or store.kind == "move"
     first = make_commit(store, 1, path=path)
     winners = prepare(first, 3)
@@ -156,10 +156,10 @@ def test_jobs_follow_each_other_at_one_output(store: ObjectStore, path: str) -> 
 
 
 @pytest.mark.parametrize("server", ["seaweed_server", "moto_server"])
-def test_inputs_are_listed_read_by_ranges_and_compared(
+def test_inputs_are_listed_range_read_and_checked_for_changes(
     server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Input is read by pieces of 4 MiB; a file that changes under a job is known by its etag."""
+    """Input is read in 4 MiB ranges, and a file modified during a job is detected by its ETag."""
     for variable, value in request.getfixturevalue(server).env.items():
         monkeypatch.setenv(variable, value)
     store = open_store("s3://test/in")[0]
@@ -197,8 +197,8 @@ def test_input_directories_are_checked_on_s3(seaweed_server: StoreServer, monkey
             check_directories(list_inputs([f"s3://{path}/{name}"]), refuses=True)
 
 
-def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """SeaweedFS names the next page by an upload id alone, without a key."""
+def test_upload_listing_is_paginated(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """SeaweedFS identifies the next page by upload id alone, without a key marker."""
     for variable, value in seaweed_server.env.items():
         monkeypatch.setenv(variable, value)
     store, path = open_store("s3://test/pages")
@@ -222,7 +222,7 @@ def test_uploads_are_listed_on_all_pages(seaweed_server: StoreServer, monkeypatc
         store.uploads(path)
 
 
-def test_a_glob_finds_what_follows_a_large_directory(
+def test_glob_matches_entries_after_large_directory(
     seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SeaweedFS 4.18 ends the listing of the prefix `logs` with logs/: the job would commit without logs2/."""
@@ -236,8 +236,8 @@ def test_a_glob_finds_what_follows_a_large_directory(
     assert [file.url for file in listed] == [f"s3://{path}/{name}" for name in wanted]
 
 
-def test_what_is_wrong_with_an_output_is_one_line(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before anything starts, with no password and no traceback in it."""
+def test_invalid_output_gives_one_line_error(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error comes before the job starts and contains no password or traceback."""
     for variable, value in seaweed_server.env.items():
         monkeypatch.setenv(variable, value)
     store = open_store("s3://test/wrong")[0]

@@ -1,7 +1,7 @@
-"""The word count on a real S3 server, struck at each of its steps, as test_crash_commit.py strikes it on disk.
+"""Word count on a real S3 server, with a crash injected at each commit step.
 
-A poller reads the output all through and keeps what a reader may see: nothing, or the whole of one job's output.
-JOBRUNNER_TORTURE=1 adds the cases that find nothing the others would not, but on a bad day.
+A poller reads the output throughout and checks that it is either absent or one job's complete output.
+JOBRUNNER_TORTURE=1 adds cases that rarely find anything the others miss.
 """
 
 from collections.abc import Iterator
@@ -39,16 +39,16 @@ def torn(shared: Field) -> Iterator[Field]:
         yield shared
 
 
-def test_all_steps_are_killed_at() -> None:
-    """A new one must be struck here too. The agent passes the one that is left out; retracting has tests of its own."""
+def test_kill_points_cover_all_steps() -> None:
+    """New failpoints must be added here. The omitted one is in the agent, and retraction is tested separately."""
     ours = {name for name in NAMES if name.startswith("commit.")} - {"commit.sealed", *RETRACTING}
     struck = [point for points in KILLED for point in points if point.startswith("commit.")]
     assert sorted(struck) == sorted(ours)
 
 
 @pytest.mark.parametrize("points", KILLED, ids=lambda points: points[0])
-def test_steps_whose_processes_are_killed_are_done_by_others(torn: Field, points: list[str]) -> None:
-    """Each request must be safe to repeat from wherever it was cut off; else a kill loses or doubles output."""
+def test_killed_steps_are_finished_by_other_processes(torn: Field, points: list[str]) -> None:
+    """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
     replace = "commit.replace.moved" in points
     if replace:
@@ -62,8 +62,8 @@ def test_steps_whose_processes_are_killed_are_done_by_others(torn: Field, points
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
-def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(torn: Field, point: str) -> None:
-    """A stopped machine comes back with the next request in its hands; the output must not notice."""
+def test_stale_worker_changes_nothing(torn: Field, point: str) -> None:
+    """A paused machine resumes just before its next request, which must not affect the output."""
     path = torn.new_output()
     replace = point == "commit.replace.moved"
     if replace:
@@ -75,7 +75,7 @@ def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(torn: Fi
         stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
         status = handle.ended(120, tidy=True)
         torn.check(status)
-        if point == "commit.setup.before":  # Killed between a reservation and its marker, it leaves what only gc finds.
+        if point == "commit.setup.before":  # A kill between reservation and marker leaks an upload until gc.
             torn.faults.arm("commit.setup.after", "pause")
             torn.cluster.resume([slot])
             assert torn.faults.wait_paused("commit.setup.after") == slot
@@ -84,7 +84,7 @@ def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(torn: Fi
             wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
         torn.cluster.resume(stopped)
         wait_until(lambda: not process_state(slot), what="the end of the zombie")
-        # A set-up that woke so late has made the stage again; its agent learns that the job is over.
+        # The stale setup has recreated the staging files; its agent then learns that the job has finished.
         wait_until(lambda: is_alone(torn.store, path), what="the end of what it made too late")
     torn.check(status)
 
@@ -93,8 +93,8 @@ def is_alone(store: ObjectStore, path: str) -> bool:
     return len(store.list_files(path)) == 4 and store.uploads(path) == []
 
 
-def test_a_refused_publication_is_withdrawn_whoever_dies_in_it(torn: Field) -> None:
-    """A foreign _SUCCESS came to the output's name: it stays, and of ours neither files nor uploads are left."""
+def test_refused_publication_is_withdrawn_despite_crashes(torn: Field) -> None:
+    """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files or uploads remain."""
     path = torn.new_output()
     for point in RETRACTING:
         torn.faults.arm(point, "kill")
@@ -110,8 +110,8 @@ def test_a_refused_publication_is_withdrawn_whoever_dies_in_it(torn: Field) -> N
     assert torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
 
 
-def test_a_job_publishes_on_hdfs_by_a_rename(torn: Field) -> None:
-    """Workers reach it by the URL alone; whoever lists the directory sees nothing or all."""
+def test_job_publishes_on_hdfs_by_rename(torn: Field) -> None:
+    """Workers need only the URL, and a directory listing shows all or nothing."""
     with webhdfs() as (host, tree):
         status = torn.cluster.client.submit(
             wordcount, input=["s3://test/words"], output=f"{host}/results/out", reducers=3
@@ -121,8 +121,8 @@ def test_a_job_publishes_on_hdfs_by_a_rename(torn: Field) -> None:
         assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
-def test_worker_and_leader_killed_at_the_publication_leave_one_output(torn: Field) -> None:
-    """Both who know of it die between the last request and the report."""
+def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Field) -> None:
+    """Both die between the final request and its report."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.after", "pause")
     with Poller(torn.store, path, torn.text.counts):
@@ -134,8 +134,8 @@ def test_worker_and_leader_killed_at_the_publication_leave_one_output(torn: Fiel
     torn.check(status)
 
 
-def test_credentials_are_nowhere_in_what_the_cluster_writes(torn: Field, seaweed_server: StoreServer) -> None:
-    """Logs, the masters' state and manifests are shown to people who may not write to the store."""
+def test_credentials_appear_in_no_cluster_files(torn: Field, seaweed_server: StoreServer) -> None:
+    """Logs, master state and manifests are visible to users without write access to the store."""
     path = torn.new_output()
     torn.check(torn.submit(path).ended(120, tidy=True))
     secret = seaweed_server.env["AWS_SECRET_ACCESS_KEY"].encode()

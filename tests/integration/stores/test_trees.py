@@ -1,4 +1,4 @@
-"""File systems that publish by renames of directories: HDFS as fsspec has it, and the fakes of unit tests."""
+"""File systems that publish by directory rename: HDFS through fsspec, and the fakes used by unit tests."""
 
 from collections.abc import Iterator
 
@@ -37,8 +37,8 @@ def tree(kind: str) -> Iterator[Tree]:
             yield open_tree(url)[0]
 
 
-def test_files_and_directories_are_what_a_commit_needs_of_them(tree: Tree) -> None:
-    """Absent is absent, and no error of a library's own comes through."""
+def test_tree_supports_operations_needed_for_commit(tree: Tree) -> None:
+    """Missing paths are reported consistently, and no library-specific exceptions leak."""
     assert tree.info("/a") is None
     tree.make("/a/b")
     tree.make("/a/b")
@@ -60,8 +60,8 @@ def test_files_and_directories_are_what_a_commit_needs_of_them(tree: Tree) -> No
     assert tree.info("/a") is None
 
 
-def test_renames_are_known_by_what_they_did(tree: Tree, kind: str) -> None:
-    """The probe says which of two kinds it is, and leaves nothing; what went astray is back where it was."""
+def test_rename_results_are_determined_by_their_effect(tree: Tree, kind: str) -> None:
+    """The probe detects the rename semantics and cleans up, and misplaced renames are undone."""
     occupied = RenameResult.OCCUPIED if kind in REFUSES else RenameResult.INSIDE
     tree.make("/r")
     assert probe_renames(tree, "/r") is occupied and tree.list("/r") == []
@@ -79,8 +79,8 @@ def test_renames_are_known_by_what_they_did(tree: Tree, kind: str) -> None:
             tree.delete_empty("/r/b")
 
 
-def test_whole_jobs_run_there(tree: Tree, kind: str) -> None:
-    """Nothing, then all; an attempt once; a job's late steps nothing."""
+def test_full_commit_protocol_works(tree: Tree, kind: str) -> None:
+    """Publication is atomic, attempts run once, and stale steps have no effect."""
     commit = commit_on(tree, kind, 1)
     winners = prepare(commit, 3)
     with pytest.raises(Refused):
@@ -105,8 +105,8 @@ def commit_on(tree: Tree, kind: str, number: int) -> DirectoryCommitter:
     return DirectoryCommitter(plan, disk=RenameDisk(tree, refuses=kind in REFUSES), path="/r/out", sleep=no_sleep)
 
 
-def test_an_output_on_webhdfs_is_checked_committed_read_verified_and_recovered() -> None:
-    """By URLs alone, as the commands have them."""
+def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> None:
+    """Uses only URLs, as the CLI does."""
     with webhdfs() as (host, tree):
         url, promises = check_store_output(f"{host}/new/out/", "error")
         assert (url, promises.kind, promises.swap, promises.missing()) == (f"{host}/new/out", "rename", True, [])
@@ -133,13 +133,13 @@ def test_an_output_on_webhdfs_is_checked_committed_read_verified_and_recovered()
 
 
 def stop_at(request: str, path: str, output: str) -> None:
-    """No rename from or to the output's name gets through."""
+    """Fail every rename from or to the output path."""
     if request == "rename" and f"/{output}" in path.split():
         raise OSError("the server is busy")
 
 
-def test_what_is_wrong_with_an_output_is_one_line() -> None:
-    """Before anything starts: where renames move inside, nothing can be replaced, also no empty directory."""
+def test_invalid_output_gives_one_line_error() -> None:
+    """Where renames move into existing directories, not even an empty directory can be replaced."""
     with webhdfs(knows_options=False) as (host, tree):
         tree.make("/r/empty")
         with tree.write("/r/full/mine.csv") as file:

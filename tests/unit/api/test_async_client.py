@@ -1,4 +1,4 @@
-"""Locks and small values in asyncio, and bodies that are cut short when their lock is in doubt."""
+"""The asyncio lock and key-value API, and interruption of `with` bodies whose lock is in doubt."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ def masters() -> FakeMasters:
 
 
 def run(masters: FakeMasters, body: Any) -> None:
-    """`await body(client)` with an AsyncClient, within a minute."""
+    """Run `body(client)` with an AsyncClient and a one-minute timeout."""
 
     async def main() -> None:
         async with asyncio.timeout(60), AsyncClient.of(Client.over(masters)) as client:
@@ -40,8 +40,8 @@ async def until(condition: Any) -> None:
 # --- async with ------------------------------------------------------------------------------------------------------
 
 
-def test_an_async_lock_is_held_in_the_body_and_free_after_it(masters: FakeMasters) -> None:
-    """The twin is the same lock as the blocking one."""
+def test_async_lock_is_held_in_body_and_released_on_exit(masters: FakeMasters) -> None:
+    """AsyncLock and Lock use the same underlying lock."""
 
     async def body(client: AsyncClient) -> None:
         async with client.lock("x") as lock:
@@ -56,8 +56,8 @@ def test_an_async_lock_is_held_in_the_body_and_free_after_it(masters: FakeMaster
     assert not masters.state.service.clients.live  # Closed with its client.
 
 
-def test_the_body_is_cancelled_when_the_lock_is_in_doubt(masters: FakeMasters) -> None:
-    """A body that awaits something else would go on while somebody else holds the lock."""
+def test_body_is_cancelled_when_lock_is_in_doubt(masters: FakeMasters) -> None:
+    """Otherwise the body would continue while another process holds the lock."""
     reached: list[str] = []
 
     async def body(client: AsyncClient) -> None:
@@ -67,7 +67,7 @@ def test_the_body_is_cancelled_when_the_lock_is_in_doubt(masters: FakeMasters) -
                 masters.silent = True
                 await asyncio.sleep(60)
                 reached.append("the end of the body")
-        assert time.monotonic() - started < 30  # Neither the rest of the body nor the masters were waited for.
+        assert time.monotonic() - started < 30  # Waited for neither the rest of the body nor the masters.
         task = asyncio.current_task()
         assert task is not None and not task.cancelling()
         masters.silent = False
@@ -76,8 +76,8 @@ def test_the_body_is_cancelled_when_the_lock_is_in_doubt(masters: FakeMasters) -
     assert not reached
 
 
-def test_the_body_is_cancelled_when_an_operator_takes_the_lock(masters: FakeMasters) -> None:
-    """LockLost, for it will not come back; the other lock's body goes on."""
+def test_body_is_cancelled_on_force_release(masters: FakeMasters) -> None:
+    """The error is LockLost, since the loss is permanent. The other lock's body continues."""
 
     async def body(client: AsyncClient) -> None:
         async with client.lock("other", ttl=TTL) as other:
@@ -90,8 +90,8 @@ def test_the_body_is_cancelled_when_an_operator_takes_the_lock(masters: FakeMast
     run(masters, body)
 
 
-def test_an_error_of_the_body_is_not_hidden(masters: FakeMasters) -> None:
-    """Also one that it raises because it was cancelled."""
+def test_error_from_body_is_not_masked(masters: FakeMasters) -> None:
+    """This includes an error raised in response to the cancellation."""
 
     async def body(client: AsyncClient) -> None:
         with pytest.raises(ZeroDivisionError):
@@ -109,8 +109,8 @@ def test_an_error_of_the_body_is_not_hidden(masters: FakeMasters) -> None:
     run(masters, body)
 
 
-def test_a_body_that_swallows_its_cancellation_is_still_told(masters: FakeMasters) -> None:
-    """`async with` must not end as if all had been well."""
+def test_lock_error_is_raised_even_if_body_swallows_cancellation(masters: FakeMasters) -> None:
+    """`async with` must not exit as if it had succeeded."""
 
     async def body(client: AsyncClient) -> None:
         with pytest.raises(LockInDoubt):  # noqa: PT012
@@ -123,8 +123,8 @@ def test_a_body_that_swallows_its_cancellation_is_still_told(masters: FakeMaster
     run(masters, body)
 
 
-def test_somebody_elses_cancellation_stays_one(masters: FakeMasters) -> None:
-    """A time-out or a shutdown around the lock must not be turned into a doubt about it."""
+def test_external_cancellation_propagates(masters: FakeMasters) -> None:
+    """A timeout or shutdown around the lock must not be converted into LockInDoubt."""
 
     async def body(client: AsyncClient) -> None:
         held = asyncio.Event()
@@ -147,8 +147,8 @@ def test_somebody_elses_cancellation_stays_one(masters: FakeMasters) -> None:
     run(masters, body)
 
 
-def test_who_is_cancelled_in_line_leaves_it(masters: FakeMasters) -> None:
-    """A place in line that nobody waits for would get the lock, and keep it."""
+def test_cancelled_waiter_leaves_queue(masters: FakeMasters) -> None:
+    """An abandoned queue entry would be granted the lock and never release it."""
 
     async def body(client: AsyncClient) -> None:
         async with client.lock("x"):
@@ -162,8 +162,8 @@ def test_who_is_cancelled_in_line_leaves_it(masters: FakeMasters) -> None:
     run(masters, body)
 
 
-def test_who_leaves_a_line_while_no_master_answers_costs_the_other_locks_nothing(masters: FakeMasters) -> None:
-    """All locks of one ttl share a session. What cannot be said during an election is said after it."""
+def test_leaving_queue_during_outage_keeps_other_locks(masters: FakeMasters) -> None:
+    """Locks with the same TTL share a session, so the release is retried after the election."""
 
     async def body(client: AsyncClient) -> None:
         async with client.lock("other", ttl=TTL) as other, client.lock("x", ttl=TTL):
@@ -181,8 +181,8 @@ def test_who_leaves_a_line_while_no_master_answers_costs_the_other_locks_nothing
     run(masters, body)
 
 
-def test_the_body_is_cancelled_when_its_session_is_given_up(masters: FakeMasters) -> None:
-    """It is kept alive no longer: after its ttl the masters give the lock to somebody else."""
+def test_body_is_cancelled_when_session_is_abandoned(masters: FakeMasters) -> None:
+    """Without keepalives, the masters reassign the lock after the TTL."""
 
     async def body(client: AsyncClient) -> None:
         async def hold() -> None:
@@ -201,8 +201,8 @@ def test_the_body_is_cancelled_when_its_session_is_given_up(masters: FakeMasters
     run(masters, body)
 
 
-def test_without_interrupt_the_body_goes_on(masters: FakeMasters) -> None:
-    """For who calls check() where it is safe to stop."""
+def test_body_continues_without_interrupt(masters: FakeMasters) -> None:
+    """For callers that call check() at safe points."""
 
     async def body(client: AsyncClient) -> None:
         async with client.lock("x", ttl=TTL, interrupt=False) as lock:
@@ -215,8 +215,8 @@ def test_without_interrupt_the_body_goes_on(masters: FakeMasters) -> None:
     run(masters, body)
 
 
-def test_small_values_in_asyncio(masters: FakeMasters) -> None:
-    """Each call of the blocking twin."""
+def test_async_kv_operations(masters: FakeMasters) -> None:
+    """Covers every method of the blocking Kv."""
 
     async def body(client: AsyncClient) -> None:
         kv = client.kv
@@ -246,8 +246,8 @@ def client(masters: FakeMasters) -> Iterator[Client]:
         yield made
 
 
-def test_a_sleeping_body_is_interrupted(masters: FakeMasters, client: Client) -> None:
-    """A body that waits in a system call never gets to `check()`."""
+def test_sleeping_body_is_interrupted(masters: FakeMasters, client: Client) -> None:
+    """A body blocked in a system call never reaches `check()`."""
     started = time.monotonic()
     with pytest.raises(LockInDoubt), client.lock("x", ttl=TTL, interrupt=True):  # noqa: PT012
         masters.silent = True
@@ -257,8 +257,8 @@ def test_a_sleeping_body_is_interrupted(masters: FakeMasters, client: Client) ->
     masters.silent = False
 
 
-def test_a_computing_body_is_interrupted_once(masters: FakeMasters, client: Client) -> None:
-    """What it does to clean up is not cut off again."""
+def test_busy_body_is_interrupted_only_once(masters: FakeMasters, client: Client) -> None:
+    """Its cleanup code must not be interrupted again."""
     turns = 0
     with pytest.raises(LockLost), client.lock("x", ttl=TTL, interrupt=True):  # noqa: PT012
         masters.end_all()
@@ -270,8 +270,8 @@ def test_a_computing_body_is_interrupted_once(masters: FakeMasters, client: Clie
     assert turns
 
 
-def test_locks_within_locks_interrupt_the_right_body(masters: FakeMasters, client: Client) -> None:
-    """The outer lock's doubt must pass through the inner one's `with`, and leave no handler behind."""
+def test_nested_locks_interrupt_correct_body(masters: FakeMasters, client: Client) -> None:
+    """The outer lock's error must propagate through the inner `with` and leave no signal handler installed."""
     with pytest.raises(LockLost, match="outer is lost"), client.lock("outer", ttl=TTL, interrupt=True):  # noqa: PT012
         with client.lock("inner", ttl=2 * TTL, interrupt=True) as inner:
             client.release_lock("outer", reason="stuck")
@@ -281,8 +281,8 @@ def test_locks_within_locks_interrupt_the_right_body(masters: FakeMasters, clien
     assert not client.locks().locks or not client.locks().locks[0].holders
 
 
-def test_a_lock_in_doubt_before_its_body_begins_is_given_back(masters: FakeMasters, client: Client) -> None:
-    """A program may sleep between the grant and the body, and nobody else would release it: that `with` has no end."""
+def test_lock_in_doubt_before_body_starts_is_released(masters: FakeMasters, client: Client) -> None:
+    """A process may pause between the grant and the body. If `__enter__` then raises, `__exit__` never runs."""
     lock = client.lock("x", ttl=TTL, interrupt=True)
     acquire = lock.acquire
 
@@ -298,8 +298,8 @@ def test_a_lock_in_doubt_before_its_body_begins_is_given_back(masters: FakeMaste
     assert signal.getsignal(signal.SIGURG) is signal.SIG_DFL
 
 
-def test_interrupting_is_refused_in_a_thread(client: Client) -> None:
-    """It would interrupt the main thread's work instead."""
+def test_interrupt_is_rejected_outside_main_thread(client: Client) -> None:
+    """It would interrupt the main thread instead."""
     errors: list[Exception] = []
 
     def work() -> None:
@@ -315,8 +315,8 @@ def test_interrupting_is_refused_in_a_thread(client: Client) -> None:
     assert "only in the main thread" in str(errors[0])
 
 
-def test_a_signal_that_comes_late_is_nothing(masters: FakeMasters, client: Client) -> None:
-    """It may be under way while the body ends."""
+def test_late_signal_is_ignored(masters: FakeMasters, client: Client) -> None:
+    """The signal may be in flight when the body exits."""
     with client.lock("x", interrupt=True) as lock:
         pass
     signal.raise_signal(signal.SIGURG)

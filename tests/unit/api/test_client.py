@@ -1,4 +1,4 @@
-"""Client and JobHandle against a cluster in memory."""
+"""Client and JobHandle, tested against an in-memory cluster."""
 
 import json
 import random
@@ -64,10 +64,8 @@ def submitted(masters: FakeMasters) -> SubmitJob:
     return found
 
 
-def test_submit_sends_the_blobs_and_then_the_job(
-    client: Client, masters: FakeMasters, text: Path, tmp_path: Path
-) -> None:
-    """Masters refuse a job whose blobs they lack; pieces must fit a frame."""
+def test_submit_uploads_blobs_before_job(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
+    """Masters reject a job whose blobs they lack, and each chunk must fit in a frame."""
     handle = client.submit(WORDCOUNT, input=text, output=tmp_path / "out", params={"n": 3})
     job = submitted(masters)
     plan = decode_plan(masters.blobs[job.plan])
@@ -77,18 +75,18 @@ def test_submit_sends_the_blobs_and_then_the_job(
     assert isinstance(masters.told[-1], SubmitJob)
 
 
-def test_a_tiny_job_is_submitted_by_one_call(masters: FakeMasters, text: Path, tmp_path: Path) -> None:
-    """Each call is a round trip, and each blob by itself is a round of the log."""
+def test_tiny_job_is_submitted_in_one_request(masters: FakeMasters, text: Path, tmp_path: Path) -> None:
+    """Each request costs a round trip, and each separate blob a round of replication."""
     with Client.over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
-    call, job = masters.told  # The fake tells itself the job.
+    call, job = masters.told  # The fake forwards the job to itself.
     assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
 
 
-def test_code_that_went_with_another_job_is_sent_again(
+def test_code_deleted_with_another_job_is_uploaded_again(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two runs of one program in a row: the clean-up of the first drops what the masters just said they had."""
+    """With back-to-back runs, the first job's cleanup can delete a blob that the masters just reported having."""
     client.submit(WORDCOUNT, input=text, output=tmp_path / "out")
     kept, times = masters.call, []
 
@@ -106,9 +104,9 @@ def test_code_that_went_with_another_job_is_sent_again(
     assert times == [handle.id, handle.id]
 
 
-def test_large_blobs_go_in_pieces(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
-    """One log entry holds one piece: a blob in one message would stop the masters' heartbeats."""
-    ballast = random.Random(1).randbytes(1 << 14)  # Which cannot be compressed.
+def test_large_blobs_are_uploaded_in_chunks(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
+    """Each log entry holds one chunk; a whole blob in one message would stall the masters' heartbeats."""
+    ballast = random.Random(1).randbytes(1 << 14)  # Incompressible.
 
     def heavy(line: str) -> Iterator[tuple[str, int]]:
         yield line, len(ballast)
@@ -118,16 +116,16 @@ def test_large_blobs_go_in_pieces(client: Client, masters: FakeMasters, text: Pa
     assert len(pieces) > 4 and all(len(piece.data) <= 4096 for piece in pieces)
 
 
-def test_reducers_follow_the_slots_of_living_workers(
+def test_reducers_default_to_slots_of_live_workers(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
-    """The documented default; a lost worker's slots count for nothing."""
+    """The slots of lost workers are excluded."""
     client.submit(WORDCOUNT, input=text, output=tmp_path / "out")
     assert submitted(masters).stages[1].tasks == 3
 
 
-def test_nothing_is_sent_for_a_wrong_job(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
-    """Exit status 2 promises that nothing has started."""
+def test_invalid_job_sends_nothing(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
+    """Exit status 2 guarantees that nothing was started."""
     for words_ in (
         {"input": tmp_path / "none", "output": tmp_path / "out"},
         {"input": text, "output": text},
@@ -139,10 +137,10 @@ def test_nothing_is_sent_for_a_wrong_job(client: Client, masters: FakeMasters, t
     assert masters.blobs == {} and masters.jobs == {}
 
 
-def test_submitting_again_under_the_same_id_is_the_same_job(
+def test_resubmission_with_same_id_is_idempotent(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
-    """After a lost reply the output may be there already: its own output must not be an error."""
+    """After a lost response, the job's own output may already exist, which must not be an error."""
     id = "00000000-0000-0000-0000-000000000009"
     first = client.submit(WORDCOUNT, input=text, output=tmp_path / "out", job_id=id)
     (tmp_path / "out").mkdir()
@@ -151,18 +149,20 @@ def test_submitting_again_under_the_same_id_is_the_same_job(
     assert submitted(masters).job == job_id_from_number(9)
 
 
-def test_an_unknown_outcome_names_the_job_id(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
-    """Without the id nobody could ask again."""
+def test_unknown_outcome_error_includes_job_id(
+    client: Client, masters: FakeMasters, text: Path, tmp_path: Path
+) -> None:
+    """The caller needs the id to retry."""
     masters.fail_submit = Unknown("no answer")
     with pytest.raises(Unknown, match="submitting again with job id j-") as caught:
         client.submit(WORDCOUNT, input=text, output=tmp_path / "out")
     assert caught.value.fields["job"] in masters.jobs
 
 
-def test_an_output_that_waits_for_the_clean_up_of_a_job_that_is_over_is_waited_for(
+def test_submit_waits_for_cleanup_of_finished_job_at_same_output(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`wait` and then the next run of the same output, in a script: it must not depend on who is quicker."""
+    """A script that reuses an output right after `wait` must not race with cleanup."""
     masters.jobs[JOB] = status_of(JobState.COMMITTED, job=JOB)
     masters.fail_submit = OutputBusy("busy", job=JOB)
     wait = masters._wait
@@ -175,10 +175,10 @@ def test_an_output_that_waits_for_the_clean_up_of_a_job_that_is_over_is_waited_f
     assert client.submit(WORDCOUNT, input=text, output=tmp_path / "out").id in masters.jobs
 
 
-def test_a_job_that_follows_one_with_the_same_output_and_code_is_submitted_whole(
+def test_submit_reuploads_code_after_waiting_for_cleanup(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The clean-up that was waited for dropped the code: "blob 27ef28618d43 is not here; send it first"."""
+    """The previous job's cleanup also deletes the code that both jobs share."""
     masters.jobs[JOB] = status_of(JobState.COMMITTED, job=JOB)
     masters.fail_submit = OutputBusy("busy", job=JOB)
     kept, wait = masters.call, masters._wait
@@ -198,18 +198,18 @@ def test_a_job_that_follows_one_with_the_same_output_and_code_is_submitted_whole
     assert client.submit(WORDCOUNT, input=text, output=tmp_path / "out").id in masters.jobs
 
 
-def test_an_output_that_a_running_job_writes_is_refused_at_once(
+def test_output_of_running_job_is_rejected_immediately(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
     masters.jobs[JOB] = status_of(JobState.RUNNING, job=JOB)
-    for holder in (JOB, ""):  # "" is a program that holds the lock.
+    for holder in (JOB, ""):  # "" means that a client holds the lock.
         masters.fail_submit = OutputBusy("busy", job=holder)
         with pytest.raises(OutputBusy):
             client.submit(WORDCOUNT, input=text, output=tmp_path / "out")
 
 
-def test_wait_gives_the_result_or_raises_why_not(client: Client, masters: FakeMasters) -> None:
-    """A caller that does not look at the state must not take a failed job for a done one."""
+def test_wait_returns_result_or_raises(client: Client, masters: FakeMasters) -> None:
+    """A caller that ignores the state must not mistake a failed job for a successful one."""
     masters.jobs[JOB] = status_of(JobState.COMMITTED)
     assert client.job(JOB).wait().counters == {"lines": 5}
     masters.jobs[JOB] = status_of(JobState.KILLED)
@@ -221,8 +221,8 @@ def test_wait_gives_the_result_or_raises_why_not(client: Client, masters: FakeMa
     assert "line 3, in words" in caught.value.fields["traceback"]
 
 
-def test_watch_shows_each_change_once_and_the_end_last(client: Client, masters: FakeMasters) -> None:
-    """The display draws what comes out of here; without the end it would never stop."""
+def test_watch_yields_each_change_once_and_final_status_last(client: Client, masters: FakeMasters) -> None:
+    """The progress display relies on the final status to stop."""
     masters.states = [JobState.QUEUED, JobState.RUNNING, JobState.COMMITTED]
     masters.jobs[JOB] = status_of(JobState.QUEUED)
     seen = list(client.job(JOB).watch())
@@ -230,8 +230,8 @@ def test_watch_shows_each_change_once_and_the_end_last(client: Client, masters: 
     assert len({status.version for status in seen}) == len(seen)
 
 
-def test_waiting_has_a_timeout_and_the_job_goes_on(client: Client, masters: FakeMasters) -> None:
-    """A script's own limit must not hang on a job that does."""
+def test_wait_timeout_leaves_job_running(client: Client, masters: FakeMasters) -> None:
+    """A hung job must not hang the calling script."""
     masters.states = [JobState.RUNNING]
     masters.jobs[JOB] = status_of(JobState.RUNNING)
     with pytest.raises(TimeoutError, match="is running after"):
@@ -239,8 +239,8 @@ def test_waiting_has_a_timeout_and_the_job_goes_on(client: Client, masters: Fake
     assert masters.jobs[JOB].state is JobState.RUNNING
 
 
-def test_killing_an_ended_job_is_no_error(client: Client, masters: FakeMasters) -> None:
-    """`kill` is what clean-up scripts call, whatever happened before."""
+def test_killing_finished_job_is_not_an_error(client: Client, masters: FakeMasters) -> None:
+    """Cleanup scripts call `kill` unconditionally."""
     masters.jobs[JOB] = status_of(JobState.COMMITTED)
     assert client.job(JOB).kill().state is JobState.COMMITTED
     masters.jobs[JOB] = status_of(JobState.RUNNING)
@@ -249,8 +249,8 @@ def test_killing_an_ended_job_is_no_error(client: Client, masters: FakeMasters) 
         client.job(job_id_from_number(1)).kill()
 
 
-def test_results_are_the_lines_of_the_parts_in_order(client: Client, masters: FakeMasters, tmp_path: Path) -> None:
-    """The manifest says which files are the output; a stray file is none."""
+def test_results_yield_lines_in_part_order(client: Client, masters: FakeMasters, tmp_path: Path) -> None:
+    """Only files in the manifest are read; stray files are ignored."""
     out = tmp_path / "out"
     out.mkdir()
     part = {"output": "main", "attempt": 0, "token": 1, "records": 1}
@@ -274,8 +274,8 @@ def test_results_are_the_lines_of_the_parts_in_order(client: Client, masters: Fa
         client.job(JOB).results()
 
 
-def test_a_closed_client_says_so(masters: FakeMasters) -> None:
-    """A call that waited for a loop that is gone would wait for ever."""
+def test_closed_client_raises(masters: FakeMasters) -> None:
+    """A call that waited on the stopped event loop would hang forever."""
     client = Client.over(masters)
     client.cluster()
     client.close()
@@ -285,28 +285,28 @@ def test_a_closed_client_says_so(masters: FakeMasters) -> None:
         client.cluster()
 
 
-def test_addresses_are_checked() -> None:
-    """A typing error must not look like a cluster that is down for a minute."""
+def test_addresses_are_validated() -> None:
+    """A typo must not look like a one-minute cluster outage."""
     assert parse_addresses("a:1, [::1]:2") == ("a:1", "[::1]:2")
     for wrong in ("", "a", "a:", "a:x", "a:70000", ":1"):
         with pytest.raises(SpecError, match="allowed: host:port"):
             parse_addresses(wrong)
 
 
-def test_slots_are_as_asked_or_follow_the_processors() -> None:
-    """reducers follow slots: a 0 here would be a job without reducers."""
+def test_slots_are_explicit_or_default_to_cpu_count() -> None:
+    """The reducer count defaults to the slot count, so it must never be 0."""
     assert default_slots(Settings(), workers=2, slots=5) == 5
     assert default_slots(Settings(worker=WorkerSection(slots=4)), workers=2) == 4
     assert default_slots(Settings(), workers=10_000) == 1
 
 
-def test_the_plan_names_the_hash_that_the_shuffle_computes() -> None:
-    """prepare does not import the shuffle (numpy): the two numbers could come apart."""
+def test_plan_hash_version_matches_shuffle() -> None:
+    """`prepare` duplicates the constant to avoid importing numpy, so the two could diverge."""
     assert HASH_VERSION == SHUFFLE_HASH_VERSION
 
 
-def test_the_token_is_found_where_the_command_line_finds_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`Client("host:port")` is what a script writes first; without a token it must hear what is missing, at once."""
+def test_token_lookup_matches_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`Client("host:port")` without a token must fail immediately with a helpful error."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("JOBRUNNER_TOKEN_FILE", raising=False)
     with pytest.raises(SpecError, match="no token: give token="):

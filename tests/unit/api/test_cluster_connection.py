@@ -1,4 +1,4 @@
-"""Blocking calls over a loop in another thread: results, errors, interrupts, and the end."""
+"""Blocking calls into a background event loop: results, errors, interrupts and shutdown."""
 
 import asyncio
 import concurrent.futures
@@ -26,8 +26,8 @@ def remote() -> Iterator[ClusterConnection]:
     made.close()
 
 
-def test_results_and_errors_come_back_to_whichever_thread_asked(remote: ClusterConnection) -> None:
-    """Several threads of a program share a client: each must get its own response."""
+def test_results_and_errors_return_to_calling_thread(remote: ClusterConnection) -> None:
+    """Threads that share a client must each get their own response."""
     answers: list[int | str] = []
 
     async def double(number: int) -> int:
@@ -51,8 +51,8 @@ def test_results_and_errors_come_back_to_whichever_thread_asked(remote: ClusterC
     assert sorted(answers, key=str) == sorted([0, 2, 4, "three"] * 50, key=str)
 
 
-def test_an_interrupt_cancels_what_it_waits_for(remote: ClusterConnection) -> None:
-    """After Ctrl-C a lock that is still being waited for would be granted to nobody."""
+def test_interrupt_cancels_pending_call(remote: ClusterConnection) -> None:
+    """Otherwise a lock requested before Ctrl-C could be granted and orphaned."""
     cancelled = threading.Event()
 
     async def wait_for_ever() -> None:
@@ -68,8 +68,8 @@ def test_an_interrupt_cancels_what_it_waits_for(remote: ClusterConnection) -> No
     assert cancelled.wait(60)
 
 
-def test_an_interrupt_that_comes_just_before_the_wait_is_not_lost(remote: ClusterConnection) -> None:
-    """It does not end the wait then, as one that another thread of the program takes: the call would go on for ever."""
+def test_interrupt_just_before_wait_is_not_lost(remote: ClusterConnection) -> None:
+    """Like a signal delivered to another thread, it does not wake the wait, so the call could hang forever."""
 
     async def interrupt() -> None:
         signal.pthread_kill(threading.get_ident(), signal.SIGINT)
@@ -79,14 +79,14 @@ def test_an_interrupt_that_comes_just_before_the_wait_is_not_lost(remote: Cluste
         remote.run(interrupt())
 
 
-def test_an_interrupt_between_the_start_of_a_call_and_the_wait_cancels_it(
+def test_interrupt_between_call_start_and_wait_cancels_call(
     remote: ClusterConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody would wait for the response, and the masters would carry out what was asked."""
+    """Otherwise the masters would apply a request that has no caller."""
     begun, cancelled = threading.Event(), threading.Event()
 
     class Interrupted:
-        """The lock under which a call is started."""
+        """A stand-in for the lock that is held while a call starts."""
 
         def __enter__(self) -> None:
             pass
@@ -109,10 +109,10 @@ def test_an_interrupt_between_the_start_of_a_call_and_the_wait_cancels_it(
     assert cancelled.wait(60)
 
 
-def test_who_waits_for_masters_that_are_down_is_told_so(
+def test_waiting_for_unreachable_masters_logs_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """`jobrunner jobs` beside a cluster that is down said nothing for a minute."""
+    """Otherwise `jobrunner jobs` would be silent for a minute when the cluster is down."""
 
     class Slow(FakeMasters):
         async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
@@ -130,8 +130,8 @@ def test_who_waits_for_masters_that_are_down_is_told_so(
     assert caplog.messages == ["no master has responded for 0.01 s; timing out after 60 s"]
 
 
-def test_a_call_that_waits_when_the_client_is_closed_ends(remote: ClusterConnection) -> None:
-    """Otherwise a thread of the program would wait for ever, and the program with it."""
+def test_closing_client_aborts_pending_call(remote: ClusterConnection) -> None:
+    """Otherwise the calling thread, and with it the program, would hang forever."""
     begun, ends = threading.Event(), list[str]()
 
     async def wait_for_ever() -> None:

@@ -1,4 +1,4 @@
-"""`jobrunner doctor` blames the right hosts with few lines. tests/faults/hosts runs it on real ones."""
+"""`jobrunner doctor` attributes problems to the right hosts, concisely. tests/faults/hosts tests it on real hosts."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -19,7 +19,7 @@ def messages(workers: list[Node], links: Iterable[tuple[Node, Node]]) -> list[st
     return [problem.message for problem in link_problems(workers, errors)]
 
 
-def test_worker_that_reaches_nobody_is_one_problem() -> None:
+def test_isolated_worker_is_one_problem() -> None:
     (message,) = messages(WORKERS, [(WORKERS[7], other) for other in WORKERS])
     assert message.startswith("worker 7 on h7 cannot reach worker 0 on h0, ") and "and 35 more" in message
 
@@ -30,7 +30,7 @@ def test_firewall_between_all_workers_is_one_problem() -> None:
     ]
 
 
-def test_partition_is_one_problem_for_each_direction() -> None:
+def test_partition_is_one_problem_per_direction() -> None:
     links = [(one, other) for one in WORKERS for other in WORKERS if (one.id < 10) != (other.id < 10)]
     assert len(messages(WORKERS, links)) == 2
 
@@ -45,7 +45,7 @@ def test_problems_name_exactly_the_failed_links(links: set[tuple[Node, Node]]) -
     assert named == {(source, target) for source, target in links if source != target}
 
 
-def test_version_of_the_majority_counts_and_the_clients_breaks_a_tie() -> None:
+def test_majority_version_wins_and_client_breaks_ties() -> None:
     old, new = {"Python": "3.11"}, {"Python": "3.12"}
     (problem,) = version_problems({CLIENT: new, WORKERS[0]: old, WORKERS[1]: old}, set())
     assert problem.message == "this machine: Python is 3.12, but 3.11 on worker 0 on h0 and worker 1 on h1"
@@ -53,18 +53,18 @@ def test_version_of_the_majority_counts_and_the_clients_breaks_a_tie() -> None:
     assert problem.workers == [0] and "Python 3.12" in problem.fix
 
 
-def test_wrong_clock_of_the_leader_blames_only_the_leader() -> None:
+def test_leader_clock_skew_blames_only_leader() -> None:
     offsets = {MASTER: (0, 0), CLIENT: (59_990, 60_010), WORKERS[0]: (59_999, 60_001)}
     assert [one.message for one in clock_problems(offsets)] == [
         "the clock of master 0 on m is 60 s behind the cluster's"
     ]
 
 
-def test_slow_answer_is_no_clock_problem() -> None:
+def test_slow_response_is_not_reported_as_clock_skew() -> None:
     assert not list(clock_problems({MASTER: (0, 0), CLIENT: (-9_000, 1), WORKERS[0]: (-1, 9_000)}))
 
 
-def test_file_that_changes_during_the_check_is_no_problem(tmp_path: Path) -> None:
+def test_file_modified_during_check_is_not_reported(tmp_path: Path) -> None:
     (tmp_path / "log").write_text("a")
     sample = sample_url(str(tmp_path))
     (tmp_path / "log").write_text("ab")
@@ -73,7 +73,7 @@ def test_file_that_changes_during_the_check_is_no_problem(tmp_path: Path) -> Non
     assert not list(storage_problems(sample, sample_url(str(tmp_path)), outcomes, has_marker=False))
 
 
-def test_directory_that_no_worker_can_write_is_a_problem_unless_it_has_input(tmp_path: Path) -> None:
+def test_unwritable_directory_is_reported_unless_it_contains_input(tmp_path: Path) -> None:
     outcomes = dict.fromkeys(WORKERS, UrlComparison(write_error="Permission denied"))
     empty = sample_url(str(tmp_path))
     assert len(list(storage_problems(empty, empty, outcomes, has_marker=True))) == 1
@@ -82,14 +82,14 @@ def test_directory_that_no_worker_can_write_is_a_problem_unless_it_has_input(tmp
     assert not list(storage_problems(filled, filled, outcomes, has_marker=True))
 
 
-def test_marker_stays_out_of_an_empty_output_that_a_job_is_about_to_replace(tmp_path: Path) -> None:
+def test_marker_is_not_created_in_empty_output_directory(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     assert sample_url(f"{tmp_path}/out").marker_directory == f"{tmp_path}/out"
     (tmp_path / f".out.jr-j-{'0' * 26}").mkdir()
     assert sample_url(f"{tmp_path}/out").marker_directory == str(tmp_path)
 
 
-def test_sample_of_a_large_input_is_bounded(tmp_path: Path) -> None:
+def test_sample_of_large_input_is_bounded(tmp_path: Path) -> None:
     for number in range(FILES_MAX + 5):
         (tmp_path / str(number)).touch()
     sample = sample_url(str(tmp_path))

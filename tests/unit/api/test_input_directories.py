@@ -1,4 +1,4 @@
-"""Directories whose files are not the data set: tables with a log, unfinished outputs, and damaged outputs of ours."""
+"""Validation of input directories: tables with transaction logs, unfinished outputs and corrupt jobrunner outputs."""
 
 import os
 from collections.abc import Iterator
@@ -45,7 +45,7 @@ def read(root: object, *inputs: str, refuses: bool = True) -> list[str]:
 @pytest.mark.parametrize(
     ("names", "words"), [(DELTA, "a Delta table"), (ICEBERG, "an Iceberg table"), (SPARK, "unfinished .it has _temp")]
 )
-def test_directory_is_refused_however_it_is_reached(root: str, names: list[str], words: str, way: str) -> None:
+def test_invalid_directory_is_rejected_for_any_input_form(root: str, names: list[str], words: str, way: str) -> None:
     make(root, *names)
     with pytest.raises(SpecError, match=f"/t is {words}.*input.directory_checks=warn"):
         read(root, way.format("data/" if names is ICEBERG else ""))
@@ -68,7 +68,7 @@ def test_directory_is_refused_however_it_is_reached(root: str, names: list[str],
         (["t/day=1/a", "t/day=2/_temporary/0/b"], "t", "day=2 is unfinished"),
     ],
 )
-def test_other_layouts_are_refused_by_name(root: str, names: list[str], way: str, words: str) -> None:
+def test_error_names_unsupported_layout(root: str, names: list[str], way: str, words: str) -> None:
     make(root, *names)
     with pytest.raises(SpecError, match=words):
         read(root, way)
@@ -100,19 +100,19 @@ def test_complete_input_is_read_without_warning(
     ("names", "way"),
     [(["t/_SUCCESS", "t/_temporary/0/b"], "t"), (["t/.spark-staging-1/b"], "t"), (["u/_temporary/0/b"], "*/a")],
 )
-def test_doubtful_directory_is_read_with_warning(
+def test_suspicious_directory_is_read_with_warning(
     root: str, names: list[str], way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     make(root, "t/a", *names)
     assert read(root, way) == ["t/a"] and "may be unfinished" in caplog.text
 
 
-def test_setting_turns_refusal_into_warning(root: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_setting_downgrades_error_to_warning(root: str, caplog: pytest.LogCaptureFixture) -> None:
     make(root, *DELTA)
     assert read(root, "t", refuses=False) == DELTA[1:] and "Delta table" in caplog.text
 
 
-def test_named_files_are_read_unless_a_shell_expanded_a_glob(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_named_files_are_read_unless_shell_expanded_glob(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make(tmp_path, *DELTA, "t/day=1/c.parquet")
     assert read(tmp_path, *DELTA[1:]) == DELTA[1:] and "Delta table" in caplog.text
     with pytest.raises(SpecError, match="Delta table"):
@@ -130,7 +130,7 @@ def test_named_files_are_read_unless_a_shell_expanded_a_glob(tmp_path: Path, cap
         ("manifest", "_SUCCESS is damaged"),
     ],
 )
-def test_output_that_disagrees_with_manifest_is_refused(tmp_path: Path, way: str, damage: str, words: str) -> None:
+def test_output_with_manifest_mismatch_is_rejected(tmp_path: Path, way: str, damage: str, words: str) -> None:
     output = tmp_path / "lake/out"
     run_job(make_commit(output))
     assert read(tmp_path, way) == ["lake/out/part-00000.txt", "lake/out/part-00001.txt"]
@@ -150,7 +150,7 @@ def test_output_that_disagrees_with_manifest_is_refused(tmp_path: Path, way: str
         read(tmp_path, way)
 
 
-def test_output_is_judged_by_the_parts_that_a_glob_asks_for(tmp_path: Path) -> None:
+def test_only_parts_matching_glob_are_checked(tmp_path: Path) -> None:
     run_job(make_commit(tmp_path / "a"), 2)
     run_job(make_commit(tmp_path / "b"), 1)
     (tmp_path / "a/part-00001.txt").unlink()
@@ -162,8 +162,8 @@ def test_output_is_judged_by_the_parts_that_a_glob_asks_for(tmp_path: Path) -> N
         read(tmp_path, "*/*0.txt")
 
 
-def test_parts_that_only_the_manifest_names_are_read() -> None:
-    """On stores such as Azure, the parts stay below `_jobrunner/`, where a listing does not look."""
+def test_parts_listed_only_in_manifest_are_read() -> None:
+    """On stores such as Azure, parts stay under `_jobrunner/`, which listings skip."""
     store, path = open_store("memory:///kept/out")
     try:
         run_job(make_store_commit(store, 1, path=path))

@@ -1,4 +1,4 @@
-"""Inputs with formats and map functions of their own."""
+"""Jobs with a separate format and map function per input."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -44,8 +44,8 @@ def joined(shop: Path) -> Job:
     )
 
 
-def test_each_input_is_read_by_its_own_format_and_function(shop: Path) -> None:
-    """Two tables are joined on a key, and nearly never come from one program."""
+def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
+    """The two sides of a join rarely have the same format."""
     job = joined(shop)
     settings = Settings(input=InputSection(split_bytes=1 << 20))
     built = prepare(job, make_request(job, output=shop / "out"), settings, slots=lambda: 1)
@@ -57,12 +57,12 @@ def test_each_input_is_read_by_its_own_format_and_function(shop: Path) -> None:
             words = built.plan.input_of(piece.file)
             records = open_records(words, built.plan.inputs, [piece], {})
             pairs.append([pair for some in records for record in some for pair in function(record)])
-    assert len(built.plan.splits) == 2  # Small files share a split, but not with those of another function.
+    assert len(built.plan.splits) == 2  # Small files share a split only if they share a map function.
     assert pairs == [[("u1", "0")], [("u1", "1")], [("u1", "2")], [("u1", "Ada")]]
 
 
-def test_other_input_takes_their_place_only_if_they_are_read_alike(shop: Path) -> None:
-    """Nobody could say which of two functions is meant."""
+def test_input_override_requires_uniform_inputs(shop: Path) -> None:
+    """Otherwise the map function to use would be ambiguous."""
     with pytest.raises(SpecError, match="allowed: none, because the job's own inputs have several formats"):
         make_request(joined(shop), input="x", output="out")
     alike = Job(inputs=[Input("a", "csv"), Input(["b", "c"], "csv")], map=orders)
@@ -72,8 +72,8 @@ def test_other_input_takes_their_place_only_if_they_are_read_alike(shop: Path) -
         make_request(Job(map=orders), output="out")
 
 
-def test_all_that_is_missing_is_named_at_once(shop: Path) -> None:
-    """Also where it is of two inputs."""
+def test_all_missing_inputs_are_reported_together(shop: Path) -> None:
+    """This holds even if they belong to different inputs."""
     job = Job(inputs=[Input(shop / "a", map=orders), Input([shop / "b", shop / "orders"], "csv", map=orders)])
     with pytest.raises(SpecError, match=r"/a: No such file or directory; .*/b: No such file or directory"):
         prepare(job, make_request(job, output=shop / "out"), Settings(), slots=lambda: 1)
@@ -93,12 +93,12 @@ def test_all_that_is_missing_is_named_at_once(shop: Path) -> None:
         ),
     ],
 )
-def test_inputs_that_cannot_be_are_refused(words: dict[str, Any], what: str) -> None:
+def test_invalid_inputs_are_rejected(words: dict[str, Any], what: str) -> None:
     with pytest.raises(SpecError, match=what):
         Job(**words)
 
 
-def test_inputs_with_functions_of_their_own_run_inline(shop: Path) -> None:
-    """Else nobody could test a join."""
+def test_per_input_functions_run_inline(shop: Path) -> None:
+    """This is needed to unit-test joins."""
     found = run_inline(joined(shop), [[{"user": "u1", "amount": 5}], [{"id": "u1", "name": "Ada"}]])
     assert found == [("u1", [5, "Ada"])]

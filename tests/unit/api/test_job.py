@@ -1,4 +1,4 @@
-"""Job: a plain value, validated when it is made; and its functions as a bundle."""
+"""Job as an immutable value validated on construction, and bundling of its functions."""
 
 import subprocess
 import sys
@@ -21,8 +21,8 @@ def words(line: str) -> Iterator[tuple[str, int]]:
         yield word, 1
 
 
-def test_importing_jobrunner_loads_nothing_heavy() -> None:
-    """Masters, `--help` and users' modules import it: pyarrow alone would cost a third of a tiny job's second."""
+def test_importing_jobrunner_loads_no_heavy_dependencies() -> None:
+    """Masters, `--help` and user modules all import it, and pyarrow alone would add about a third of a second."""
     heavy = "pyarrow", "numpy", "pydantic", "aiohttp", "asyncio", "fsspec", "typer"
     code = (
         "import sys, jobrunner\n"
@@ -34,16 +34,16 @@ def test_importing_jobrunner_loads_nothing_heavy() -> None:
     assert answer.stdout.strip() == "[]"
 
 
-def test_every_public_name_is_there() -> None:
-    """A lazy name with a wrong home would fail only in a user's hands."""
+def test_all_public_names_resolve() -> None:
+    """A lazy export with the wrong module would otherwise fail only for users."""
     assert all(getattr(jobrunner, name) is not None for name in jobrunner.__all__)
     assert set(jobrunner.__all__) <= set(dir(jobrunner))
     with pytest.raises(AttributeError, match="nosuch"):
         _ = jobrunner.nosuch
 
 
-def test_a_job_is_a_frozen_value() -> None:
-    """A job that changed after it was planned would not be what runs."""
+def test_job_is_immutable() -> None:
+    """A job modified after planning would differ from the one that runs."""
     job = Job(map=words, reduce=Sum())
     assert job == Job(map=words, reduce=Sum()) and job.first == Step(map=words, reduce=Sum())
     with pytest.raises(AttributeError):
@@ -73,20 +73,18 @@ def test_a_job_is_a_frozen_value() -> None:
         ({"steps": [words]}, "allowed: a list of Step"),
     ],
 )
-def test_a_wrong_job_is_refused_where_it_is_written(arguments: dict[str, Any], line: str) -> None:
-    """The line of the user's file is in the traceback; later it would be a worker's."""
+def test_invalid_job_is_rejected_on_construction(arguments: dict[str, Any], line: str) -> None:
+    """The traceback then points to the user's file rather than to a worker."""
     with pytest.raises(SpecError) as caught:
         Job(**arguments)
     assert line in str(caught.value)
 
 
-def test_one_step_is_a_job() -> None:
-    """A list of one means the same as the words themselves."""
+def test_single_step_is_equivalent_to_plain_job() -> None:
     assert Job(steps=[Step(map=words, reduce=Sum())]).chain == Job(map=words, reduce=Sum()).chain
 
 
-def test_functions_come_back_from_their_bundle() -> None:
-    """What a worker unpacks must be what was given."""
+def test_functions_round_trip_through_bundle() -> None:
     bundle = open_code(pack_job(Job(map=words, reduce=Sum())))
     (step,) = bundle.load()
     assert list(step.map("a b")) == [("a", 1), ("b", 1)] and step.reduce == Sum() and step.combine is None
@@ -94,15 +92,14 @@ def test_functions_come_back_from_their_bundle() -> None:
     assert str(Path(__file__).parents[3]) in bundle.sys_path or str(Path(__file__).parent) in bundle.sys_path
 
 
-def test_lambdas_and_closures_are_fine() -> None:
-    """People write them."""
+def test_lambdas_and_closures_are_supported() -> None:
     least = 2
     (step,) = open_code(pack_job(Job(map=lambda line: [(line, least)]))).load()
     assert step.map("x") == [("x", 2)]
 
 
-def test_an_unpicklable_function_is_named_with_what_it_holds() -> None:
-    """`cannot pickle '_thread.lock' object` alone sends people searching."""
+def test_pickling_error_names_function_and_variable() -> None:
+    """`cannot pickle '_thread.lock' object` alone does not locate the problem."""
     held = threading.Lock()
 
     def holding(line: str) -> Iterator[tuple[str, int]]:

@@ -1,4 +1,4 @@
-"""What a run does with the files that other jobs have staged for its output."""
+"""Handling of files that other jobs have staged for a run's output."""
 
 import os
 import tempfile
@@ -32,7 +32,7 @@ def output(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def run(tmp_path: Path, output: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The directory of a killed run of job KILLED."""
+    """The directory left by a killed run of job KILLED."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     path = tmp_path / "jobrunner-run"
     path.mkdir()
@@ -41,7 +41,7 @@ def run(tmp_path: Path, output: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def stop_replacement_at(point: str, output: Path) -> dict[str, str]:
-    """Commit an output, and let job KILLED stop while it replaces that. Return the old output's files."""
+    """Commit an output, then stop job KILLED at `point` while it replaces it. Return the old output's files."""
     run_job(make_commit(output, 1))
     old, commit = contents(output), make_commit(output, 2, if_exists="replace")
     winners = prepare(commit)
@@ -62,7 +62,7 @@ def test_undecided_replacement_is_deleted_silently(run: Path, output: Path, capl
 
 
 @pytest.mark.parametrize("doubt", ["alive", "kept", "gone", "chosen id", "other machine"])
-def test_job_that_may_be_alive_is_only_named(
+def test_possibly_running_job_is_only_reported(
     run: Path, output: Path, doubt: str, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
     prepare(commit := make_commit(output, 2))
@@ -86,7 +86,7 @@ def test_job_that_may_be_alive_is_only_named(
     assert commit.paths.staging in caplog.text and f"`jobrunner gc {output} --delete`" in caplog.text
 
 
-def test_run_waits_for_the_last_processes_of_a_killed_run(
+def test_run_waits_for_remaining_processes_of_killed_run(
     run: Path, output: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare(make_commit(output, 2))
@@ -97,14 +97,14 @@ def test_run_waits_for_the_last_processes_of_a_killed_run(
     assert beside(output) == []
 
 
-def test_run_with_the_same_chosen_id_starts_afresh(run: Path, output: Path) -> None:
+def test_run_with_same_explicit_id_starts_fresh(run: Path, output: Path) -> None:
     prepare(make_commit(output, 2))
     record_job(run, KILLED, str(output), is_unique=False)
     clean_up_leftovers(str(output), KILLED, Settings())
     assert beside(output) == []
 
 
-def test_job_of_the_cluster_is_not_named(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_job_known_to_cluster_is_not_reported(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
     prepare(make_commit(output, 1))
     clean_up_leftovers(str(output), NEXT, Settings(), lambda: {job_id_from_number(1)})
     assert beside(output) and not caplog.text
@@ -120,7 +120,7 @@ def test_decided_commit_is_kept_for_recover(
     assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
 
 
-def test_old_output_in_the_trash_of_a_killed_retraction_is_kept(run: Path, output: Path) -> None:
+def test_old_output_in_trash_of_killed_retraction_is_kept(run: Path, output: Path) -> None:
     old = stop_replacement_at("commit.replace.moved", output)
     move_to_trash(make_commit(output, 2).paths, PosixDisk())
     assert delete_killed_run(run)
@@ -129,7 +129,7 @@ def test_old_output_in_the_trash_of_a_killed_retraction_is_kept(run: Path, outpu
     assert contents(output) == old
 
 
-def test_commit_that_is_decided_during_the_deletion_is_kept(output: Path) -> None:
+def test_commit_decided_during_deletion_is_kept(output: Path) -> None:
     class LatePublisher(PosixDisk):
         def rename(self, source: str, target: str) -> None:
             if target == commit.paths.trash:
@@ -146,7 +146,7 @@ def test_commit_that_is_decided_during_the_deletion_is_kept(output: Path) -> Non
     assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
 
 
-def test_other_runs_delete_local_files_and_keep_the_record_of_a_store(run: Path, output: Path) -> None:
+def test_other_runs_delete_local_files_and_keep_record_for_remote_store(run: Path, output: Path) -> None:
     prepare(make_commit(output, 2))
     on_store = run.with_name("jobrunner-store")
     (on_store / "worker-0").mkdir(parents=True)

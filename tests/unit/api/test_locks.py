@@ -1,4 +1,4 @@
-"""Locks and small values as a program sees them, against masters in memory."""
+"""The blocking lock and key-value API, tested against in-memory masters."""
 
 import asyncio
 import contextlib
@@ -46,8 +46,8 @@ def client(masters: FakeMasters) -> Iterator[Client]:
         yield made
 
 
-def test_a_lock_is_held_in_the_body_and_free_after_it(masters: FakeMasters, client: Client) -> None:
-    """And one session serves all locks of one ttl."""
+def test_lock_is_held_in_body_and_released_on_exit(masters: FakeMasters, client: Client) -> None:
+    """Also checks that locks with the same TTL share a session."""
     with client.lock("x") as lock:
         assert lock.state is LeaseState.HELD
         lock.check()
@@ -60,8 +60,8 @@ def test_a_lock_is_held_in_the_body_and_free_after_it(masters: FakeMasters, clie
     assert not lock.release()
 
 
-def test_requests_that_arrive_twice_count_once(masters: FakeMasters, client: Client) -> None:
-    """A lost reply is answered by the same request again."""
+def test_duplicate_requests_are_applied_once(masters: FakeMasters, client: Client) -> None:
+    """A lost response causes the request to be resent."""
     masters.doubled = True
     with client.lock("x", wait=0):
         assert len(masters.state.service.names.locks["x"].holders) == 1
@@ -70,8 +70,10 @@ def test_requests_that_arrive_twice_count_once(masters: FakeMasters, client: Cli
 
 
 class Delayed:
-    """The next request of this class is on its way for long: its caller gives up, and `arrive` brings it. Another
-    request of the same session waits for its answer all the while."""
+    """Delays the next request of a given type until its caller times out; `arrive` then delivers it.
+
+    Another request of the same session stays pending throughout.
+    """
 
     def __init__(self, masters: FakeMasters, client: Client, operation: type) -> None:
         self._call, self._masters, self._operation = masters.call, masters, operation
@@ -99,8 +101,8 @@ class Delayed:
         self._other.join()
 
 
-def test_a_request_for_a_lock_that_arrives_after_its_release_takes_nothing(masters: FakeMasters) -> None:
-    """Nobody knows of it any more: the lock would be held for as long as the session lives."""
+def test_acquire_arriving_after_its_release_has_no_effect(masters: FakeMasters) -> None:
+    """Otherwise the orphaned lock would be held for the lifetime of the session."""
     with Client.over(masters) as client:
         delayed = Delayed(masters, client, Acquire)
         with pytest.raises(Unknown):
@@ -111,8 +113,8 @@ def test_a_request_for_a_lock_that_arrives_after_its_release_takes_nothing(maste
             pass
 
 
-def test_a_write_that_was_given_up_does_not_come_after_a_later_one(masters: FakeMasters) -> None:
-    """The program believes in what it wrote last."""
+def test_abandoned_write_cannot_overtake_later_write(masters: FakeMasters) -> None:
+    """The caller expects its last write to win."""
     with Client.over(masters) as client:
         delayed = Delayed(masters, client, Transact)
         with pytest.raises(Unknown):
@@ -123,8 +125,8 @@ def test_a_write_that_was_given_up_does_not_come_after_a_later_one(masters: Fake
         assert found is not None and found.value == b"new"
 
 
-def test_a_release_that_is_refused_for_now_is_asked_again(masters: FakeMasters) -> None:
-    """The session lives on, and with it the lock that nobody holds any more."""
+def test_release_is_retried_after_transient_refusal(masters: FakeMasters) -> None:
+    """Otherwise the session would keep the orphaned lock alive."""
     with Client.over(masters) as client:
         lock = client.lock("x", ttl=TTL)
         lock.acquire()
@@ -143,7 +145,7 @@ def test_a_release_that_is_refused_for_now_is_asked_again(masters: FakeMasters) 
 
 
 def interrupt_the_next_release(masters: FakeMasters) -> None:
-    """As Ctrl-C does while the masters elect a leader."""
+    """Simulate Ctrl-C during a leader election."""
     interrupted = False
 
     async def call(message: Any, **times: float) -> Any:
@@ -157,8 +159,8 @@ def interrupt_the_next_release(masters: FakeMasters) -> None:
     masters.call = call  # type: ignore[method-assign]
 
 
-def test_a_release_that_is_interrupted_goes_on(masters: FakeMasters, client: Client) -> None:
-    """The lock stayed held for as long as the program ran."""
+def test_interrupted_release_continues_in_background(masters: FakeMasters, client: Client) -> None:
+    """Otherwise the lock would stay held until the program exits."""
     lock = client.lock("x")
     lock.acquire()
     interrupt_the_next_release(masters)
@@ -167,8 +169,8 @@ def test_a_release_that_is_interrupted_goes_on(masters: FakeMasters, client: Cli
     wait_for(lambda: not masters.state.service.names.locks)
 
 
-def test_who_is_interrupted_while_leaving_the_line_leaves_it(masters: FakeMasters, client: Client) -> None:
-    """Its turn would come, and nobody be there to pass the lock on."""
+def test_waiter_leaves_queue_despite_interrupt(masters: FakeMasters, client: Client) -> None:
+    """Otherwise the lock would be granted to a waiter that never releases it."""
     with client.lock("x"):
         interrupt_the_next_release(masters)
         with pytest.raises(KeyboardInterrupt):
@@ -176,7 +178,7 @@ def test_who_is_interrupted_while_leaving_the_line_leaves_it(masters: FakeMaster
         wait_for(lambda: not masters.state.service.names.locks["x"].waiters)
 
 
-def test_a_try_is_refused_at_once_and_leaves_nothing(masters: FakeMasters, client: Client) -> None:
+def test_nonblocking_acquire_fails_immediately_without_queueing(masters: FakeMasters, client: Client) -> None:
     """`wait=0` must cost one request."""
     with client.lock("x"):
         with pytest.raises(LockBusy, match="not free") as caught:
@@ -188,8 +190,8 @@ def test_a_try_is_refused_at_once_and_leaves_nothing(masters: FakeMasters, clien
         assert not masters.state.service.names.locks["x"].waiters
 
 
-def test_one_lock_object_has_one_holder(client: Client) -> None:
-    """Two threads that share one would both be inside."""
+def test_lock_object_allows_only_one_holder(client: Client) -> None:
+    """Two threads sharing a Lock would both enter the critical section."""
     lock = client.lock("x")
     with pytest.raises(LockLost):
         lock.token  # noqa: B018
@@ -197,14 +199,14 @@ def test_one_lock_object_has_one_holder(client: Client) -> None:
         lock.acquire()
 
 
-def test_readers_share(client: Client) -> None:
+def test_shared_lock_allows_multiple_holders(client: Client) -> None:
     with client.lock("x", shared=True), client.lock("x", shared=True, wait=0):
         with pytest.raises(LockBusy):
             client.lock("x", wait=0).acquire()
 
 
-def test_silence_of_the_masters_means_doubt_and_then_loss(masters: FakeMasters, client: Client) -> None:
-    """A program that cannot hear must stop before the masters give the lock away."""
+def test_unresponsive_masters_cause_doubt_then_loss(masters: FakeMasters, client: Client) -> None:
+    """A disconnected holder must stop before the masters reassign the lock."""
     seen: list[LeaseState] = []
     lock = client.lock("x", ttl=TTL, delay=0, on_doubt=lambda lock: seen.append(lock.state))
     with pytest.raises(LockLost, match="lost while in use"), lock:  # noqa: PT012
@@ -217,12 +219,12 @@ def test_silence_of_the_masters_means_doubt_and_then_loss(masters: FakeMasters, 
             lock.check()
     masters.silent = False
     masters.end_all()
-    with client.lock("x", ttl=TTL):  # In a session of its own.
+    with client.lock("x", ttl=TTL):  # Uses a new session.
         pass
 
 
-def test_doubt_ends_when_the_masters_answer_again(masters: FakeMasters, client: Client) -> None:
-    """An election must not cost every lock."""
+def test_doubt_clears_when_masters_respond_again(masters: FakeMasters, client: Client) -> None:
+    """A leader election must not cause every lock to be lost."""
     with client.lock("x", ttl=TTL) as lock:
         masters.silent = True
         wait_for(lambda: lock.state is LeaseState.IN_DOUBT)
@@ -230,8 +232,8 @@ def test_doubt_ends_when_the_masters_answer_again(masters: FakeMasters, client: 
         wait_for(lambda: lock.state is LeaseState.HELD)
 
 
-def test_a_keepalive_that_failed_is_sent_again_at_once(masters: FakeMasters, client: Client) -> None:
-    """Masters that are back in time would hear of the program a quarter of the ttl later, when the lock is in doubt."""
+def test_failed_keepalive_is_retried_immediately(masters: FakeMasters, client: Client) -> None:
+    """Waiting another quarter of the TTL would put the lock in doubt even if the masters recovered in time."""
     tries = 0
 
     async def call(message: Any, **times: float) -> Any:
@@ -247,16 +249,16 @@ def test_a_keepalive_that_failed_is_sent_again_at_once(masters: FakeMasters, cli
         assert tries > 2 * KEEPALIVES_PER_TTL
 
 
-def test_the_body_hears_of_a_session_that_the_masters_ended(masters: FakeMasters, client: Client) -> None:
-    """At once, not when the ttl is over; and an error of the body itself is not hidden."""
+def test_holder_detects_session_ended_by_masters(masters: FakeMasters, client: Client) -> None:
+    """Detection does not wait for the TTL, and does not mask an error raised by the body."""
     with pytest.raises(ZeroDivisionError), client.lock("x", ttl=TTL) as lock:  # noqa: PT012
         masters.end_all()
         wait_for(lambda: lock.state is LeaseState.LOST)
         _ = 1 / 0
 
 
-def test_the_holder_hears_of_a_lock_that_an_operator_took(masters: FakeMasters, client: Client) -> None:
-    """Its other locks stay."""
+def test_holder_detects_force_release(masters: FakeMasters, client: Client) -> None:
+    """The holder's other locks are unaffected."""
     calls: list[str] = []
     with client.lock("other", ttl=TTL) as other:
         lock = client.lock("x", ttl=TTL, on_doubt=lambda lock: calls.append(lock.name))
@@ -271,10 +273,10 @@ def test_the_holder_hears_of_a_lock_that_an_operator_took(masters: FakeMasters, 
     assert client.locks().forced[0].reason == "stuck"
 
 
-def test_a_session_whose_time_was_over_when_it_was_opened_is_not_used(
+def test_session_that_expired_while_opening_is_not_used(
     masters: FakeMasters, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody keeps it alive: after a long election a lock would be lost at once, an ephemeral key after its ttl."""
+    """It gets no keepalives, so after a long election its locks and ephemeral keys would be lost."""
     late_s = [0.0]
     monkeypatch.setattr("jobrunner.api.sessions.lease_now", lambda: time.monotonic() + late_s[0])
     call = masters.call
@@ -288,8 +290,8 @@ def test_a_session_whose_time_was_over_when_it_was_opened_is_not_used(
         lock.check()
 
 
-def test_closing_the_client_gives_everything_back(masters: FakeMasters) -> None:
-    """Without delay: it is no failure."""
+def test_closing_client_releases_everything(masters: FakeMasters) -> None:
+    """The lock delay does not apply to a clean shutdown."""
     with Client.over(masters) as client:
         client.lock("x", delay=5).acquire()
         client.kv.put("k", b"", ephemeral=True)
@@ -298,8 +300,8 @@ def test_closing_the_client_gives_everything_back(masters: FakeMasters) -> None:
     assert not masters.state.service.keys.items
 
 
-def test_every_request_acknowledges_those_before(masters: FakeMasters, client: Client) -> None:
-    """Otherwise answers pile up in the masters."""
+def test_each_request_acknowledges_earlier_ones(masters: FakeMasters, client: Client) -> None:
+    """Otherwise cached responses accumulate on the masters."""
     for _ in range(5):
         with client.lock("x"):
             pass
@@ -310,7 +312,7 @@ def test_every_request_acknowledges_those_before(masters: FakeMasters, client: C
 
 
 @pytest.mark.parametrize("options", [{"ttl": 0.1}, {"ttl": 1e9}, {"delay": -1}, {"delay": 1e9}, {"wait": -1.0}])
-def test_wrong_times_are_refused_before_anything_is_sent(
+def test_invalid_durations_are_rejected_before_sending(
     masters: FakeMasters, client: Client, options: dict[str, float]
 ) -> None:
     with pytest.raises(SpecError, match="allowed"):
@@ -318,8 +320,8 @@ def test_wrong_times_are_refused_before_anything_is_sent(
     assert not masters.asked
 
 
-def test_small_values(masters: FakeMasters, client: Client) -> None:
-    """What the README shows."""
+def test_kv_operations(masters: FakeMasters, client: Client) -> None:
+    """Covers the README example."""
     kv = client.kv
     first = kv.put("a/1", "one", if_modified=0)
     assert first is not None and first.value == b"one"
@@ -339,15 +341,15 @@ def test_small_values(masters: FakeMasters, client: Client) -> None:
     assert next(later).value == b"new"
 
 
-def test_keepalives_name_what_is_held(masters: FakeMasters, client: Client) -> None:
-    """Only so a lock that was taken away is noticed."""
+def test_keepalives_list_held_locks(masters: FakeMasters, client: Client) -> None:
+    """This is how a force-released lock is detected."""
     with client.lock("x", ttl=TTL) as lock:
         wait_for(lambda: KeepAlive(ClientId(1), [lock.token]) in masters.asked)
     assert masters.sent(Acquire)
 
 
-def test_locks_are_shown_with_owner_age_and_line() -> None:
-    """What an operator looks for when something waits."""
+def test_lock_listing_shows_owner_age_and_queue() -> None:
+    """Operators need these to diagnose a blocked waiter."""
     owner = LockOwner("me@here:1", ClientId(1), Token(7), False, 30_000)
     infos = [
         LockInfo("held", [owner], [owner], 3, []),
@@ -372,8 +374,8 @@ def kv(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch, *words: str, statu
     return result.stdout
 
 
-def test_small_values_from_the_command_line(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Scripts go by revisions and exit statuses."""
+def test_kv_commands(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scripts depend on the revisions and exit statuses."""
     assert kv(masters, monkeypatch, "put", "a", "1", "--if-modified", "0") == "1\n"
     kv(masters, monkeypatch, "put", "a", "2", "--if-modified", "0", status=2)
     assert kv(masters, monkeypatch, "put", "b", "-", stdin=b"two") == "2\n"
@@ -386,8 +388,8 @@ def test_small_values_from_the_command_line(masters: FakeMasters, monkeypatch: p
     kv(masters, monkeypatch, "get", "a", status=2)
 
 
-def test_changes_are_shown_as_text_where_they_are_text() -> None:
-    """Values are bytes; JSON has none."""
+def test_changes_with_text_values_are_shown_as_text() -> None:
+    """Values are bytes, which JSON cannot represent."""
     assert change_object(KeyChange(1, "k", b"v")) == {"revision": 1, "key": "k", "value": "v"}
     assert change_object(KeyChange(2, "k", None))["value"] is None
     assert change_object(KeyChange(3, "k", b"\xff")) == {"revision": 3, "key": "k", "value_base64": "/w=="}

@@ -1,4 +1,4 @@
-"""Embedded runs: what is started, kept and stopped, whatever happens to the job."""
+"""Lifecycle of the embedded cluster and its directory for each job outcome."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -97,8 +97,8 @@ def run(preforked: FakePreforked, built: BuiltJob, **more: Any) -> module.Embedd
         return module.run_embedded(cluster, built, **more)
 
 
-def test_a_committed_job_leaves_nothing_behind(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:
-    """A temporary directory a run would fill the disk in a month."""
+def test_committed_job_leaves_nothing_behind(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:
+    """Leaking a temporary directory per run would eventually fill the disk."""
     seen: list[JobState] = []
     end = run(preforked, built, on_status=lambda status: seen.append(status.state))
     assert (end.status.state, end.kept, preforked.cluster.kept) == (JobState.COMMITTED, None, False)
@@ -106,19 +106,19 @@ def test_a_committed_job_leaves_nothing_behind(masters: FakeMasters, preforked: 
     assert preforked.started == {"masters": 3, "workers": 1, "slots": 2}
 
 
-def test_a_failed_job_keeps_and_names_its_directory(
+def test_failed_job_keeps_and_reports_cluster_directory(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob
 ) -> None:
-    """The logs are in there."""
+    """The directory contains the logs."""
     masters.states = [JobState.FAILED]
     end = run(preforked, built)
     assert end.kept == preforked.cluster.directory and preforked.cluster.kept and preforked.cluster.stopped == 1
 
 
-def test_an_error_of_the_cluster_keeps_and_names_its_directory(
+def test_cluster_error_keeps_and_reports_cluster_directory(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob
 ) -> None:
-    """Without the masters' logs nobody could find out."""
+    """The masters' logs are needed for diagnosis."""
     masters.fail_submit = Unavailable("nobody leads")
     with pytest.raises(Unavailable) as caught:
         run(preforked, built)
@@ -126,10 +126,8 @@ def test_an_error_of_the_cluster_keeps_and_names_its_directory(
     assert preforked.cluster.kept and preforked.cluster.stopped == 1
 
 
-def test_a_cluster_whose_directory_was_deleted_is_called_that(
-    masters: FakeMasters, preforked: FakePreforked, built: BuiltJob
-) -> None:
-    """No master could be reached, said the run, and that their logs were kept: both after somebody had emptied /tmp."""
+def test_deleted_cluster_directory_is_reported(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:
+    """If /tmp is emptied mid-run, the error must not blame the masters or point to deleted logs."""
     preforked.cluster.is_deleted = True
     masters.fail_submit = Unavailable("nobody leads")
     with pytest.raises(Unavailable, match=f"{preforked.cluster.directory} was deleted"):
@@ -137,10 +135,10 @@ def test_a_cluster_whose_directory_was_deleted_is_called_that(
     assert not preforked.cluster.kept
 
 
-def test_an_interrupt_kills_the_job_before_the_cluster_stops(
+def test_interrupt_kills_job_before_stopping_cluster(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob
 ) -> None:
-    """Ctrl-C must leave neither half an output nor its staging directory."""
+    """Ctrl-C must leave neither a partial output nor a staging directory."""
 
     def interrupt(status: JobStatus) -> None:
         assert preforked.cluster.stopped == 0
@@ -154,10 +152,10 @@ def test_an_interrupt_kills_the_job_before_the_cluster_stops(
     assert preforked.cluster.stopped == 1 and not preforked.cluster.kept
 
 
-def test_an_interrupt_after_the_job_has_committed_waits_until_it_is_tidy_and_says_so(
+def test_interrupt_after_commit_waits_for_cleanup_and_reports_commit(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What the job had staged would stay beside its output for ever, which its owner would believe not to be there."""
+    """Otherwise the staging files would be leaked, and the user would not know that the output exists."""
     from jobrunner.api.handle import JobHandle
 
     ended, asked = JobHandle.ended, []
@@ -174,8 +172,8 @@ def test_an_interrupt_after_the_job_has_committed_waits_until_it_is_tidy_and_say
     assert asked == [0, 0] and preforked.cluster.stopped == 1
 
 
-def test_job_run_returns_the_result_or_raises(masters: FakeMasters, preforked: FakePreforked, tmp_path: Path) -> None:
-    """The one-liner of the README."""
+def test_job_run_returns_result_or_raises(masters: FakeMasters, preforked: FakePreforked, tmp_path: Path) -> None:
+    """Covers the README one-liner."""
     (tmp_path / "in.txt").write_text("a\n")
     asked = {"input": [tmp_path / "in.txt"], "output": tmp_path / "out"}
     assert JOB.run(**asked, slots=4, workers=2).output == str(tmp_path / "out")
@@ -187,12 +185,12 @@ def test_job_run_returns_the_result_or_raises(masters: FakeMasters, preforked: F
             JOB.run(**asked)
 
 
-def test_a_wrong_run_leaves_nothing(masters: FakeMasters, preforked: FakePreforked, tmp_path: Path) -> None:
-    """Checks come first; the processes that wait for a cluster to become are let go."""
+def test_invalid_run_leaves_nothing_behind(masters: FakeMasters, preforked: FakePreforked, tmp_path: Path) -> None:
+    """Validation comes first, and the preforked processes are discarded."""
     (tmp_path / "in.txt").write_text("a\n")
-    (tmp_path / "logs.zip").write_bytes(b"PK")  # Read as text it gives nonsense, and status 0.
+    (tmp_path / "logs.zip").write_bytes(b"PK")  # Reading it as text would yield garbage with exit status 0.
     (tmp_path / "foreign").mkdir()
-    (tmp_path / "foreign" / "caf\udce9.txt").write_text("a\n")  # Its name is Latin-1.
+    (tmp_path / "foreign" / "caf\udce9.txt").write_text("a\n")  # A Latin-1 file name.
     good: dict[str, Any] = {"input": tmp_path / "in.txt", "output": tmp_path / "out"}
     for wrong in (
         {"masters": 0},
@@ -219,10 +217,10 @@ def test_a_wrong_run_leaves_nothing(masters: FakeMasters, preforked: FakePrefork
         assert not preforked.cluster.kept
 
 
-def test_an_interrupt_while_killing_still_stops_the_cluster(
+def test_interrupt_during_kill_still_stops_cluster(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody who presses Ctrl-C twice wants to leave now."""
+    """A second Ctrl-C must exit promptly."""
     from jobrunner.api.handle import JobHandle
 
     def interrupt(*_: object, **__: object) -> None:

@@ -1,4 +1,4 @@
-"""What `status` shows of a job's parameters and command holds no secret."""
+"""Redaction of secrets from the job parameters and command line that `status` displays."""
 
 import pytest
 
@@ -21,8 +21,8 @@ SECRET = "hunter2"
     ["password", "DB_PASSWORD", "dbpassword", "apiKey", "api-key", "AWS_SECRET_ACCESS_KEY", "token", "authToken", "pwd",
      "SSHKey", "sas", "credentials", "client_secret", "session.cookie"],
 )  # fmt: skip
-def test_a_name_can_say_that_the_value_is_a_secret(name: str) -> None:
-    """The value alone, such as a short password, does not show it."""
+def test_value_with_secret_name_is_masked(name: str) -> None:
+    """A short password cannot be recognized from its value alone."""
     assert mask_value(name, SECRET) == HIDDEN
     for option in (["--param", f"{name}={SECRET}"], [f"--param={name}={SECRET}"], ["--set", f"a.{name}={SECRET}"]):
         assert SECRET not in mask_command(["jobrunner", "run", "a.py", *option])
@@ -41,8 +41,8 @@ def test_a_name_can_say_that_the_value_is_a_secret(name: str) -> None:
         "xoxb-123456789012-abcdef",
     ],
 )
-def test_a_value_can_look_like_a_secret_whatever_its_name(value: str) -> None:
-    """Names such as `arg1` say nothing."""
+def test_secret_looking_value_is_masked_regardless_of_name(value: str) -> None:
+    """Names such as `arg1` give no hint."""
     assert mask_value("arg1", value) == HIDDEN
     assert value not in mask_command(["jobrunner", "run", "a.py", "--param", f"arg1={value}"])
 
@@ -57,8 +57,8 @@ def test_a_value_can_look_like_a_secret_whatever_its_name(value: str) -> None:
         ("ERROR: password=hunter2", "ERROR: password=***"),
     ],
 )
-def test_a_secret_inside_a_value_is_hidden_alone(value: str, shown: str) -> None:
-    """The rest helps to recognise the job."""
+def test_only_secret_part_of_value_is_masked(value: str, shown: str) -> None:
+    """The remainder helps identify the job."""
     assert mask_value("source", value) == shown
 
 
@@ -68,13 +68,13 @@ def test_a_secret_inside_a_value_is_hidden_alone(value: str, shown: str) -> None
      ("keyboard", "us"), ("token_file", "/etc/token"), ("id", "0b6b3cb1-6b5e-4f0e-9a5c-111111111111"),
      ("pattern", "GET /index.html")],
 )  # fmt: skip
-def test_usual_values_are_shown(name: str, value: str) -> None:
-    """Else nobody could tell two runs of one job apart."""
+def test_ordinary_values_are_shown(name: str, value: str) -> None:
+    """Users need them to tell runs of the same job apart."""
     assert mask_value(name, value) == value
 
 
-def test_the_command_is_one_that_a_shell_would_take() -> None:
-    """People copy it."""
+def test_command_is_shell_quoted() -> None:
+    """Users copy and paste it."""
     words = ["jobrunner", "run", "wc.py", "my books/", "--output", "out", "--token-file", "/etc/token"]
     assert mask_command(words) == "jobrunner run wc.py 'my books/' --output out --token-file /etc/token"
     assert program_command(["etl.py", "--db", SECRET]) == "python etl.py ..."
@@ -82,8 +82,8 @@ def test_the_command_is_one_that_a_shell_would_take() -> None:
 
 
 @pytest.mark.parametrize("text", ["v", "a b", "k=", "'\"\\"])
-def test_what_is_stored_is_short(text: str) -> None:
-    """Every master keeps it in memory, and in each snapshot."""
+def test_stored_values_are_truncated(text: str) -> None:
+    """Every master keeps them in memory and in each snapshot."""
     params, words = {f"{text}{number}": text * 300 for number in range(100)}, [text * 400] * 100
     shown = mask_params(params)
     assert len(shown) <= PARAMS_MAX + 1 and all(len(value) <= VALUE_CHARS_MAX for value in shown.values())

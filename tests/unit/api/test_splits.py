@@ -1,4 +1,4 @@
-"""How large the splits of a job are, from what its map costs and how many slots there are."""
+"""Choice of split size, based on the kind of map function and the number of slots."""
 
 import os
 from pathlib import Path
@@ -33,17 +33,17 @@ def splits(directory: Path, job: Job, size: int, slots: int, settings: Settings 
 def test_batch_functions_get_larger_splits_while_each_slot_has_four(
     tmp_path: Path, size: int, slots: int, expected: int
 ) -> None:
-    """Small ones are folded, written and merged more often; with too few, slots stand idle at the end."""
+    """Small splits need more combining, writing and merging; too few leave slots idle at the end."""
     assert splits(tmp_path, COUNTED, size, slots) == expected
 
 
-def test_splits_are_as_set_for_functions_of_a_record_and_where_the_user_says(tmp_path: Path) -> None:
-    """A lost attempt of a slow function would cost more; and what was asked for is what is done."""
+def test_split_size_is_unchanged_for_record_functions_or_explicit_setting(tmp_path: Path) -> None:
+    """Larger splits make a slow function's lost attempts more costly, and explicit settings take precedence."""
     assert splits(tmp_path, BY_LINE, 512, 2) == 16
     assert splits(tmp_path, COUNTED, 512, 2, Settings(input=InputSection(split_bytes=16 * MIB))) == 32
 
 
-def test_splits_of_a_sort_stay_what_its_memory_was_made_for(tmp_path: Path) -> None:
-    """Nothing is folded there: a larger split would be spilled and merged once more."""
+def test_split_size_is_unchanged_for_sort(tmp_path: Path) -> None:
+    """A sort combines nothing, so a larger split would only add a spill and a merge."""
     job = Job(map=count_words(), reduce=Each())
     assert splits(tmp_path, job, 512, 2) == 16

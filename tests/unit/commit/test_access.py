@@ -1,4 +1,4 @@
-"""A commit step on a host that does not see the job's storage decides nothing, and no step deletes the only output."""
+"""Commit steps report no outcome on hosts that cannot see the job's storage, and never delete the only output."""
 
 import contextlib
 import errno
@@ -48,7 +48,7 @@ class Killed(BaseException):
 
 
 class Mount:
-    """A host's view of a disk. For the operations with numbers in `gone` it is an empty mount point."""
+    """A host's view of a disk, which appears as an empty mount point for the operation indices in `gone`."""
 
     must_verify = False
 
@@ -86,8 +86,8 @@ def job_at_output(disk: CommitDisk) -> int | None:
 
 @pytest.mark.parametrize("is_published", [False, True])
 @pytest.mark.parametrize("step", ["publish", "retract", "clean_up"])
-def test_step_is_truthful_wherever_the_mount_disappears(step: str, is_published: bool) -> None:
-    """The mount goes at each operation of the step, and returns after a few operations or never."""
+def test_step_outcome_is_correct_whenever_mount_disappears(step: str, is_published: bool) -> None:
+    """The mount disappears at each operation in turn, and returns a few operations later or never."""
     for first in count(1):
         for length in (1, 2, 3, 5, 8, 13, 10_000):
             disk, winners = replacement(is_published=is_published)
@@ -109,7 +109,7 @@ def test_step_is_truthful_wherever_the_mount_disappears(step: str, is_published:
 
 
 @pytest.mark.parametrize("is_published", [False, True])
-def test_host_without_the_mount_reports_no_outcome(is_published: bool) -> None:
+def test_host_without_mount_reports_no_outcome(is_published: bool) -> None:
     disk, winners = replacement(is_published=is_published)
     blind = committer("/mnt/out", 2, Mount(disk, range(10_000)))
     for step in (blind.prove_access, blind.set_up, lambda: blind.publish(winners), blind.retract):
@@ -118,7 +118,7 @@ def test_host_without_the_mount_reports_no_outcome(is_published: bool) -> None:
     assert not blind.clean_up()
 
 
-def test_deleted_staging_directory_is_a_refusal_for_a_host_that_sees_the_sentinel() -> None:
+def test_deleted_staging_directory_is_refusal_if_sentinel_is_visible() -> None:
     disk = CommitDisk()
     commit = submitted(committer("/out", 1, disk))
     winners = prepare(commit)
@@ -129,7 +129,7 @@ def test_deleted_staging_directory_is_a_refusal_for_a_host_that_sees_the_sentine
     assert commit.clean_up() and disk.list("/") == []
 
 
-def test_clean_up_without_a_retraction_puts_the_old_output_back(tmp_path: Path) -> None:
+def test_cleanup_without_retraction_restores_old_output(tmp_path: Path) -> None:
     output = tmp_path / "out"
     run_job(submitted(committer(output, 1)))
     old = contents(output)
@@ -144,7 +144,7 @@ def test_clean_up_without_a_retraction_puts_the_old_output_back(tmp_path: Path) 
     assert contents(output) == old and beside(output) == []
 
 
-def test_sentinel_creates_no_parent_and_is_gone_after_the_job(tmp_path: Path) -> None:
+def test_sentinel_creates_no_parents_and_is_deleted_after_job(tmp_path: Path) -> None:
     """A parent that the submitter creates might not be writable for the workers' user."""
     commit = submitted(committer(tmp_path / "a" / "b" / "out", 1))
     assert os.listdir(tmp_path) == [f".out.jr-{commit.paths.job}-check"]
@@ -152,7 +152,7 @@ def test_sentinel_creates_no_parent_and_is_gone_after_the_job(tmp_path: Path) ->
     assert os.listdir(tmp_path) == ["a"] and os.listdir(tmp_path / "a" / "b") == ["out"]
 
 
-def test_gc_deletes_the_sentinel_of_a_job_that_never_started(tmp_path: Path) -> None:
+def test_gc_deletes_sentinel_of_job_that_never_started(tmp_path: Path) -> None:
     commit = submitted(committer(tmp_path / "out", 1))
     location = open_location(str(tmp_path / "out"))
     (leftover,) = location.leftovers()
@@ -162,7 +162,7 @@ def test_gc_deletes_the_sentinel_of_a_job_that_never_started(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("kind", ["multipart", "move", "manifest"])
-def test_worker_with_another_store_at_the_url_reports_no_outcome(kind: Kind) -> None:
+def test_worker_with_different_store_at_url_reports_no_outcome(kind: Kind) -> None:
     store, other = FakeStore(kind), FakeStore(kind)
     winners = prepare(submitted(store_committer(store, 1)))
     blind = store_committer(other, 1)
@@ -185,8 +185,8 @@ class FailingReleases(FakeStore):
 
 
 @pytest.mark.parametrize("kind", ["multipart", "move"])
-def test_replacement_that_has_overwritten_a_part_is_finished_not_withdrawn(kind: Kind) -> None:
-    """Withdrawing it would leave neither the old nor the new output."""
+def test_partial_replacement_is_rolled_forward(kind: Kind) -> None:
+    """Rolling back would leave neither the old nor the new output."""
     store = FailingReleases(kind)
     run_job(submitted(store_committer(store, 1)))
     commit = submitted(store_committer(store, 2))

@@ -1,4 +1,4 @@
-"""Recursive globs enter staging directories. They find part names there only around the rename that publishes."""
+"""Recursive globs descend into staging directories, but match parts there only around the publishing rename."""
 
 import errno
 import itertools
@@ -54,13 +54,13 @@ def matching(paths: Iterable[str]) -> list[str]:
 
 
 def strays(lake: Path) -> list[str]:
-    """Return the files outside of the output that a glob finds."""
+    """Return the files outside the output that a glob matches."""
     return matching(str(path) for path in lake.rglob("*") if not path.is_relative_to(lake / "out"))
 
 
 def with_bad_records(commit: DirectoryCommitter | ObjectStoreCommitter) -> Winners:
     commit.set_up()
-    run_attempt(commit, 0, attempt=1, token=7)  # A loser.
+    run_attempt(commit, 0, attempt=1, token=7)  # A losing attempt.
     return Winners([run_attempt(commit, partition, bad="{}\n") for partition in range(2)], {})
 
 
@@ -72,7 +72,7 @@ def test_hidden_names_are_distinct_and_match_no_glob() -> None:
     assert matching(hidden) == [] and len(hidden) == len(names)
 
 
-def test_only_renames_and_syncs_happen_while_a_glob_finds_staged_parts(tmp_path: Path) -> None:
+def test_only_renames_and_syncs_happen_while_staged_parts_match_globs(tmp_path: Path) -> None:
     first = make_commit(tmp_path / "out")
     first.publish(with_bad_records(first))
     first.clean_up()
@@ -84,12 +84,12 @@ def test_only_renames_and_syncs_happen_while_a_glob_finds_staged_parts(tmp_path:
     commit.publish(winners)
     assert strays(tmp_path) == []
     commit.clean_up()
-    fill = ["rename"] * 4 + ["sync_directory"] * 2  # The first of four files has moved. Then comes _SUCCESS.
+    fill = ["rename"] * 4 + ["sync_directory"] * 2  # The first of four files has moved; _SUCCESS is last.
     assert exposed == [*fill, "rename", "rename", "sync_directory", *["rename"] * 4]
 
 
-def test_old_output_keeps_its_names_until_the_new_one_is_durable(tmp_path: Path) -> None:
-    """A power cut may undo the publishing rename. The old output must then be restorable."""
+def test_old_output_keeps_its_names_until_new_output_is_durable(tmp_path: Path) -> None:
+    """A power failure may undo the publishing rename, so the old output must remain restorable."""
     run_job(make_commit(tmp_path / "out"))
     disk = FaultyDisk(lambda call, path: None)
     commit = make_commit(tmp_path / "out", 2, if_exists="replace", disk=disk)
@@ -103,14 +103,14 @@ def test_old_output_keeps_its_names_until_the_new_one_is_durable(tmp_path: Path)
     assert strays(tmp_path) == []
 
 
-def test_failure_to_hide_the_old_output_does_not_fail_the_job(tmp_path: Path) -> None:
+def test_failure_to_hide_old_output_does_not_fail_job(tmp_path: Path) -> None:
     run_job(make_commit(tmp_path / "out"), 3)
     disk = FaultyDisk(lambda call, path: OSError(errno.EACCES, "") if "/old/output/" in path else None)
     run_job(make_commit(tmp_path / "out", 2, if_exists="replace", disk=disk), 1)
     assert list(contents(tmp_path / "out")) == ["_SUCCESS", "part-00000.txt"] and beside(tmp_path / "out") == []
 
 
-def test_retraction_restores_the_old_parts_and_hides_the_new_ones(tmp_path: Path) -> None:
+def test_retraction_restores_old_parts_and_hides_new_ones(tmp_path: Path) -> None:
     run_job(make_commit(tmp_path / "out"))
     before = contents(tmp_path / "out")
     commit = make_commit(tmp_path / "out", 2, if_exists="replace")
@@ -122,8 +122,8 @@ def test_retraction_restores_the_old_parts_and_hides_the_new_ones(tmp_path: Path
 
 
 @pytest.mark.parametrize("point", ["commit.record.after", "commit.move.one", "commit.publish.after"])
-def test_job_of_an_older_client_keeps_plain_names_and_is_recovered(tmp_path: Path, point: str) -> None:
-    """During an upgrade, an older worker may publish what a new one has written, and the other way round."""
+def test_job_from_older_client_keeps_plain_names_and_is_recovered(tmp_path: Path, point: str) -> None:
+    """During an upgrade, an older worker may publish a newer worker's files, and vice versa."""
     run_job(make_commit(tmp_path / "out"), 3)
     commit = DirectoryCommitter(make_plan(2, str(tmp_path / "out"), "replace", hides_parts=False))
     winners = prepare(commit)
@@ -151,7 +151,7 @@ def test_staged_objects_never_match_a_glob(kind: Kind) -> None:
 
 @pytest.mark.parametrize("hides_parts", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_objects_with_either_name_are_recovered(kind: Kind, hides_parts: bool) -> None:
+def test_objects_with_hidden_or_plain_names_are_recovered(kind: Kind, hides_parts: bool) -> None:
     store, url = FakeStore(kind), f"s3://{jobs.OUTPUT}"
     plan = make_plan(1, url, "replace", kind, hides_parts=hides_parts)
     commit = ObjectStoreCommitter(plan, store=store)

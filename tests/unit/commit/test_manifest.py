@@ -1,4 +1,4 @@
-"""COMMIT.json, _SUCCESS, and the proof that is made of it."""
+"""COMMIT.json, _SUCCESS, and verification of an output against its manifest."""
 
 import json
 from pathlib import Path
@@ -35,8 +35,8 @@ def record(winners: list[Winner], counters: dict[str, int] | None = None) -> Com
     return make_record(JOB, output="/out", if_exists="error", winners=winners, counters=counters or {}, inputs=inputs)
 
 
-def test_every_leader_writes_the_same_bytes() -> None:
-    """Two publishers replace each other's COMMIT.json and _SUCCESS at any time."""
+def test_encoding_is_deterministic() -> None:
+    """Concurrent publishers may overwrite each other's COMMIT.json and _SUCCESS at any time."""
     one = record([winner(0), winner(1)], {"a": 1, "b": 2})
     other = record([winner(1), winner(0)], {"b": 2, "a": 1})
     assert encode_record(one) == encode_record(other)
@@ -44,8 +44,8 @@ def test_every_leader_writes_the_same_bytes() -> None:
     assert decode_record(encode_record(one), where="") == one
 
 
-def test_success_has_the_keys_that_readers_rely_on() -> None:
-    """Scripts of users parse it."""
+def test_success_has_keys_that_readers_rely_on() -> None:
+    """User scripts parse it."""
     manifest = json.loads(encode_manifest(make_manifest(record([winner(0)], {"lines": 3}))))
     assert manifest == {
         "job": JOB,
@@ -61,14 +61,14 @@ def test_success_has_the_keys_that_readers_rely_on() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"{", b"{}", b"[]", b'{"job":"x","parts":[],"counters":{},"inputs":[]}', b"\xff"]
 )
-def test_a_success_that_is_not_ours_is_told_by_its_path(data: bytes) -> None:
-    """Spark and Hadoop write an empty file of that name: their output must never be replaced."""
+def test_foreign_success_error_names_path(data: bytes) -> None:
+    """Spark and Hadoop write an empty _SUCCESS, and their output must never be replaced."""
     with pytest.raises(CorruptData, match="/out/_SUCCESS"):
         decode_manifest(data, where="/out/_SUCCESS")
 
 
-def test_a_manifest_of_a_later_version_is_still_ours() -> None:
-    """The manifest grows only by new keys."""
+def test_manifest_from_newer_version_is_recognized() -> None:
+    """The manifest format evolves only by adding keys."""
     manifest = json.loads(encode_manifest(make_manifest(record([winner(0)]))))
     assert decode_manifest(json.dumps({**manifest, "later": 1}).encode(), where="").job == JOB
 
@@ -78,8 +78,8 @@ def test_a_manifest_of_a_later_version_is_still_ours() -> None:
     [[winner(0), winner(0, "b")], [winner(0, "a"), winner(1, "a")], [winner(0, "../a")], [winner(0, "_SUCCESS")],
      [winner(0, ".a")], [winner(0, "")]],
 )  # fmt: skip
-def test_winners_that_cannot_be_one_output_are_damage(winners: list[Winner]) -> None:
-    """A name from a broken worker must not lead a publisher out of the output."""
+def test_conflicting_winners_are_corruption(winners: list[Winner]) -> None:
+    """A file name from a faulty worker must not let a publisher write outside the output."""
     with pytest.raises(CorruptData):
         record(winners)
     with pytest.raises(CorruptData):
@@ -87,8 +87,8 @@ def test_winners_that_cannot_be_one_output_are_damage(winners: list[Winner]) -> 
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"null"])
-def test_a_damaged_record_is_named(data: bytes) -> None:
-    """`recover` must stop at it, not publish half of it."""
+def test_error_names_corrupt_record(data: bytes) -> None:
+    """`recover` must stop rather than publish a partial output."""
     with pytest.raises(CorruptData, match=r"COMMIT\.json is damaged"):
         decode_record(data, where="COMMIT.json")
 
@@ -99,8 +99,8 @@ def output(tmp_path: Path) -> Path:
     return tmp_path / "out"
 
 
-def test_a_committed_output_is_proven(output: Path) -> None:
-    """What verify says of a good output is what people check against."""
+def test_committed_output_passes_verification(output: Path) -> None:
+    """Users compare the reported totals with their expectations."""
     (output / "_notes").write_text("")
     (output / ".hidden").write_text("")
     report = verify_output(f"file://{output}")
@@ -109,8 +109,8 @@ def test_a_committed_output_is_proven(output: Path) -> None:
     assert report.bytes == sum(path.stat().st_size for path in output.glob("part-*"))
 
 
-def test_every_damage_is_named(output: Path) -> None:
-    """A proof that stops at the first problem, or misses one, proves nothing."""
+def test_verify_reports_every_corruption(output: Path) -> None:
+    """Verification must not stop at the first problem."""
     first, second, third = sorted(output.glob("part-*"))
     text = first.read_text()
     first.write_text(text.replace("\t", " "))
@@ -126,8 +126,8 @@ def test_every_damage_is_named(output: Path) -> None:
     assert problems[-1] == "part-00099.txt is not in the manifest"
 
 
-def test_a_manifest_that_contradicts_itself_is_named(output: Path) -> None:
-    """Two winners of one partition, or a partition left out, is what commit exists to prevent."""
+def test_verify_reports_inconsistent_manifest(output: Path) -> None:
+    """Duplicate winners and missing partitions are exactly what the commit protocol must prevent."""
     manifest = json.loads((output / "_SUCCESS").read_text())
     parts = manifest["parts"]
     parts[1] = {**parts[0], "attempt": 5, "name": "part-00001.txt", "checksum": "md5:00"}
@@ -141,8 +141,8 @@ def test_a_manifest_that_contradicts_itself_is_named(output: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["nothing", "no success", "foreign success", "part is a directory"])
-def test_what_is_no_output_has_a_problem_and_not_a_traceback(output: Path, what: str) -> None:
-    """`verify` is what a worried person runs first."""
+def test_verify_reports_non_output_without_raising(output: Path, what: str) -> None:
+    """`verify` is the first tool that users run on a suspect directory."""
     if what == "nothing":
         assert "is missing" in verify_output(str(output / "nowhere")).problems[0]
         return

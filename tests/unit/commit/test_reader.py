@@ -1,4 +1,4 @@
-"""Readers, recover, gc and verify: on a directory, and on a store in memory that is opened by its URL."""
+"""Reading, `recover`, `gc` and `verify`, on a directory and on an in-memory store opened by URL."""
 
 import importlib
 import itertools
@@ -42,8 +42,8 @@ def commit_to(url: str, number: int = 1) -> ObjectStoreCommitter:
     return ObjectStoreCommitter(make_plan(number, url, "error", "manifest", can_swap=False))
 
 
-def test_a_reader_gets_what_the_manifest_lists(tmp_path: Path, store: None) -> None:
-    """Strays are not output, and a part that has changed is not what was committed."""
+def test_reader_returns_only_manifest_contents(tmp_path: Path, store: None) -> None:
+    """Stray files are ignored, and modified parts are detected."""
     run_job(make_directory_commit(tmp_path / "out"), 2)
     (tmp_path / "out" / "part-00009.txt").write_text("stray\t1\n")
     run_job(commit_to(URL), 2)
@@ -63,8 +63,8 @@ def test_a_reader_gets_what_the_manifest_lists(tmp_path: Path, store: None) -> N
         open_output(str(tmp_path / "out")).open(output.parts[1])
 
 
-def test_an_output_that_is_replaced_while_it_is_read_is_no_mixture(tmp_path: Path) -> None:
-    """A rerun over the same keys often has parts of the same size: half the counts would be yesterday's."""
+def test_replacement_during_read_never_mixes_outputs(tmp_path: Path) -> None:
+    """A rerun over the same keys often produces parts of the same size, so a size check is not enough."""
     run_job(make_directory_commit(tmp_path / "out", 1), 2)
     records = iter(open_output(str(tmp_path / "out")))
     next(records)
@@ -74,19 +74,19 @@ def test_an_output_that_is_replaced_while_it_is_read_is_no_mixture(tmp_path: Pat
 
 
 @pytest.mark.parametrize("url", ["memory://reader/none", "/nowhere/at/all"])
-def test_where_nothing_is_committed_there_is_no_output(url: str) -> None:
-    """Files without a manifest are those of a job that runs, or failed."""
+def test_opening_uncommitted_output_fails(url: str) -> None:
+    """Files without a manifest belong to a running or failed job."""
     with pytest.raises(SpecError, match="no committed output"):
         open_output(url)
 
 
-def test_escapes_of_text_are_undone() -> None:
-    r"""A key may hold a tab; a reader that splits at the first one must get it back."""
+def test_text_escapes_are_decoded() -> None:
+    r"""Keys may contain tabs, which must survive splitting on the first tab."""
     assert unescaped(r"a\tb\nc\\t\x41") == "a\tb\nc\\t\\x41"
 
 
-def test_a_decided_output_on_a_store_is_finished_without_masters(store: None) -> None:
-    """All masters may be lost for good between the decision and the end."""
+def test_decided_store_output_is_recovered_without_masters(store: None) -> None:
+    """All masters may be lost permanently between the commit decision and publication."""
     commit = commit_to(URL)
     winners = prepare(commit, 2)
     place = open_location(URL)
@@ -101,7 +101,7 @@ def test_a_decided_output_on_a_store_is_finished_without_masters(store: None) ->
 
 
 def test_leftovers_of_dead_jobs_are_found_and_deleted(tmp_path: Path, store: None) -> None:
-    """A job whose masters are gone for good leaves its stage; what is committed is none of it."""
+    """A job whose masters are lost leaves staging files behind. Committed files are not leftovers."""
     run_job(commit_to(URL, 1), 2)
     dead = commit_to(URL, 2)
     prepare(dead, 1)
@@ -115,8 +115,8 @@ def test_leftovers_of_dead_jobs_are_found_and_deleted(tmp_path: Path, store: Non
     assert verify_output(URL).ok and list(tmp_path.iterdir()) == []
 
 
-def test_damage_on_a_store_is_named(store: None) -> None:
-    """As on disk: what is not as it was committed is said, part by part."""
+def test_corruption_on_store_is_reported(store: None) -> None:
+    """As on disk, each corrupt part is reported individually."""
     commit = commit_to(URL)
     run_job(commit, 2)
     part = open_output(URL).parts[0]
@@ -126,8 +126,8 @@ def test_damage_on_a_store_is_named(store: None) -> None:
     assert not verify_output("memory://reader/none").ok
 
 
-def test_a_manifest_that_lists_what_is_not_there_is_refused_at_once(store: None) -> None:
-    """On most stores the publisher of a failed job can wake so late that it still creates _SUCCESS."""
+def test_manifest_with_missing_files_is_rejected_on_open(store: None) -> None:
+    """On most stores, a failed job's stale publisher can still create _SUCCESS."""
     run_job(commit_to(URL), 2)
     memory = importlib.import_module("fsspec").filesystem("memory")
     found = open_output(URL).parts[0]
@@ -137,8 +137,8 @@ def test_a_manifest_that_lists_what_is_not_there_is_refused_at_once(store: None)
     assert not verify_output(URL).ok
 
 
-def test_an_output_of_no_records_is_read_as_none(tmp_path: Path) -> None:
-    """A job of no partitions leaves its manifest alone."""
+def test_empty_output_yields_no_records(tmp_path: Path) -> None:
+    """A job with no partitions writes only a manifest."""
     commit = make_directory_commit(tmp_path / "out")
     commit.set_up()
     commit.publish(Winners([], {}))
@@ -150,8 +150,8 @@ def test_an_output_of_no_records_is_read_as_none(tmp_path: Path) -> None:
     ("shape", "packed"),
     [*itertools.product([Text(), Csv(), JsonLines()], ["", ".gz", ".zst"]), (Parquet(), ""), (Arrow(), "")],
 )
-def test_parts_are_one_dataset_though_some_are_empty_and_types_differ(tmp_path: Path, shape: Any, packed: str) -> None:
-    """With few keys the first reducer often has none; "007" must not become 7, nor a row the names of columns."""
+def test_empty_and_differently_typed_parts_form_one_dataset(tmp_path: Path, shape: Any, packed: str) -> None:
+    """With few keys, the first part is often empty. "007" must not become 7, and no row may become a header."""
     commit = make_directory_commit(tmp_path / "out")
     commit.set_up()
     plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)] + packed)
@@ -179,12 +179,12 @@ def test_parts_are_one_dataset_though_some_are_empty_and_types_differ(tmp_path: 
         ("abfs://c@account.host/x?sig=q%3D&sv=1", "abfs://c@account.host/x?sig=***&sv=1"),
     ],
 )
-def test_what_opens_a_store_is_never_shown(url: str, shown: str) -> None:
-    """Errors, logs and manifests are read by people who may not have it."""
+def test_store_credentials_are_never_shown(url: str, shown: str) -> None:
+    """Errors, logs and manifests may be read by users who should not have the credentials."""
     assert shown_url(url) == shown
 
 
-def test_one_store_has_one_name() -> None:
-    """Two names of one output would be two path locks."""
+def test_store_urls_are_canonicalized() -> None:
+    """Two URLs for the same output would take different path locks."""
     assert canonical_url("s3a://b/x/") == canonical_url("S3://b/x") == "s3://b/x"
     assert canonical_url("gcs://b/x") == "gs://b/x"

@@ -1,4 +1,4 @@
-"""run_inline gives what a real run gives, and refuses what it refuses."""
+"""run_inline produces the same results and errors as a real run."""
 
 import random
 import threading
@@ -12,19 +12,19 @@ from jobrunner.testing import run_inline
 from tests.support.generated_jobs import Case
 
 
-def test_generated_jobs_agree_with_the_reference() -> None:
+def test_generated_jobs_match_reference() -> None:
     for seed in range(80):
         case = Case.draw(seed)
         assert case.inline() == case.reference(), f"seed {seed}: {case}"
 
 
-def test_pairs_come_by_part_if_reducers_are_given_and_else_by_key() -> None:
+def test_pairs_are_in_part_order_with_explicit_reducers_else_key_order() -> None:
     job = Job(map=lambda n: [(n, None)], reduce=Each(), partition=lambda n, reducers: n % reducers)
     assert [key for key, _ in run_inline(job, [3, 2, 1, 0], reducers=2)] == [0, 2, 1, 3]
     assert [key for key, _ in run_inline(job, [3, 2, 1, 0])] == [0, 1, 2, 3]
 
 
-def test_later_step_has_a_task_for_each_part() -> None:
+def test_later_step_has_one_task_per_part() -> None:
     first = Step(map=lambda n: [(n, None)], reduce=Each(), partition=lambda n, reducers: n % reducers)
     job = Job(steps=[first, Step(map=lambda pair: [(task().stage, (task().partition, pair[0]))])])
     assert run_inline(job, [3, 2, 1, 0], reducers=3) == [("2-map", at) for at in [(0, 0), (0, 3), (1, 1), (2, 2)]]
@@ -35,16 +35,16 @@ def test_later_step_has_a_task_for_each_part() -> None:
     [
         ("text", [{1}, {2}], "cannot be written as text"),
         ("lines", ["a\nb", "c"], "contains a newline"),
-        ("parquet", [1, "a"], "one type"),  # Each value is in a part of its own.
-        ("parquet", [2**53 + 1, 0.5], "is not a value of type float"),  # The first part is written again.
+        ("parquet", [1, "a"], "one type"),  # Each value is in a separate part.
+        ("parquet", [2**53 + 1, 0.5], "is not a value of type float"),  # The first part is rewritten.
     ],
 )
-def test_output_that_the_format_cannot_hold_is_refused(output_format: Any, values: list[Any], message: str) -> None:
+def test_output_unsupported_by_format_is_rejected(output_format: Any, values: list[Any], message: str) -> None:
     with pytest.raises(TaskError, match=message):
         run_inline(Job(map=lambda value: [("k", value)], output_format=output_format), values)
 
 
-def test_job_that_cannot_be_submitted_is_refused() -> None:
+def test_unsubmittable_job_is_rejected() -> None:
     lock = threading.Lock()
     with pytest.raises(SpecError, match="cannot be sent to workers"):
         run_inline(Job(map=lambda line: [(line, lock.locked())]), ["a"])
@@ -57,14 +57,14 @@ def test_job_that_cannot_be_submitted_is_refused() -> None:
         run_inline(Job(inputs=[Input("a", map=str.split), Input("b", map=str.splitlines)]), [["a"]])
 
 
-def test_bad_records_of_all_tasks_count_against_the_limit() -> None:
+def test_bad_record_limit_applies_across_tasks() -> None:
     job = Job(map=lambda line: [(int(line), 1)], on_error="skip")
     assert run_inline(job, ["x"] * 1000) == []
     with pytest.raises(Fatal, match="1001 bad records"):
         run_inline(job, ["x"] * 1001)
 
 
-def test_function_that_changes_its_record_gets_a_copy() -> None:
+def test_function_that_mutates_its_record_gets_a_copy() -> None:
     """TotalOrder() maps the records twice."""
     records = [{"id": 2}, {"id": 1}]
     job = Job(map=lambda row: [(row.pop("id"), None)], reduce=Each(), partition=TotalOrder())
@@ -72,7 +72,7 @@ def test_function_that_changes_its_record_gets_a_copy() -> None:
     assert records == [{"id": 2}, {"id": 1}]
 
 
-def test_tasks_are_seeded_and_the_callers_generators_are_untouched() -> None:
+def test_tasks_are_seeded_and_caller_generators_are_untouched() -> None:
     def next_numbers() -> tuple[float, float]:
         return random.random(), np.random.random()
 

@@ -1,4 +1,4 @@
-"""Which modules travel with a job, and how a worker imports them."""
+"""Selection of the modules that ship with a job, and their import on workers."""
 
 import sys
 import traceback
@@ -17,7 +17,7 @@ from jobrunner.runtime.loading.importing import serve_modules
 
 @pytest.fixture(autouse=True)
 def _own_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """What a test imports, and how, is forgotten after it."""
+    """Restore the import state after each test."""
     before, finders = set(sys.modules), list(sys.meta_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -29,7 +29,7 @@ def _own_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
 
 
 def bundle_of(job: str, **files: str) -> Bundle:
-    """Of a job whose map has the body `job`, with modules beside it; `a__b` is a/b.py."""
+    """Return the bundle of a job whose map has the body `job`. `files` are sibling modules; `a__b` means a/b.py."""
     for name, text in {**files, "the_job": job + "\nfrom jobrunner import Job\njob = Job(map=work)\n"}.items():
         path = Path(*name.split("__")).with_suffix(".py")
         path.parent.mkdir(exist_ok=True)
@@ -41,8 +41,8 @@ def names(bundle: Bundle) -> set[str]:
     return {module.name for module in bundle.modules}
 
 
-def test_imports_are_followed_and_what_is_installed_stays() -> None:
-    """Also inside functions, relative ones, and members that are modules; not what is merely there."""
+def test_imports_are_followed_and_installed_modules_are_skipped() -> None:
+    """Covers function-level, relative and submodule imports. Modules that are never imported are excluded."""
     found = bundle_of(
         "import json, pyarrow\ndef work(line):\n    from kit import one\n    import two.deep",
         kit__one="def later():\n    from . import other, nothing\n    from .third import x",
@@ -55,15 +55,15 @@ def test_imports_are_followed_and_what_is_installed_stays() -> None:
     assert names(found) == {"the_job", "kit", "kit.one", "kit.other", "kit.third", "two", "two.deep"}
 
 
-def test_imports_behind_many_names_are_seen() -> None:
-    """From the 257th name or constant on, Python writes an import with one more instruction."""
+def test_imports_with_extended_args_are_found() -> None:
+    """Beyond 256 names or constants, an import compiles with an extra EXTENDED_ARG instruction."""
     many = "\n".join(f"name_{number} = {number}.5" for number in range(300))
     found = bundle_of("def work(line): import large", large=f"{many}\nfrom pair import second", pair__second="")
     assert names(found) == {"the_job", "large", "pair", "pair.second"}
 
 
-def test_code_that_imports_by_text_has_all_that_is_loaded() -> None:
-    """Plug-ins are found by their names, which no import statement says."""
+def test_dynamic_import_ships_all_loaded_modules() -> None:
+    """Plugins are loaded by name and appear in no import statement."""
     found = bundle_of(
         "import plugs\ndef work(line): ...",
         plugs="from importlib import import_module\nALL = [import_module('plug_' + x) for x in 'ab']",
@@ -73,7 +73,7 @@ def test_code_that_imports_by_text_has_all_that_is_loaded() -> None:
     assert names(found) >= {"the_job", "plugs", "plug_a", "plug_b"}
 
 
-def test_packages_that_pip_put_into_a_directory_are_installed(tmp_path: Path) -> None:
+def test_pip_target_directory_counts_as_installed(tmp_path: Path) -> None:
     """`pip install --target` has no site-packages in its path."""
     (tmp_path / "libs" / "requests-2.0.dist-info").mkdir(parents=True)
     (tmp_path / "libs" / "bought.py").touch()
@@ -81,15 +81,15 @@ def test_packages_that_pip_put_into_a_directory_are_installed(tmp_path: Path) ->
     assert names(bundle_of("import bought\ndef work(line): ...")) == {"the_job"}
 
 
-def test_too_many_modules_are_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The masters keep them: a whole company's sources are no job."""
+def test_too_many_modules_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The masters store the modules, so their number must be bounded."""
     monkeypatch.setattr(local_modules, "MODULES_MAX", 2)
     with pytest.raises(SpecError, match="more than 2 modules that are not installed, 'two_more' among them"):
         bundle_of("import one_more, two_more\ndef work(line): ...", one_more="", two_more="")
 
 
-def test_a_worker_imports_and_shows_the_submitted_lines() -> None:
-    """A traceback with the lines of an edited file would be a lie."""
+def test_worker_imports_and_reports_submitted_source() -> None:
+    """A traceback must not show lines from a file edited after submission."""
     found = bundle_of("import wrong\ndef work(line): return wrong.divide()", wrong="def divide(): return 1 / 0  # old")
     for name in ("wrong", "the_job"):
         Path(f"{name}.py").write_text("# new")
@@ -133,8 +133,8 @@ def work(line):
 """
 
 
-def test_wrapped_functions_are_rebuilt_if_the_import_does_not_define_them() -> None:
-    """Pickle names what functools.cache makes, and refuses the others."""
+def test_wrapped_functions_are_rebuilt_if_import_does_not_define_them() -> None:
+    """Pickle stores functools.cache wrappers by name and rejects the other wrappers."""
     found = bundle_of(WRAPPED)
     del sys.modules["the_job"]
     Path("the_job.py").write_text("")
@@ -146,8 +146,8 @@ def test_wrapped_functions_are_rebuilt_if_the_import_does_not_define_them() -> N
     ]
 
 
-def test_a_cached_function_of_an_installed_module_is_named() -> None:
-    """By value it would take all that it refers to along, and have a cache of its own."""
+def test_cached_function_of_installed_module_is_pickled_by_reference() -> None:
+    """Pickling by value would copy all its dependencies and give it a separate cache."""
     found = bundle_of("from fnmatch import _compile_pattern as find\ndef work(line): return find")
     from fnmatch import _compile_pattern  # type: ignore[attr-defined]
 

@@ -1,4 +1,4 @@
-"""Files that travel with a job: what is taken, under which name, and what is refused."""
+"""Selection, naming and validation of the files that ship with a job."""
 
 import os
 from pathlib import Path
@@ -24,8 +24,8 @@ def names(*files: str) -> list[str]:
     return [file.name for file in read_side_files(Job(map=str.split, files=files), bytes_max=1000)]
 
 
-def test_a_file_has_its_own_name_or_a_given_one() -> None:
-    """As Hadoop's -files; a file whose name has a # in it is itself."""
+def test_file_keeps_its_name_unless_renamed() -> None:
+    """The syntax matches Hadoop's -files. An existing file with # in its name is taken literally."""
     assert names("data/a.txt", "data/a.txt#b/c", "data/a#b.txt") == ["a.txt", "b/c", "a#b.txt"]
     assert names("data") == ["data/a#b.txt", "data/a.txt"]
 
@@ -40,15 +40,14 @@ def test_a_file_has_its_own_name_or_a_given_one() -> None:
         (["large"], r"found .*large of 9 MiB, allowed: 1000 bytes .* \(fsspec\.open\)"),
     ],
 )
-def test_a_wrong_file_is_refused_by_name(files: list[str], line: str) -> None:
-    """Before anything starts."""
+def test_error_names_invalid_file(files: list[str], line: str) -> None:
     Path("large").write_bytes(bytes(9 << 20))
     with pytest.raises(SpecError, match=line):
         names(*files)
 
 
-def test_a_job_that_brings_too_much_names_the_largest() -> None:
-    """The masters replicate it: the limit is theirs."""
+def test_oversized_job_error_names_largest_files() -> None:
+    """The size is limited because the masters replicate the bundle."""
     Path("noise").write_bytes(os.urandom(5000))
     with pytest.raises(SpecError, match=r"ships \d+ bytes, mostly in noise of 0.0 MiB"):
         pack_job(Job(map=str.split, files=["data", "noise"]), bytes_max=2000)
@@ -56,8 +55,8 @@ def test_a_job_that_brings_too_much_names_the_largest() -> None:
         Job(map=str.split, files="data")
 
 
-def test_functions_find_files_inline_too(tmp_path: Path) -> None:
-    """Tests of a job must not need a cluster."""
+def test_side_files_are_available_inline(tmp_path: Path) -> None:
+    """Testing a job must not require a cluster."""
 
     def read(line: str) -> list[tuple[str, str]]:
         return [(line, Path("a.txt").read_text() + Path(task().file("a.txt")).read_text() + str(Path("data").is_dir()))]

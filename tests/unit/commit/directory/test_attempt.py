@@ -1,4 +1,4 @@
-"""Names, and what one attempt writes."""
+"""Staging paths, and the output files of a single attempt."""
 
 import os
 import zlib
@@ -17,8 +17,8 @@ from tests.support.commit_fixtures import make_commit, run_attempt
 JOB = job_id_from_number(7)
 
 
-def test_job_and_token_are_in_every_name_an_attempt_writes() -> None:
-    """Two attempts that share a name could write into each other's files."""
+def test_attempt_paths_include_job_and_token() -> None:
+    """Attempts that shared a path could overwrite each other's files."""
     names = staging_paths("/data/out", JOB)
     path = names.attempt(partition=3, attempt=1, token=99)
     assert path == f"/data/.out.jr-{JOB}/attempts/3-1-99"
@@ -28,15 +28,15 @@ def test_job_and_token_are_in_every_name_an_attempt_writes() -> None:
 
 
 @pytest.mark.parametrize("url", ["s3://bucket/out", "out", "/", "", "/" + "x" * 230])
-def test_an_output_that_cannot_be_is_refused_in_one_line(url: str) -> None:
-    """A relative path means another directory on each worker."""
+def test_invalid_output_is_rejected_with_one_line_error(url: str) -> None:
+    """A relative path would resolve differently on each worker."""
     with pytest.raises(SpecError, match="output:") as caught:
         staging_paths(url, JOB)
     assert "\n" not in str(caught.value)
 
 
-def test_a_stage_is_told_from_other_hidden_names() -> None:
-    """`recover` acts on what it finds by name."""
+def test_staging_directory_is_distinguished_from_other_hidden_names() -> None:
+    """`recover` identifies staging directories by name."""
     for output in ("/data/a.jr-b", "/data/a\nb"):
         names = StagingPaths(output, JOB)
         assert parse_staging_path(names.staging) == (names, False)
@@ -45,8 +45,8 @@ def test_a_stage_is_told_from_other_hidden_names() -> None:
         assert parse_staging_path(f"/data/{name}") is None
 
 
-def test_what_is_sealed_is_described_by_size_records_and_checksum(tmp_path: Path) -> None:
-    """The manifest is made of these alone; nobody reads the files again."""
+def test_sealed_files_report_size_records_and_checksum(tmp_path: Path) -> None:
+    """The manifest is built from these values without rereading the files."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
     pieces = [b"a\n", b"", b"x" * (1 << 20) + b"\n", bytearray(b"b\nc\n"), memoryview(b"d\n"), b"y" * 999_999 + b"\n"]
@@ -66,8 +66,8 @@ def test_what_is_sealed_is_described_by_size_records_and_checksum(tmp_path: Path
     assert writer.closed and side.closed
 
 
-def test_an_attempt_never_runs_twice_in_one_directory(tmp_path: Path) -> None:
-    """Its first run may be asleep with the files open."""
+def test_attempt_never_runs_twice_in_same_directory(tmp_path: Path) -> None:
+    """The first run may be paused with its files still open."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
     run_attempt(commit, 0, token=5)
@@ -75,8 +75,8 @@ def test_an_attempt_never_runs_twice_in_one_directory(tmp_path: Path) -> None:
         commit.open_attempt(0, 0, 5)
 
 
-def test_a_file_is_made_once(tmp_path: Path) -> None:
-    """Opening an existing name for writing would empty what may be sealed."""
+def test_file_is_created_only_once(tmp_path: Path) -> None:
+    """Reopening it for writing could truncate a sealed file."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
     with commit.open_attempt(0, 0, 5) as attempt:
@@ -85,8 +85,8 @@ def test_a_file_is_made_once(tmp_path: Path) -> None:
             attempt.create("part-00000.txt")
 
 
-def test_an_attempt_that_fails_leaves_nothing(tmp_path: Path) -> None:
-    """A thousand failed attempts must not fill the disk until the job ends."""
+def test_failed_attempt_leaves_no_files(tmp_path: Path) -> None:
+    """Failed attempts must not fill the disk while the job is running."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
 
@@ -104,8 +104,8 @@ def test_an_attempt_that_fails_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("moment", ["create", "seal"])
-def test_an_attempt_whose_job_ended_meanwhile_is_told_so(tmp_path: Path, moment: str) -> None:
-    """Not an error of its own: nobody must count it as the task's failure."""
+def test_attempt_of_finished_job_raises_stage_gone(tmp_path: Path, moment: str) -> None:
+    """This must not count as a task failure."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
     attempt = commit.open_attempt(0, 0, 5)
@@ -122,19 +122,19 @@ def test_an_attempt_whose_job_ended_meanwhile_is_told_so(tmp_path: Path, moment:
     assert os.listdir(tmp_path) == []
 
 
-def test_a_full_disk_is_told_by_the_name_of_the_file() -> None:
-    """What was written last hindered the discarding: the job failed of a BufferError, and the part filled the disk."""
+def test_disk_full_error_names_file() -> None:
+    """A pending buffer must not cause a BufferError during discard, which would leave the part filling the disk."""
     writer = OutputWriter(FileSink(os.open("/dev/full", os.O_WRONLY), "/data/out/part-00000.txt"), "part-00000.txt")
     writer.write(b"x")
     with pytest.raises(OSError, match=r"No space left on device: '/data/out/part-00000.txt'") as caught:
         writer.flush()
-    assert caught.value.__traceback__ is not None  # Its frames, which hold the buffer, are there while it is handled.
+    assert caught.value.__traceback__ is not None  # The frames still reference the buffer during handling.
     writer.abandon()
 
 
-def test_a_sync_that_failed_while_more_was_written_is_told_at_every_sync() -> None:
-    """The system tells it once: a last sync that knows nothing of it would seal what never reached the disk."""
-    sink = FileSink(os.open("/dev/null", os.O_WRONLY))  # Takes everything, and refuses to be synced.
+def test_background_sync_error_is_raised_by_every_later_sync() -> None:
+    """The kernel reports it only once, so the final sync could otherwise seal data that never reached the disk."""
+    sink = FileSink(os.open("/dev/null", os.O_WRONLY))  # Accepts all writes, but fsync fails.
     sink.write(memoryview(bytes(AHEAD_BYTES)))
     for _ in range(2):
         with pytest.raises(OSError, match="Invalid argument"):
@@ -145,8 +145,8 @@ def test_a_sync_that_failed_while_more_was_written_is_told_at_every_sync() -> No
     sink.close()
 
 
-def test_a_large_file_is_whole_though_it_was_synced_in_between(tmp_path: Path) -> None:
-    """The thread that syncs must neither hold up nor lose what comes meanwhile."""
+def test_large_file_is_intact_after_background_syncs(tmp_path: Path) -> None:
+    """The sync thread must neither block nor lose concurrent writes."""
     sink = PosixDisk().open_new(str(tmp_path / "file"))
     piece = bytes(range(256)) * (AHEAD_BYTES >> 10)
     for _ in range(9):
@@ -156,8 +156,8 @@ def test_a_large_file_is_whole_though_it_was_synced_in_between(tmp_path: Path) -
     assert (tmp_path / "file").read_bytes() == piece * 9
 
 
-def test_set_up_does_not_read_all_names_beside_the_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each job would take longer with each earlier output."""
+def test_setup_does_not_list_all_siblings_of_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each job would slow down as earlier outputs accumulate."""
     for number in range(10):
         (tmp_path / f"day-{number}").mkdir()
     with monkeypatch.context() as patch:

@@ -1,4 +1,4 @@
-"""What the client refuses at submit, and what `recover` does with what it finds."""
+"""Output validation at submission, and `recover` on file systems."""
 
 import os
 from pathlib import Path
@@ -26,8 +26,8 @@ def refused(url: Path | str, *inputs: Path | str, if_exists: str = "error") -> s
     return message
 
 
-def test_an_output_has_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two spellings of one directory would be two path locks."""
+def test_output_path_is_canonicalized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two spellings of the same directory would take different path locks."""
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
     monkeypatch.chdir(tmp_path)
@@ -37,30 +37,30 @@ def test_an_output_has_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert check_output("link/out", "error") == expected
 
 
-def test_an_absent_or_empty_output_is_fine(tmp_path: Path) -> None:
-    """Directories above are made by set-up."""
+def test_absent_or_empty_output_is_accepted(tmp_path: Path) -> None:
+    """Setup creates any missing parents."""
     (tmp_path / "empty").mkdir()
     for name in ("empty", "absent", "a/b/c"):
         assert check_output(str(tmp_path / name), "error", [str(tmp_path / "in")]) == str(tmp_path.resolve() / name)
     assert os.listdir(tmp_path) == ["empty"]
 
 
-def test_an_output_of_ours_may_be_replaced_when_asked(tmp_path: Path) -> None:
-    """The default must never lose results; the message says how to ask."""
+def test_existing_output_is_replaced_only_on_request(tmp_path: Path) -> None:
+    """The default must never destroy results, and the error explains how to opt in."""
     run_job(make_commit(tmp_path / "out"))
     assert "use --if-exists replace" in refused(tmp_path / "out")
     check_output(str(tmp_path / "out"), "replace")
 
 
-def test_an_output_with_files_of_others_is_not_replaced(tmp_path: Path) -> None:
-    """Notes, or a chart, that somebody has put beside the parts would be deleted with them."""
+def test_output_with_foreign_files_is_not_replaced(tmp_path: Path) -> None:
+    """Files that a user added next to the parts would be deleted with them."""
     run_job(make_commit(tmp_path / "out"))
     (tmp_path / "out" / "notes.txt").write_text("mine")
     assert "holds notes.txt, which no job wrote there" in refused(tmp_path / "out", if_exists="replace")
 
 
-def test_mended_records_beside_those_kept_are_not_replaced(tmp_path: Path) -> None:
-    """That is where a person would put them, and the next run deleted them."""
+def test_output_with_user_files_in_bad_records_is_not_replaced(tmp_path: Path) -> None:
+    """Users are likely to save corrected records there."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
     commit.publish(Winners([run_attempt(commit, 0, bad="{}\n")], {}))
@@ -70,8 +70,8 @@ def test_mended_records_beside_those_kept_are_not_replaced(tmp_path: Path) -> No
     assert "holds _bad_records/mended.csv, which no job" in refused(tmp_path / "out", if_exists="replace")
 
 
-def test_foreign_outputs_are_refused_with_and_without_replace(tmp_path: Path) -> None:
-    """`--if-exists replace` on a home directory, mistyped, must be harmless."""
+def test_foreign_output_is_rejected_with_or_without_replace(tmp_path: Path) -> None:
+    """Accidentally using `--if-exists replace` on a home directory must be harmless."""
     (tmp_path / "file").write_text("")
     (tmp_path / "dir").mkdir()
     (tmp_path / "dir" / "x").write_text("")
@@ -84,8 +84,8 @@ def test_foreign_outputs_are_refused_with_and_without_replace(tmp_path: Path) ->
     assert "is a file" in refused(tmp_path / "file" / "out")
 
 
-def test_input_and_output_may_not_lie_in_each_other(tmp_path: Path) -> None:
-    """The next run would read this one's results; a replacement would delete the input."""
+def test_nested_input_and_output_are_rejected(tmp_path: Path) -> None:
+    """The next run would read this run's results, or a replacement would delete the input."""
     data = tmp_path / "data"
     data.mkdir()
     (data / "a.txt").write_text("")
@@ -101,38 +101,37 @@ def test_input_and_output_may_not_lie_in_each_other(tmp_path: Path) -> None:
     check_output(str(tmp_path / "data2"), "error", [str(data)])
 
 
-def test_a_parent_that_may_not_be_written_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before anything starts, not after all maps are done."""
+def test_unwritable_parent_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The job must fail at submission, not after all maps have run."""
     monkeypatch.setattr(checks.os, "access", lambda path, mode: False)
     assert f"no permission to write in {tmp_path}" in refused(tmp_path / "a" / "out")
 
 
-def test_an_output_that_is_protected_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A directory without write permission cannot be moved away, which publishing would find when all is done."""
+def test_write_protected_output_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A directory without write permission cannot be moved, so publication would fail after all the work."""
     output = tmp_path.resolve() / "out"
     run_job(make_commit(output))
     monkeypatch.setattr(checks.os, "access", lambda path, mode: path != str(output))
     assert f"no permission to write in {output}" in refused(output, if_exists="replace")
 
 
-def test_an_output_inside_another_is_refused(tmp_path: Path) -> None:
-    """Whoever replaces the outer one would delete the inner one, committed as it is."""
+def test_output_inside_another_output_is_rejected(tmp_path: Path) -> None:
+    """Replacing the outer output would delete the committed inner one."""
     run_job(make_commit(tmp_path / "out"))
     assert f"is inside {tmp_path.resolve()}/out, the output of" in refused(tmp_path / "out" / "a" / "b")
-    (tmp_path / "_SUCCESS").write_text("")  # Another program's.
+    (tmp_path / "_SUCCESS").write_text("")  # Written by another program.
     check_output(str(tmp_path / "new"), "error")
 
 
-def test_a_mount_point_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An empty volume of a container looks fine, and no rename can replace it: the job would fail when all is done."""
+def test_mount_point_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An empty container volume looks valid, but a rename cannot replace it, so the job would fail at commit."""
     (tmp_path / "volume").mkdir()
     monkeypatch.setattr(checks.os.path, "ismount", lambda path: path.endswith("/volume"))
     assert "is a mount point" in refused(tmp_path / "volume")
     check_output(str(tmp_path / "volume" / "out"), "error")
 
 
-def test_what_no_local_directory_can_be_is_refused() -> None:
-    """One line says what was found."""
+def test_invalid_local_path_is_rejected() -> None:
     assert "is not a local path" in refused("s3://bucket/out")
     assert "is not the path of a directory" in refused("")
     assert "is not UTF-8" in refused("/tmp/\udcff/out")
@@ -143,7 +142,7 @@ def test_what_no_local_directory_can_be_is_refused() -> None:
 RETRY = RetryPolicy(2, 1, no_sleep)
 
 
-def test_recover_leaves_an_undecided_stage_alone(tmp_path: Path) -> None:
+def test_recover_keeps_undecided_staging_directory(tmp_path: Path) -> None:
     """It may belong to a running job."""
     commit = make_commit(tmp_path / "out")
     prepare(commit)
@@ -154,7 +153,7 @@ def test_recover_leaves_an_undecided_stage_alone(tmp_path: Path) -> None:
 
 
 def decided(output: Path, number: int, winners: Winners, if_exists: IfExists = "error") -> str:
-    """Job `number` with its COMMIT.json written, and no more; returns its stage."""
+    """Run job `number` until its COMMIT.json is written, and return its staging directory."""
     commit = make_commit(output, number)
     record = make_record(
         commit.paths.job, output=str(output), if_exists=if_exists, winners=winners.winners, counters={}, inputs=[]
@@ -163,8 +162,8 @@ def decided(output: Path, number: int, winners: Winners, if_exists: IfExists = "
     return commit.paths.staging
 
 
-def test_recover_finishes_a_decided_job_by_its_stage_and_refuses_a_foreign_output(tmp_path: Path) -> None:
-    """Of two groups of masters at one output, the first wins; the other's stage is kept for its owner."""
+def test_recover_publishes_decided_job_and_refuses_foreign_output(tmp_path: Path) -> None:
+    """If two clusters write the same output, the first wins and the other's staging directory is kept."""
     output = tmp_path / "out"
     first = decided(output, 1, prepare(make_commit(output, 1)))
     second = decided(output, 2, prepare(make_commit(output, 2)))
@@ -176,8 +175,8 @@ def test_recover_finishes_a_decided_job_by_its_stage_and_refuses_a_foreign_outpu
     assert contents(output) == published
 
 
-def test_recover_follows_a_file_system_that_is_mounted_elsewhere(tmp_path: Path) -> None:
-    """The record names the path it had on the lost cluster's hosts."""
+def test_recover_handles_different_mount_point(tmp_path: Path) -> None:
+    """The record contains the path used on the lost cluster's hosts."""
     (tmp_path / "old").mkdir()
     decided(tmp_path / "old" / "out", 1, prepare(make_commit(tmp_path / "old" / "out", 1)))
     os.rename(tmp_path / "old", tmp_path / "new")
@@ -185,8 +184,8 @@ def test_recover_follows_a_file_system_that_is_mounted_elsewhere(tmp_path: Path)
     assert set(contents(tmp_path / "new" / "out")) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"}
 
 
-def test_recover_does_not_replace_the_output_of_a_newer_job(tmp_path: Path) -> None:
-    """Its masters were lost, the job was run again elsewhere, and `gc` still names the stage as one to recover."""
+def test_recover_does_not_replace_output_of_newer_job(tmp_path: Path) -> None:
+    """The job may have been rerun elsewhere after its masters were lost, while `gc` still suggests recovering it."""
     output = tmp_path / "out"
     stage = decided(output, 1, prepare(make_commit(output, 1)), if_exists="replace")
     run_job(make_commit(output, 2))
@@ -196,8 +195,8 @@ def test_recover_does_not_replace_the_output_of_a_newer_job(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("since", ["replaced", "removed"])
-def test_recover_tidies_up_after_an_output_that_was_published_and_is_gone(tmp_path: Path, since: str) -> None:
-    """It was refused for ever, and `gc` leaves to `recover` what is decided."""
+def test_recover_cleans_up_after_published_output_is_gone(tmp_path: Path, since: str) -> None:
+    """`gc` leaves decided jobs to `recover`, so refusing would leak the staging files forever."""
     output = tmp_path / "out"
     commit = make_commit(output, 1)
     winners = prepare(commit)
@@ -211,8 +210,8 @@ def test_recover_tidies_up_after_an_output_that_was_published_and_is_gone(tmp_pa
     assert os.listdir(tmp_path) == before
 
 
-def test_recover_brings_back_nothing_that_was_replaced(tmp_path: Path) -> None:
-    """A clean-up that was cut short has the old output, perhaps half of it; the new one may have moved on since."""
+def test_recover_does_not_restore_replaced_output(tmp_path: Path) -> None:
+    """An interrupted cleanup may hold part of the old output, and the new output may have been moved since."""
     output = tmp_path / "out"
     run_job(make_commit(output, 1))
     commit = make_commit(output, 2, if_exists="replace")
@@ -223,8 +222,8 @@ def test_recover_brings_back_nothing_that_was_replaced(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["kept"]
 
 
-def test_recover_finishes_what_a_retraction_or_clean_up_left(tmp_path: Path) -> None:
-    """Trash without a master to delete it stays for ever."""
+def test_recover_finishes_interrupted_retraction_or_cleanup(tmp_path: Path) -> None:
+    """Without masters, nothing else would delete the trash."""
     output = tmp_path / "out"
     commit = make_commit(output)
     prepare(commit)
@@ -233,8 +232,8 @@ def test_recover_finishes_what_a_retraction_or_clean_up_left(tmp_path: Path) -> 
     assert beside(output) == [] and not output.exists()
 
 
-def test_recover_stops_at_a_damaged_record(tmp_path: Path) -> None:
-    """Publishing what can be read of it would be half an output."""
+def test_recover_stops_at_corrupt_record(tmp_path: Path) -> None:
+    """Publishing the readable portion would produce a partial output."""
     output = tmp_path / "out"
     stage = Path(decided(output, 1, prepare(make_commit(output, 1))))
     record = (stage / "COMMIT.json").read_bytes()
@@ -242,5 +241,5 @@ def test_recover_stops_at_a_damaged_record(tmp_path: Path) -> None:
     with pytest.raises(CorruptData, match="is damaged"):
         recover(str(output), retry=RETRY)
     (stage / "COMMIT.json").write_bytes(record.replace(b"0000000001", b"0000000002"))
-    with pytest.raises(CorruptData, match="is of j-"):
+    with pytest.raises(CorruptData, match="belongs to j-"):
         recover(str(output), retry=RETRY)

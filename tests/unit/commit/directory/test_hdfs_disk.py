@@ -1,4 +1,4 @@
-"""Committing by renames that are not those of POSIX: HDFS's, and some that lie; struck and doubled at each request."""
+"""Commits with non-POSIX renames (HDFS, and stores that misreport results), with faults injected at each request."""
 
 import contextlib
 import errno
@@ -38,7 +38,7 @@ def make_commit(tree: FakeTree, number: int = 1, if_exists: IfExists = "error") 
 
 
 def seen(tree: FakeTree) -> tuple[str, list[str]] | None:
-    """What any reader finds at the output: whose it is, and every part whole; None if there is nothing."""
+    """Return the job and parts that a reader sees at the output, checking each part, or None if there is no output."""
     if OUT not in tree.entries:
         return None
     names = tree.names(OUT)
@@ -58,8 +58,8 @@ def job(number: int, parts: int = 2) -> tuple[str, list[str]]:
     return job_id_from_number(number), [f"part-{n:05d}.txt" for n in range(parts)]
 
 
-def test_an_output_appears_whole_and_alone(tree: FakeTree) -> None:
-    """Any reader sees nothing or all, whatever the renames were said to have done."""
+def test_output_appears_atomically_without_leftovers(tree: FakeTree) -> None:
+    """Readers see all or nothing, regardless of what the renames report."""
     commit = make_commit(tree)
     winners = prepare(commit, 3)
     assert seen(tree) is None
@@ -71,8 +71,8 @@ def test_an_output_appears_whole_and_alone(tree: FakeTree) -> None:
 
 
 @pytest.mark.parametrize("kind", REPLACING)
-def test_an_output_replaces_another_where_renames_are_refused(kind: type[FakeTree]) -> None:
-    """Old, for an instant nothing, new; nothing of the old is left."""
+def test_output_is_replaced_if_store_rejects_rename_onto_directory(kind: type[FakeTree]) -> None:
+    """Readers see the old output, briefly nothing, then the new output with no old files."""
     tree = kind()
     run_job(make_commit(tree, 1), 3)
     run_job(make_commit(tree, 2, "replace"), 2)
@@ -80,8 +80,8 @@ def test_an_output_replaces_another_where_renames_are_refused(kind: type[FakeTre
 
 
 @pytest.mark.parametrize("point", POINTS)
-def test_a_step_that_fails_at_any_point_is_finished_by_another(tree: FakeTree, point: str) -> None:
-    """Each step must be safe to repeat from wherever it was cut off."""
+def test_step_failing_at_any_point_is_finished_by_retry(tree: FakeTree, point: str) -> None:
+    """Each step must be safe to repeat after an interruption at any point."""
     commit = make_commit(tree)
     arm(f"{point}=error")
     run_job_struck(commit)
@@ -89,16 +89,16 @@ def test_a_step_that_fails_at_any_point_is_finished_by_another(tree: FakeTree, p
 
 
 class Stopped(BaseException):
-    """kill -9 of the process that sends the next request."""
+    """Simulates SIGKILL of the process that sends the next request."""
 
 
 def stop_before(tree: FakeTree, index: int, meanwhile: object = None) -> list[str]:
-    """At the request of this number: end, or do `meanwhile` and go on. Returns the requests as they come."""
+    """At request `index`, crash, or else run `meanwhile` and continue. Return a live list of the requests."""
     passed: list[str] = []
 
     def gate(request: str, path: str) -> None:
         if isinstance(tree, SaysYes | FailsAfterwards) and request in ("info", "list", "read"):
-            return  # What matters of those is how they change things; the looks between are struck with the others.
+            return  # Only mutating requests are fault points; the reads between them are covered implicitly.
         passed.append(f"{request} {path}")
         if len(passed) == index + 1:
             tree.gate = lambda request, path: None
@@ -111,14 +111,14 @@ def stop_before(tree: FakeTree, index: int, meanwhile: object = None) -> list[st
 
 
 def each_request(kind: type[FakeTree], if_exists: IfExists) -> Iterator[tuple[FakeTree, Winners, int]]:
-    """A tree for each request of a publication, up to where there is none left; with an old output, if any is."""
+    """Yield a fresh tree for each request of a publication, with an old output if one is to be replaced."""
     index, count = 0, 1
     while index < count:
         tree = kind()
         if if_exists == "replace":
             run_job(make_commit(tree, 1), 3)
         winners = prepare(make_commit(tree, 2, if_exists))
-        if index == 0:  # Count them, on a copy.
+        if index == 0:  # Count the requests on a copy.
             kept = dict(tree.entries)
             passed = stop_before(tree, 10_000)
             make_commit(tree, 2, if_exists).publish(winners)
@@ -130,8 +130,8 @@ def each_request(kind: type[FakeTree], if_exists: IfExists) -> Iterator[tuple[Fa
 
 
 @pytest.mark.parametrize(("kind", "if_exists"), [*((k, "error") for k in TREES), *((k, "replace") for k in REPLACING)])
-def test_a_publisher_killed_at_any_request_is_followed_by_another(kind: type[FakeTree], if_exists: IfExists) -> None:
-    """Readers see the old output, nothing, or the new: never a mixture."""
+def test_publisher_killed_at_any_request_is_finished_by_another(kind: type[FakeTree], if_exists: IfExists) -> None:
+    """Readers see the old output, nothing, or the new output, but never a mixture."""
     for tree, winners, index in each_request(kind, if_exists):
         stop_before(tree, index)
         with contextlib.suppress(Stopped):
@@ -145,8 +145,8 @@ def test_a_publisher_killed_at_any_request_is_followed_by_another(kind: type[Fak
 
 @pytest.mark.parametrize("until", ["published", "cleaned up", "replaced", "retracted"])
 @pytest.mark.parametrize(("kind", "if_exists"), [*((k, "error") for k in TREES), *((k, "replace") for k in REPLACING)])
-def test_a_publisher_that_wakes_late_changes_nothing(kind: type[FakeTree], if_exists: IfExists, until: str) -> None:
-    """It would take away the next job's output, or a failed job's would appear."""
+def test_stale_publisher_changes_nothing(kind: type[FakeTree], if_exists: IfExists, until: str) -> None:
+    """It could otherwise remove the next job's output or publish a failed job."""
     if until == "replaced" and kind is MovesInside:
         pytest.skip("nothing is replaced there")
     for tree, winners, index in each_request(kind, if_exists):
@@ -178,8 +178,8 @@ def test_a_publisher_that_wakes_late_changes_nothing(kind: type[FakeTree], if_ex
         assert beside(tree) == [], index
 
 
-def test_a_set_up_that_wakes_late_neither_hides_the_stage_nor_brings_the_job_back(tree: FakeTree) -> None:
-    """Where renames move inside, its instance of the stage lands within the one that counts."""
+def test_stale_setup_neither_hides_staging_nor_revives_job(tree: FakeTree) -> None:
+    """Where renames move into existing directories, its instance ends up nested in the current one."""
     index, is_done = 0, False
     while not is_done:
         tree.entries = {"": None}
@@ -204,8 +204,8 @@ def test_a_set_up_that_wakes_late_neither_hides_the_stage_nor_brings_the_job_bac
     assert index > 10
 
 
-def test_an_attempt_runs_once_and_not_after_the_job(tree: FakeTree) -> None:
-    """Making a directory that exists is no error there: who was first is decided by a rename."""
+def test_attempt_runs_once_and_never_after_job(tree: FakeTree) -> None:
+    """mkdir succeeds on existing directories there, so a rename decides the race."""
     commit = make_commit(tree)
     commit.set_up()
     winner = run_attempt(commit, 0, attempt=1, token=100)
@@ -218,8 +218,8 @@ def test_an_attempt_runs_once_and_not_after_the_job(tree: FakeTree) -> None:
     assert beside(tree) == []
 
 
-def test_what_somebody_else_made_at_the_outputs_name_stays_as_it_is(tree: FakeTree) -> None:
-    """Between the look and the rename: HDFS would move our output into it, where globs would find it."""
+def test_foreign_directory_at_output_is_untouched(tree: FakeTree) -> None:
+    """If it appears between the check and the rename, HDFS moves the output into it, where globs would match it."""
     commit = make_commit(tree)
     winners = prepare(commit)
 
@@ -236,8 +236,8 @@ def test_what_somebody_else_made_at_the_outputs_name_stays_as_it_is(tree: FakeTr
     assert tree.names(OUT) == ["mine"] and beside(tree) == []
 
 
-def test_the_probe_finds_out_what_renames_do() -> None:
-    """Replacing, merging and doing nothing are no way to publish; a manifest is used there."""
+def test_probe_detects_rename_semantics() -> None:
+    """Renames that replace, merge or do nothing cannot publish, so such stores use a manifest commit."""
     outcomes = {FakeTree: RenameResult.OCCUPIED, MovesInside: RenameResult.INSIDE, Replaces: RenameResult.DONE}
     for kind, outcome in outcomes.items():
         tree = kind()
@@ -246,8 +246,8 @@ def test_the_probe_finds_out_what_renames_do() -> None:
         assert tree.names("/results") == []
 
 
-def test_a_rename_is_what_it_did_and_not_what_it_said() -> None:
-    """Success that was none would be an output that is not there; a failure that was none, a job run twice."""
+def test_rename_result_is_verified_rather_than_trusted() -> None:
+    """A false success would report a missing output, and a false failure would run the job twice."""
     for kind, outcomes in (
         (SaysYes, [RenameResult.DONE, RenameResult.NOTHING]),
         (FailsAfterwards, [RenameResult.DONE] * 2),
@@ -267,8 +267,8 @@ def test_a_rename_is_what_it_did_and_not_what_it_said() -> None:
     )
 
 
-def test_a_rename_that_nobody_does_is_an_error_that_time_may_mend() -> None:
-    """Patience tries again, and says what was not done in the end."""
+def test_rename_without_effect_is_retryable_error() -> None:
+    """The retry policy retries it and finally reports the failed operation."""
     tree = FakeTree()
     tree.make("/a/x")
     tree.do_rename = lambda source, target: None  # type: ignore[method-assign]

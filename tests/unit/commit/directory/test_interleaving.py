@@ -1,7 +1,7 @@
-"""A model of all that may touch one output at once: publishers, retractors, cleaners and set-ups of one job and the
-next, stepped, stopped and killed operation by operation in an order that hypothesis draws, and judged by a reader.
+"""A model test of concurrent setup, publication, retraction and cleanup by successive jobs at one output.
 
-The table of job_lifecycle.py says what is due, as in the masters, and gets every report, however late.
+Hypothesis steps, pauses and kills the actors one operation at a time, while a reader checks the invariants. As on the
+masters, the job_lifecycle.py table selects the next step and receives every report, however late.
 """
 
 import errno
@@ -32,7 +32,7 @@ from tests.support.commit_fixtures import contents, make_commit, prepare, run_jo
 
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 FOREIGN = {"foreign": "mine"}
-ACTORS_MAX = 8  # Alive at once.
+ACTORS_MAX = 8  # Concurrent actors.
 EXAMPLES = int(os.environ.get("COMMIT_EXAMPLES", "30"))
 
 Seen = dict[str, str] | None
@@ -40,14 +40,14 @@ Seen = dict[str, str] | None
 
 @cache
 def output_of(number: int) -> dict[str, str]:
-    """What job `number` writes when it is alone."""
+    """Return the output that job `number` writes when run in isolation."""
     with tempfile.TemporaryDirectory(dir=MEMORY) as directory:
         run_job(make_commit(Path(directory) / "out", number))
         return contents(Path(directory) / "out")
 
 
 class Disk(SteppedDisk):
-    """The output's name may be refused for a while: a read-only remount, say."""
+    """A disk that can temporarily reject renames at the output path, as after a read-only remount."""
 
     def __init__(self, actor: Actor, world: "World") -> None:
         super().__init__(actor)
@@ -61,7 +61,7 @@ class Disk(SteppedDisk):
 
 
 class Job:
-    """One job, as the masters see it, with the processes that work for it."""
+    """The masters' view of one job, and the actors working on it."""
 
     def __init__(self, world: "World", number: int, if_exists: IfExists) -> None:
         self.world = world
@@ -91,14 +91,14 @@ class Job:
         self.actors.append((kind, actor))
 
     def collect(self) -> None:
-        """Reports of actors that have ended, in the order in which they were started."""
+        """Process the reports of finished actors, in start order."""
         for kind, actor in [found for found in self.actors if found[1].is_done]:
             self.actors.remove((kind, actor))
             event = self._event(kind, actor)
             if event is not None:
                 self.state = next_phase(self.state, event)
             if kind is TaskKind.SETUP and is_ended(self.state):
-                self.commit().clean_up()  # What an agent does that is told: gone.
+                self.commit().clean_up()  # As an agent does on learning that the job is gone.
 
     def _event(self, kind: TaskKind, actor: Actor) -> JobEvent | None:
         if kind is TaskKind.SETUP:
@@ -113,12 +113,12 @@ class Job:
 
 
 class World:
-    """One output, the jobs that write there one after another, and a reader."""
+    """One output, the successive jobs that write it, and a reader."""
 
     def __init__(self, directory: str, before: str, if_exists: IfExists) -> None:
         self.output = Path(directory) / "out"
         self.is_broken = False
-        self.is_disturbed = False  # Somebody put something at the output's name.
+        self.is_disturbed = False  # A third party created something at the output path.
         if before == "old":
             run_job(make_commit(self.output, 1))
         elif before == "empty":
@@ -126,7 +126,7 @@ class World:
         self.before = self.look()
         self.job = Job(self, 2, if_exists)
         self.jobs = [self.job]
-        self.newest = 1  # The youngest job whose output was seen.
+        self.newest = 1  # The newest job whose output has been observed.
         for _ in range(2):
             self.job.start(TaskKind.SETUP)
 
@@ -157,7 +157,7 @@ class World:
         self.go_on()
 
     def go_on(self) -> None:
-        """The masters: reports in, the next step or the next job out."""
+        """Act as the masters: process reports, then start the next step or job."""
         for job in self.jobs:
             job.collect()
         if self.job.state is JobPhase.QUEUED:
@@ -168,7 +168,7 @@ class World:
         self.judge()
 
     def judge(self) -> None:
-        """What a reader may see now."""
+        """Check the invariants on the state that a reader currently sees."""
         seen = self.look()
         if self.is_disturbed and seen == FOREIGN:
             return
@@ -179,7 +179,7 @@ class World:
                 "G4: it has vanished"
             )
             return
-        number = next(number for number in (1, 2, 3) if seen == output_of(number))  # A mixture is none of them.
+        number = next(number for number in (1, 2, 3) if seen == output_of(number))  # A mixed output matches none.
         assert number >= self.newest, f"{number} came back after {self.newest}"
         self.newest = number
         second = self.jobs[0]
@@ -195,7 +195,7 @@ class World:
             )
 
     def settle(self) -> None:
-        """No more faults: the jobs must come to their ends, whatever sleeps meanwhile; then the sleepers wake."""
+        """Stop injecting faults, check that all jobs finish despite paused actors, then resume those actors."""
         self.is_broken = False
         for _ in range(100):
             due = commit_task_due(self.job.state)
@@ -257,15 +257,15 @@ def play(before: str, if_exists: IfExists, actions: list[tuple[str, int, int]]) 
 @given(
     st.sampled_from(["old", "nothing", "empty"]), st.sampled_from(["error", "replace"]), st.lists(ACTIONS, max_size=60)
 )
-def test_a_reader_sees_old_nothing_new_whatever_sleeps_dies_or_wakes(
+def test_reader_sees_old_then_nothing_then_new_under_pauses_and_crashes(
     before: str, if_exists: IfExists, actions: list[tuple[str, int, int]]
 ) -> None:
-    """The promise of the product. Broken by any operation that is not harmless when late, doubled or half done."""
+    """This core guarantee requires every operation to be harmless when delayed, repeated or interrupted."""
     play(before, if_exists, actions)
 
 
 @settings(max_examples=EXAMPLES, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.sampled_from(["old", "nothing"]), st.lists(DISTURBED, max_size=60))
-def test_what_others_put_at_the_output_is_never_touched(before: str, actions: list[tuple[str, int, int]]) -> None:
-    """Another program, or another group of masters, knows nothing of our path lock."""
+def test_foreign_files_at_output_are_never_modified(before: str, actions: list[tuple[str, int, int]]) -> None:
+    """Other programs and clusters do not honor this cluster's path lock."""
     play(before, "replace", actions)

@@ -1,4 +1,4 @@
-"""Publish, retract and clean up, one process at a time: what is there before and after, and each refusal."""
+"""Publication, retraction and cleanup by one process at a time, including each kind of refusal."""
 
 import errno
 import os
@@ -21,8 +21,8 @@ def job_of(directory: Path) -> str:
     return decode_manifest((directory / "_SUCCESS").read_bytes(), where="").job
 
 
-def test_nothing_is_visible_before_and_everything_after_publication(output: Path) -> None:
-    """The whole promise: a reader that finds _SUCCESS finds every part it lists, and nothing else of ours stays."""
+def test_publication_is_atomic(output: Path) -> None:
+    """A reader that sees _SUCCESS sees every listed part, and no staging files remain."""
     commit = make_commit(output)
     winners = prepare(commit, 3)
     assert not output.exists()
@@ -36,8 +36,8 @@ def test_nothing_is_visible_before_and_everything_after_publication(output: Path
     assert beside(output) == []
 
 
-def test_every_step_may_be_repeated_at_once_and_after_the_end(output: Path) -> None:
-    """Steps are assigned again whenever their answer is lost."""
+def test_every_step_is_idempotent(output: Path) -> None:
+    """A step is reassigned whenever its response is lost."""
     commit = make_commit(output)
     winners = prepare(commit)
     commit.set_up()
@@ -51,8 +51,8 @@ def test_every_step_may_be_repeated_at_once_and_after_the_end(output: Path) -> N
     assert contents(output) == published and beside(output) == []
 
 
-def test_losers_files_are_not_published(output: Path) -> None:
-    """A loser wakes and closes its files at any time; only what the log chose may be read."""
+def test_files_of_losing_attempts_are_not_published(output: Path) -> None:
+    """A losing attempt may seal its files at any time, but only the winners in the log may be published."""
     commit = make_commit(output)
     commit.set_up()
     run_attempt(commit, 0, attempt=0, token=5, text="loser\n")
@@ -61,15 +61,15 @@ def test_losers_files_are_not_published(output: Path) -> None:
     assert contents(output)["part-00000.txt"] == "winner\n"
 
 
-def test_an_empty_directory_is_replaced_and_needs_no_permission_to_replace(output: Path) -> None:
-    """People make the output directory beforehand."""
+def test_empty_directory_is_replaced_without_replace_option(output: Path) -> None:
+    """Users often create the output directory in advance."""
     output.mkdir(parents=True)
     run_job(make_commit(output))
     assert job_of(output).endswith("1")
 
 
-def test_replace_swaps_whole_outputs_of_ours(output: Path) -> None:
-    """Parts of the old output among the new ones would be read as results."""
+def test_replace_swaps_entire_output(output: Path) -> None:
+    """Old parts left among the new ones would be read as results."""
     run_job(make_commit(output), 3)
     (output / "notes.txt").write_text("by hand")
     run_job(make_commit(output, 2, if_exists="replace"), 2)
@@ -77,22 +77,22 @@ def test_replace_swaps_whole_outputs_of_ours(output: Path) -> None:
     assert job_of(output).endswith("2") and beside(output) == []
 
 
-def test_a_job_of_no_partitions_leaves_success_alone(output: Path) -> None:
-    """An input without a single file that counts is still a job that ends."""
+def test_job_without_partitions_writes_only_success(output: Path) -> None:
+    """A job with no input files must still finish."""
     run_job(make_commit(output), 0)
     assert set(contents(output)) == {"_SUCCESS"}
 
 
 def state_of(path: Path) -> tuple[int, ...]:
-    """What a change would change; looking at a directory changes its time of access."""
+    """Return the stat fields that a modification would change. Access time is excluded, since listing updates it."""
     found = os.lstat(path)
     return found.st_ino, found.st_mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
 @pytest.mark.parametrize("if_exists", ["error", "replace"])
 @pytest.mark.parametrize("foreign", ["file", "directory", "spark", "dangling link", "link"])
-def test_a_foreign_output_is_refused_and_untouched(output: Path, foreign: str, if_exists: str) -> None:
-    """What somebody put there while the job ran is theirs."""
+def test_foreign_output_is_refused_and_untouched(output: Path, foreign: str, if_exists: str) -> None:
+    """Files that a third party created during the job must be preserved."""
     commit = make_commit(output, if_exists=if_exists)  # type: ignore[arg-type]
     winners = prepare(commit)
     elsewhere = output.parent / "elsewhere"
@@ -115,8 +115,8 @@ def test_a_foreign_output_is_refused_and_untouched(output: Path, foreign: str, i
     assert [name for name in beside(output) if name != "elsewhere"] == []
 
 
-def test_an_output_of_ours_is_refused_unless_replace_was_asked_for(output: Path) -> None:
-    """Two groups of masters know nothing of each other's path locks: the loser fails and says whose it is."""
+def test_existing_output_is_refused_without_replace(output: Path) -> None:
+    """Clusters do not share path locks, so the losing job fails and names the winner."""
     commit = make_commit(output, 2)
     winners = prepare(commit)
     run_job(make_commit(output, 1))
@@ -126,8 +126,8 @@ def test_an_output_of_ours_is_refused_unless_replace_was_asked_for(output: Path)
     assert job_of(output).endswith("1")
 
 
-def test_a_retraction_puts_the_replaced_output_back(output: Path) -> None:
-    """A job that fails must not cost its user the results he had."""
+def test_retraction_restores_replaced_output(output: Path) -> None:
+    """A failed job must not destroy the previous results."""
     run_job(make_commit(output, 1))
     before = contents(output)
     full = FaultyDisk(lambda name, path: OSError(errno.EROFS, "") if (name, path) == ("rename", str(output)) else None)
@@ -143,8 +143,8 @@ def test_a_retraction_puts_the_replaced_output_back(output: Path) -> None:
     assert contents(output) == before and beside(output) == []
 
 
-def test_a_replaced_output_whose_name_is_taken_is_kept_beside_it(output: Path) -> None:
-    """Deleting it with the trash would lose both outputs; putting it back would lose the foreign one."""
+def test_replaced_output_is_set_aside_if_its_path_is_occupied(output: Path) -> None:
+    """Deleting it with the trash would lose both outputs, and restoring it would destroy the foreign one."""
     run_job(make_commit(output, 1))
     before = contents(output)
     full = FaultyDisk(lambda name, path: OSError(errno.EROFS, "") if (name, path) == ("rename", str(output)) else None)
@@ -160,8 +160,8 @@ def test_a_replaced_output_whose_name_is_taken_is_kept_beside_it(output: Path) -
     assert contents(commit.paths.set_aside) == before
 
 
-def test_a_retraction_after_a_rename_that_did_happen_says_published(output: Path) -> None:
-    """The rename worked, its sync failed: FAILED would contradict what readers see."""
+def test_retraction_after_successful_rename_reports_published(output: Path) -> None:
+    """If the rename succeeded but its sync failed, FAILED would contradict what readers see."""
     parent = str(output.parent)
     winners = prepare(make_commit(output))
     broken = FaultyDisk(
@@ -173,8 +173,8 @@ def test_a_retraction_after_a_rename_that_did_happen_says_published(output: Path
     assert set(contents(output)) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"}
 
 
-def test_publication_is_impossible_after_a_retraction(output: Path) -> None:
-    """FAILED was logged; a publisher that wakes must find nothing to rename."""
+def test_publication_is_impossible_after_retraction(output: Path) -> None:
+    """Once FAILED is logged, a stale publisher must find nothing to rename."""
     commit = make_commit(output)
     winners = prepare(commit)
     assert commit.retract() == "withdrawn"
@@ -183,8 +183,8 @@ def test_publication_is_impossible_after_a_retraction(output: Path) -> None:
     assert not output.exists()
 
 
-def test_an_output_that_was_removed_before_the_answer_is_refused_at_once(output: Path) -> None:
-    """The publisher was killed after its rename, the user deleted the output: COMMITTED would be a lie."""
+def test_output_removed_before_report_is_refused_immediately(output: Path) -> None:
+    """If the publisher died after its rename and the user deleted the output, COMMITTED would be wrong."""
     commit = make_commit(output)
     winners = prepare(commit)
     commit.publish(winners)
@@ -194,8 +194,8 @@ def test_an_output_that_was_removed_before_the_answer_is_refused_at_once(output:
     assert commit.retract() == "withdrawn"
 
 
-def test_a_full_disk_is_tried_again_with_pauses_and_then_refused(output: Path) -> None:
-    """Space may come back; a job that waits for ever holds its path for ever."""
+def test_full_disk_is_retried_with_delay_then_refused(output: Path) -> None:
+    """Space may be freed, but retrying forever would hold the path lock forever."""
     pauses: list[float] = []
     full = FaultyDisk(lambda name, path: OSError(errno.ENOSPC, "", path) if name == "write_new" else None)
     winners = prepare(make_commit(output))
@@ -207,8 +207,7 @@ def test_a_full_disk_is_tried_again_with_pauses_and_then_refused(output: Path) -
     assert job_of(output).endswith("1")
 
 
-def test_a_full_disk_that_empties_meanwhile_is_no_refusal(output: Path) -> None:
-    """Same; the second try gets through."""
+def test_transient_full_disk_succeeds_on_retry(output: Path) -> None:
     errors = [OSError(errno.ENOSPC, ""), OSError(errno.ESTALE, "")]
     disk = FaultyDisk(lambda name, path: errors.pop() if errors and name == "write_new" else None)
     commit = make_commit(output, disk=disk)
@@ -217,8 +216,8 @@ def test_a_full_disk_that_empties_meanwhile_is_no_refusal(output: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EROFS, errno.EPERM])
-def test_no_permission_is_refused_at_once(output: Path, number: int) -> None:
-    """Ten tries at half a second would only make the user wait."""
+def test_permission_error_is_refused_immediately(output: Path, number: int) -> None:
+    """Retrying a permanent error would only delay the failure."""
     pauses: list[float] = []
     disk = FaultyDisk(lambda name, path: OSError(number, "", path) if path == str(output) else None)
     commit = make_commit(output, disk=disk, sleep=pauses.append)
@@ -228,8 +227,8 @@ def test_no_permission_is_refused_at_once(output: Path, number: int) -> None:
     assert pauses == []
 
 
-def test_a_lost_winner_is_damage_and_not_a_new_run(output: Path) -> None:
-    """It was synced and sealed: that it is gone means the disk, or somebody, lost it."""
+def test_missing_winner_file_is_corruption_and_not_rerun(output: Path) -> None:
+    """The file was synced and sealed, so its absence means data loss."""
     commit = make_commit(output)
     winners = prepare(commit)
     os.unlink(os.path.join(commit.paths.attempt(partition=1, attempt=0, token=101), "_part-00001_txt.jr"))
@@ -238,8 +237,8 @@ def test_a_lost_winner_is_damage_and_not_a_new_run(output: Path) -> None:
     assert not output.exists()
 
 
-def test_a_winner_of_another_size_is_damage(output: Path) -> None:
-    """_SUCCESS would promise bytes that are not there."""
+def test_winner_file_with_wrong_size_is_corruption(output: Path) -> None:
+    """_SUCCESS would list bytes that do not exist."""
     commit = make_commit(output)
     winners = prepare(commit)
     path = os.path.join(commit.paths.attempt(partition=0, attempt=0, token=100), "_part-00000_txt.jr")
@@ -248,15 +247,15 @@ def test_a_winner_of_another_size_is_damage(output: Path) -> None:
         commit.publish(winners)
 
 
-def test_set_up_is_refused_where_the_parent_is_a_file(tmp_path: Path) -> None:
+def test_setup_is_refused_if_parent_is_a_file(tmp_path: Path) -> None:
     """The job fails before any user code runs."""
     (tmp_path / "file").write_text("")
     with pytest.raises(CommitRefused, match=r"Not a directory|File exists"):
         make_commit(tmp_path / "file" / "out").set_up()
 
 
-def test_set_up_is_refused_where_renames_replace_full_directories(output: Path) -> None:
-    """Publishing rests on it; better to know before the work than after."""
+def test_setup_is_refused_if_rename_replaces_nonempty_directory(output: Path) -> None:
+    """Publication depends on this, so it is checked before any work is done."""
 
     class ReplacingDisk(FaultyDisk):
         def rename(self, source: str, target: str) -> None:
@@ -268,8 +267,8 @@ def test_set_up_is_refused_where_renames_replace_full_directories(output: Path) 
         make_commit(output, disk=ReplacingDisk(lambda name, path: None)).set_up()
 
 
-def test_an_attempt_after_clean_up_makes_nothing(output: Path) -> None:
-    """`makedirs` by a late attempt would litter the user's directory for ever."""
+def test_attempt_after_cleanup_creates_nothing(output: Path) -> None:
+    """`makedirs` in a stale attempt would leak directories next to the user's output."""
     commit = make_commit(output)
     commit.set_up()
     commit.clean_up()
@@ -278,8 +277,8 @@ def test_an_attempt_after_clean_up_makes_nothing(output: Path) -> None:
     assert beside(output) == []
 
 
-def test_clean_up_that_cannot_delete_fails_and_may_be_repeated(output: Path) -> None:
-    """A clean-up answered too early would release the path with the stage still there."""
+def test_cleanup_fails_if_deletion_fails_and_can_be_retried(output: Path) -> None:
+    """Reporting success too early would release the path while the staging directory still exists."""
     commit = make_commit(output)
     winners = prepare(commit)
     commit.publish(winners)
@@ -290,8 +289,8 @@ def test_clean_up_that_cannot_delete_fails_and_may_be_repeated(output: Path) -> 
     assert beside(output) == []
 
 
-def test_clean_up_finds_a_stage_beside_its_own_trash(output: Path) -> None:
-    """A set-up that wakes while the trash is deleted makes the stage once more."""
+def test_cleanup_handles_staging_directory_next_to_trash(output: Path) -> None:
+    """A stale setup can recreate the staging directory while the trash is being deleted."""
     commit = make_commit(output)
     prepare(commit)
     os.rename(commit.paths.staging, commit.paths.trash)
@@ -300,6 +299,6 @@ def test_clean_up_finds_a_stage_beside_its_own_trash(output: Path) -> None:
     assert beside(output) == []
 
 
-def test_clean_up_of_a_stage_that_never_was_is_fine(output: Path) -> None:
-    """A job killed while queued is cleaned like any other."""
+def test_cleanup_without_staging_directory_succeeds(output: Path) -> None:
+    """A job killed while queued is cleaned up like any other."""
     make_commit(output).clean_up()

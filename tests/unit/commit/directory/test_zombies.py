@@ -1,4 +1,4 @@
-"""Processes stopped before each operation, and woken when the job has long ended and another has the output."""
+"""Stale processes, paused before each operation and resumed after another job has taken over the output."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from tests.support.commit_fixtures import beside, contents, make_commit, prepare
 
 @pytest.fixture
 def output() -> Iterator[Path]:
-    """In memory, if there is such a place: thousands of operations, and no power to cut."""
+    """An output on a RAM disk if available, since these tests run thousands of operations and need no durability."""
     memory = "/dev/shm"
     directory = tempfile.mkdtemp(dir=memory if os.access(memory, os.W_OK) else None)
     yield Path(directory) / "out"
@@ -34,7 +34,7 @@ def publisher(output: Path, winners: Winners) -> Actor:
 
 
 def operations(output: Path, start: Callable[[], Actor]) -> int:
-    """How many operations an undisturbed actor does; afterwards all is as before."""
+    """Count the operations of an uninterrupted actor, and restore the previous state."""
     saved = output.parent.with_name(output.parent.name + "-saved")
     shutil.copytree(output.parent, saved)
     actor, count = start(), 0
@@ -49,8 +49,8 @@ def operations(output: Path, start: Callable[[], Actor]) -> int:
 
 @pytest.mark.parametrize("before", ["an old output", "nothing", "an empty directory", "an old output, deleted by hand"])
 @pytest.mark.parametrize("wakes", ["before clean-up", "after clean-up", "after the next job"])
-def test_a_publisher_that_wakes_late_changes_nothing(output: Path, before: str, wakes: str) -> None:
-    """The next job's output would vanish, or become that of the last."""
+def test_stale_publisher_changes_nothing(output: Path, before: str, wakes: str) -> None:
+    """It could otherwise delete the next job's output or replace it with its own."""
     index, total = 0, 0
     old: dict[str, str] = {}
     while index <= total:
@@ -83,8 +83,8 @@ def test_a_publisher_that_wakes_late_changes_nothing(output: Path, before: str, 
 
 
 @pytest.mark.parametrize("paused_at", ["rename {output} ", "rename .* {output}$"], ids=["making way", "publishing"])
-def test_a_publisher_and_a_set_up_that_wake_together_change_nothing(output: Path, paused_at: str) -> None:
-    """The set-up makes the stage again: a publisher must not take that for the one it knew."""
+def test_stale_publisher_and_stale_setup_together_change_nothing(output: Path, paused_at: str) -> None:
+    """The setup recreates the staging directory, which the publisher must not mistake for the original."""
     index, ran_out = 0, False
     while not ran_out:
         run_job(replacing(output, 1))
@@ -111,8 +111,8 @@ def test_a_publisher_and_a_set_up_that_wake_together_change_nothing(output: Path
 
 
 @pytest.mark.parametrize("step", ["clean_up", "retract", "discard_attempt"])
-def test_every_other_step_that_wakes_after_the_next_job_changes_nothing(output: Path, step: str) -> None:
-    """Cleaners and retractors are processes too."""
+def test_other_stale_steps_change_nothing(output: Path, step: str) -> None:
+    """Cleanup and retraction can be paused too."""
     bodies: dict[str, Callable[[DirectoryCommitter], object]] = {
         "clean_up": lambda commit: commit.clean_up(),
         "retract": lambda commit: commit.retract(),
@@ -139,8 +139,8 @@ def test_every_other_step_that_wakes_after_the_next_job_changes_nothing(output: 
         index += 1
 
 
-def test_a_set_up_whose_job_is_cleaned_up_meanwhile_gives_up(output: Path) -> None:
-    """Tried again, it would make the stage anew, and nobody would clean up a second time."""
+def test_setup_aborts_if_job_is_cleaned_up_concurrently(output: Path) -> None:
+    """A retry would recreate the staging directory, which would never be cleaned up again."""
     index, ran_out = 0, False
     while not ran_out:
         setup = Actor("set-up", lambda disk: replacing(output, 2, disk).set_up())
@@ -157,8 +157,8 @@ def test_a_set_up_whose_job_is_cleaned_up_meanwhile_gives_up(output: Path) -> No
     assert index > 10
 
 
-def test_parallel_publishers_stopped_at_any_operation_tolerate_each_other(output: Path) -> None:
-    """The leader may have lost one's answer and assigned the step again: both must find it done."""
+def test_concurrent_publishers_succeed_when_paused_at_any_operation(output: Path) -> None:
+    """The leader reassigns the step if a response is lost, and both publishers must report success."""
     index, ran_out = 0, False
     while not ran_out:
         run_job(replacing(output, 1))

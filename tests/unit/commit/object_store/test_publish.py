@@ -1,4 +1,4 @@
-"""Committing to a store in memory: every kind, every way in which stores are wrong, every step struck or doubled."""
+"""Commits to in-memory stores of each kind, with store defects and with faults injected at each step."""
 
 import errno
 import threading
@@ -32,11 +32,11 @@ def store(request: pytest.FixtureRequest) -> Iterator[FakeStore]:
 
 
 class Stopped(BaseException):
-    """kill -9 of the process that sends the next request."""
+    """Simulates SIGKILL of the process that sends the next request."""
 
 
 def stop_at(store: FakeStore, index: int) -> list[str]:
-    """Let so many requests pass and stop at the next; returns the requests as they come."""
+    """Allow `index` requests and crash at the next. Return a live list of the requests."""
     seen: list[str] = []
 
     def gate(request: str, path: str) -> None:
@@ -52,8 +52,8 @@ def go_on(store: FakeStore) -> None:
     store.gate = lambda request, path: None
 
 
-def test_nothing_is_visible_before_and_everything_after_publication(store: FakeStore) -> None:
-    """A reader that finds _SUCCESS finds every part; what is left below the output is what it lists."""
+def test_publication_is_atomic(store: FakeStore) -> None:
+    """A reader that sees _SUCCESS sees every part, and only listed files remain under the output."""
     commit = make_commit(store)
     winners = prepare(commit, 3)
     assert seen_by_readers(store) is None
@@ -64,8 +64,8 @@ def test_nothing_is_visible_before_and_everything_after_publication(store: FakeS
     assert len(files(store)) == 4 and not store.pending
 
 
-def test_every_step_may_be_repeated_at_once_and_after_the_end(store: FakeStore) -> None:
-    """Steps are assigned again whenever their answer is lost."""
+def test_every_step_is_idempotent(store: FakeStore) -> None:
+    """A step is reassigned whenever its response is lost."""
     commit = make_commit(store)
     winners = prepare(commit)
     commit.set_up()
@@ -79,8 +79,8 @@ def test_every_step_may_be_repeated_at_once_and_after_the_end(store: FakeStore) 
     assert seen_by_readers(store) == expected(commit)
 
 
-def test_an_output_replaces_another_whole(store: FakeStore) -> None:
-    """Parts of the old one among the new ones would be read as results."""
+def test_replace_swaps_entire_output(store: FakeStore) -> None:
+    """Old parts left among the new ones would be read as results."""
     run_job(make_commit(store, 1), 3)
     commit = make_commit(store, 2)
     run_job(commit, 2)
@@ -88,8 +88,8 @@ def test_an_output_replaces_another_whole(store: FakeStore) -> None:
     assert len(files(store)) == 3
 
 
-def test_a_loser_is_withdrawn_and_an_attempt_runs_once(store: FakeStore) -> None:
-    """Only what the log chose may be released; one name is written once."""
+def test_losing_attempt_is_withdrawn_and_attempt_runs_once(store: FakeStore) -> None:
+    """Only the winners in the log may be released, and no path is written twice."""
     commit = make_commit(store)
     commit.set_up()
     run_attempt(commit, 0, attempt=0, token=5)
@@ -104,8 +104,8 @@ def test_a_loser_is_withdrawn_and_an_attempt_runs_once(store: FakeStore) -> None
 
 
 @pytest.mark.parametrize("point", POINTS)
-def test_a_step_that_fails_at_any_point_is_finished_by_another(store: FakeStore, point: str) -> None:
-    """Each step must be safe to repeat from wherever it was cut off."""
+def test_step_failing_at_any_point_is_finished_by_retry(store: FakeStore, point: str) -> None:
+    """Each step must be safe to repeat after an interruption at any point."""
     old = make_commit(store, 1)
     run_job(old, 3)
     commit = make_commit(store, 2)
@@ -116,8 +116,8 @@ def test_a_step_that_fails_at_any_point_is_finished_by_another(store: FakeStore,
     assert len(files(store)) == 5
 
 
-def test_a_publisher_stopped_at_any_request_is_followed_by_another(store: FakeStore) -> None:
-    """Readers that trust the manifest see the old output, perhaps none, the new one; never a mixture."""
+def test_publisher_killed_at_any_request_is_finished_by_another(store: FakeStore) -> None:
+    """Manifest readers see the old output, possibly nothing, then the new output, but never a mixture."""
     index, is_done = 0, False
     while not is_done:
         old = make_commit(store, 1)
@@ -143,7 +143,7 @@ def test_a_publisher_stopped_at_any_request_is_followed_by_another(store: FakeSt
 
 
 def seen_safely(store: FakeStore) -> object:
-    """As seen_by_readers: what was replaced under a reader's eyes is no output."""
+    """Return `seen_by_readers`, treating an output that is replaced mid-read as absent."""
     try:
         return seen_by_readers(store)
     except (AssertionError, FileNotFoundError):
@@ -151,7 +151,7 @@ def seen_safely(store: FakeStore) -> object:
 
 
 class Zombie:
-    """A publisher of job 2 that is stopped before its n-th request, and wakes when the test says so."""
+    """A publisher of job 2 that pauses before its n-th request until the test resumes it."""
 
     def __init__(
         self, store: FakeStore, winners: Winners, index: int, meanwhile: object, commit: CommitKind | None = None
@@ -177,8 +177,8 @@ class Zombie:
 
 
 @pytest.mark.parametrize("until", ["published", "cleaned up", "replaced", "retracted"])
-def test_a_publisher_that_wakes_late_changes_nothing(store: FakeStore, until: str) -> None:
-    """The next job's output would vanish, or a failed job's appear."""
+def test_stale_publisher_changes_nothing(store: FakeStore, until: str) -> None:
+    """It could otherwise remove the next job's output or publish a failed job."""
     if until == "retracted" and (store.kind == "manifest" or isinstance(store, WeakAborts)):
         pytest.skip("there is no place to withdraw; said at retract_store")
     index, is_done = 0, False
@@ -215,8 +215,8 @@ def test_a_publisher_that_wakes_late_changes_nothing(store: FakeStore, until: st
 
 @pytest.mark.parametrize("kind", ["multipart", "move"])
 @pytest.mark.parametrize("old", [False, True])
-def test_a_manifest_is_retracted_for_good_where_a_place_can_be_withdrawn(kind: Kind, old: bool) -> None:
-    """A publisher that wakes after its job has failed would create a _SUCCESS that lists what is deleted."""
+def test_manifest_retraction_is_final_if_reservation_can_be_withdrawn(kind: Kind, old: bool) -> None:
+    """Otherwise a failed job's stale publisher could create a _SUCCESS that lists deleted files."""
     index, is_done = 0, False
     while not is_done:
         store = FakeStore(kind)
@@ -241,8 +241,8 @@ def test_a_manifest_is_retracted_for_good_where_a_place_can_be_withdrawn(kind: K
     assert index > 10
 
 
-def test_a_refused_publication_is_withdrawn_and_its_files_are_gone(store: FakeStore) -> None:
-    """What comes to the output's name meanwhile is not ours, and stays; of ours nothing becomes visible."""
+def test_refused_publication_is_withdrawn_and_its_files_deleted(store: FakeStore) -> None:
+    """Foreign files that appear at the output are preserved, and none of the job's files become visible."""
     commit = make_commit(store, 2)
     winners = prepare(commit)
     store.put(f"{OUTPUT}/_SUCCESS", b"foreign")
@@ -258,8 +258,8 @@ def test_a_refused_publication_is_withdrawn_and_its_files_are_gone(store: FakeSt
 
 
 @pytest.mark.parametrize("kind", ["multipart", "move"])
-def test_a_foreign_file_at_a_parts_name_is_not_overwritten(kind: Kind) -> None:
-    """Another program knows nothing of our path lock."""
+def test_foreign_file_at_part_path_is_not_overwritten(kind: Kind) -> None:
+    """Other programs do not honor the path lock."""
     store = FakeStore(kind)
     commit = make_commit(store)
     winners = prepare(commit)
@@ -271,8 +271,8 @@ def test_a_foreign_file_at_a_parts_name_is_not_overwritten(kind: Kind) -> None:
     assert files(store) == ["part-00001.txt"] and store.read(f"{OUTPUT}/part-00001.txt")[0] == b"mine"
 
 
-def test_a_lost_winner_is_damage_and_not_a_new_run(store: FakeStore) -> None:
-    """A lifecycle rule may eat a pending upload; a run that skips it would commit half an output."""
+def test_missing_winner_file_is_corruption_and_not_rerun(store: FakeStore) -> None:
+    """A lifecycle rule may delete a pending upload, and skipping it would commit a partial output."""
     commit = make_commit(store)
     winners = prepare(commit)
     store.pending.clear()
@@ -283,8 +283,8 @@ def test_a_lost_winner_is_damage_and_not_a_new_run(store: FakeStore) -> None:
     assert seen_by_readers(store) is None
 
 
-def test_stale_listings_cost_leftovers_and_nothing_else() -> None:
-    """Only clean-up lists; what it does not see, a later one finds."""
+def test_stale_listings_only_cause_leftovers() -> None:
+    """Only cleanup uses listings, and a later cleanup finds what an earlier one missed."""
     store = StaleListings("multipart")
     commit = make_commit(store)
     run_job(commit)
@@ -295,8 +295,8 @@ def test_stale_listings_cost_leftovers_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_probe_finds_out_what_a_store_ignores(kind: Kind) -> None:
-    """A condition that is sent and ignored is worse than none: it looks like a promise."""
+def test_probe_detects_ignored_conditions(kind: Kind) -> None:
+    """A silently ignored condition gives a false sense of safety."""
     good = probe(FakeStore(kind), "test/probe")
     assert (good.kind, good.create, good.swap) == (kind, True, True)
     weak = probe(WithoutConditions(kind), "test/probe")
@@ -304,8 +304,8 @@ def test_a_probe_finds_out_what_a_store_ignores(kind: Kind) -> None:
     assert any("conditional" in text for text in weak.missing()) and len(weak.missing()) == 3
 
 
-def test_a_store_that_completes_an_upload_twice_gets_a_manifest_only() -> None:
-    """A late completion would bring a deleted file back."""
+def test_store_that_completes_upload_twice_falls_back_to_manifest() -> None:
+    """A delayed completion would resurrect a deleted file."""
 
     class Keeps(FakeStore):
         def release(self, staged: object, *, if_absent: bool = False) -> bool:
@@ -317,8 +317,8 @@ def test_a_store_that_completes_an_upload_twice_gets_a_manifest_only() -> None:
     assert probe(Keeps(), "test/probe").kind == "manifest"
 
 
-def test_a_store_that_cannot_move_is_found_before_any_work_and_gets_a_manifest() -> None:
-    """fake-gcs-server answers 400 to moveTo: the job would fail when all its work is done."""
+def test_store_without_move_falls_back_to_manifest() -> None:
+    """fake-gcs-server returns 400 for moveTo, which would fail the job after all its work."""
 
     class Unmoved(FakeStore):
         def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
@@ -333,8 +333,8 @@ def test_a_store_that_cannot_move_is_found_before_any_work_and_gets_a_manifest()
 
 
 @pytest.mark.parametrize("kind", ["multipart", "move"])
-def test_gc_keeps_what_a_manifest_lists_where_the_store_could_do_more(kind: Kind) -> None:
-    """gc knows the store, not how the dead job wrote there: it must not take a committed file for a pending one."""
+def test_gc_keeps_manifest_parts_on_store_that_supports_release(kind: Kind) -> None:
+    """gc does not know the dead job's commit kind, and must not treat committed files as pending."""
     store = FakeStore(kind)
     commit = make_commit(store, commit="manifest")
     commit.publish(prepare(commit))
@@ -344,14 +344,14 @@ def test_gc_keeps_what_a_manifest_lists_where_the_store_could_do_more(kind: Kind
     assert seen_by_readers(store) == expected(commit) and len(files(store)) == 3
 
 
-def test_a_store_that_decides_a_condition_before_it_writes_is_found_out() -> None:
-    """One request after another looks right there; two clusters would both publish."""
+def test_probe_detects_non_atomic_conditional_write() -> None:
+    """Sequential requests look correct on such a store, but two clusters could both publish."""
 
     class Hasty(FakeStore):
         def create(self, path: str, data: bytes) -> bool:
             is_absent = self.head(path) is None
             if path.endswith(".lock"):
-                together.wait()  # Both have looked.
+                together.wait()  # Both have checked the condition.
             if is_absent:
                 self.put(path, data)
             return is_absent
@@ -361,8 +361,8 @@ def test_a_store_that_decides_a_condition_before_it_writes_is_found_out() -> Non
     assert (found.create, found.swap) == (False, False) and any("conditional" in text for text in found.missing())
 
 
-def test_a_probe_takes_a_creation_that_is_not_complete_for_no_failure() -> None:
-    """S3 refuses the second of two creations with 409 while the first is still at work: nothing can be read yet."""
+def test_probe_tolerates_conflict_with_incomplete_create() -> None:
+    """S3 rejects a concurrent create with 409 while the first is in progress and not yet readable."""
 
     class Conflicts(FakeStore):
         def create(self, path: str, data: bytes) -> bool:
@@ -375,8 +375,8 @@ def test_a_probe_takes_a_creation_that_is_not_complete_for_no_failure() -> None:
     assert probe(Conflicts(), "test/probe").create and refused
 
 
-def test_the_words_of_a_store_are_in_the_refusal(store: FakeStore) -> None:
-    """ "Remote I/O error" says neither what was asked nor why it was refused."""
+def test_refusal_includes_store_error_message(store: FakeStore) -> None:
+    """A bare "Remote I/O error" identifies neither the request nor the cause."""
     commit = make_commit(store)
     winners = prepare(commit)
 
@@ -390,16 +390,16 @@ def test_the_words_of_a_store_are_in_the_refusal(store: FakeStore) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_job_runs_on_a_store_without_conditions(kind: Kind) -> None:
-    """It is said before; the job itself still ends with all or nothing."""
+def test_job_runs_on_store_without_conditional_requests(kind: Kind) -> None:
+    """The limitation is reported in advance, and the commit is still all-or-nothing."""
     store = WithoutConditions(kind)
     commit = make_commit(store, if_exists="error", conditions=False)
     run_job(commit)
     assert seen_by_readers(store) == expected(commit)
 
 
-def test_a_manifest_output_on_a_store_that_could_do_more() -> None:
-    """output.commit = manifest: files stay where they were written, and one request swaps the output."""
+def test_manifest_commit_on_store_that_supports_release() -> None:
+    """With output.commit = manifest, files stay where they were written and one request swaps the output."""
     store = FakeStore("multipart")
     for number, parts in ((1, 3), (2, 2)):
         commit = make_commit(store, number, commit="manifest")
