@@ -1,4 +1,4 @@
-"""What a daemon's port may be sent that no daemon of ours sends: by strangers, and by who holds the cluster's token."""
+"""Malformed traffic for a daemon's port, from both unauthenticated and authenticated peers."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ ANSWER_S = 30.0
 
 
 class _Bomb:
-    """Unpickled, it leaves a file behind."""
+    """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -25,7 +25,7 @@ class _Bomb:
 
 
 def send_raw(address: str, data: bytes) -> bytes:
-    """The beginning of the answer; b"" if the connection is closed without one."""
+    """Send bytes and return the start of the response, or b"" if the connection closes without one."""
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), timeout=ANSWER_S) as stranger:
         stranger.sendall(data)
@@ -34,11 +34,11 @@ def send_raw(address: str, data: bytes) -> bytes:
 
 
 def strangers() -> list[bytes]:
-    """Without the token."""
+    """Return payloads that lack the cluster token."""
     return [
         os.urandom(4096),
-        b"\x16\x03\x01\x02\x00" + os.urandom(500),  # As TLS begins.
-        b"GET /rpc HTTP/1.1\r\nHost: local",  # Cut off.
+        b"\x16\x03\x01\x02\x00" + os.urandom(500),  # The start of a TLS handshake.
+        b"GET /rpc HTTP/1.1\r\nHost: local",  # Truncated.
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer no\r\n\r\n",
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: " + b"a" * 100_000 + b"\r\n\r\n",
@@ -46,7 +46,7 @@ def strangers() -> list[bytes]:
 
 
 def insiders(cluster_id: str, member: str, bomb: Path, frame_bytes_max: int) -> list[list[bytes]]:
-    """With the token: a first frame, and one after it that must end the connection."""
+    """Return authenticated sequences: an opening frame, then one that must close the connection."""
     encode = msgspec.msgpack.encode
     pickled = pickle.dumps(_Bomb(bomb))
     client = encode(Hello(PROTOCOL, cluster_id, "client", "", "hostile"))
@@ -66,7 +66,7 @@ def insiders(cluster_id: str, member: str, bomb: Path, frame_bytes_max: int) -> 
 
 
 async def send_frames(address: str, token: str, frames: list[bytes]) -> None:
-    """Until the daemon ends the connection. Raises TimeoutError if it does not."""
+    """Send frames and wait for the daemon to close the connection. Raise TimeoutError if it does not."""
     async with (
         asyncio.timeout(ANSWER_S),
         aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}) as session,

@@ -1,4 +1,4 @@
-"""A master whose state is not what the log says is found by the others and stops, for good; the cluster goes on."""
+"""The corruption check on real masters: a diverged master is stopped permanently and the cluster continues."""
 
 from pathlib import Path
 
@@ -15,10 +15,10 @@ def log_of(cluster: LocalCluster, slot: int) -> str:
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_a_master_whose_state_was_altered_stops_and_stays_stopped(leads: bool, tmp_path: Path) -> None:
-    """It would answer wrongly, and as leader, or by a snapshot, make the others wrong too.
+def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) -> None:
+    """A diverged master serves wrong responses, and can corrupt the others as leader or through a snapshot.
 
-    The job cannot end before: what an altered leader has published until it is found is not what the log says.
+    The job must not finish first, because a diverged leader could publish output that contradicts the log.
     """
     text, faults = make_text(tmp_path / "in", files=2, lines=20, slow=0), Faults(tmp_path / "faults")
     settings, gate = {**SETTINGS, "raft.check_ms": 50}, tmp_path / "gate"

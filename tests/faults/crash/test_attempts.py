@@ -1,4 +1,4 @@
-"""User code that ends its own process, hangs, shouts or raises: each end has its own cause, and says where it was."""
+"""User code that exits, hangs, floods its output or raises: each failure reports its cause and location."""
 
 import json
 import subprocess
@@ -16,7 +16,7 @@ from tests.support.bad_jobs import bad_reduce, orphans
 from tests.support.crash_cluster import Text, check_alone, check_output, cluster_for, make_text
 from tests.support.crash_jobs import bad, number_job
 
-# Of the jobs: quick to fail, quick to be called hung, little kept of what they shout.
+# Job settings: few retries, a short timeout and small log limits.
 JOB_SETTINGS = {"attempt.faults_max": 2, "attempt.timeout_ms": 3000, "attempt.log_bytes_max": 65_536}
 
 
@@ -33,7 +33,7 @@ def client(cluster: LocalCluster) -> Iterator[Client]:
 
 
 def bad_text(directory: Path) -> Text:
-    """Three files, the second with a line "bad" at its end."""
+    """Create three files, the second of which ends with the line "bad"."""
     text = make_text(directory, files=3, lines=40, slow=0)
     with (directory / "001.txt").open("a") as file:
         file.write("bad\n")
@@ -41,7 +41,7 @@ def bad_text(directory: Path) -> Text:
 
 
 def jobrunner(cluster: LocalCluster, *words: str) -> "subprocess.CompletedProcess[str]":
-    """The command line, as a person uses it."""
+    """Run the CLI in a subprocess."""
     command = [sys.executable, "-m", "jobrunner", *words, "--dir", str(cluster.directory)]
     return subprocess.run(command, check=False, capture_output=True, text=True, timeout=150)
 
@@ -58,10 +58,10 @@ def jobrunner(cluster: LocalCluster, *words: str) -> "subprocess.CompletedProces
         ("fatal", "fatal", 1, "give up at once"),
     ],
 )
-def test_each_bad_end_has_its_cause(
+def test_each_failure_mode_reports_its_cause(
     cluster: LocalCluster, client: Client, tmp_path: Path, how: str, cause: str, attempts: int, words: str
 ) -> None:
-    """Somebody whose function dies without a traceback must at least be told how it died, and on what input."""
+    """Even without a traceback, the user must learn how the function died and on which input."""
     text = bad_text(tmp_path / "in")
     params = {"how": how}
     handle = client.submit(bad, input=text.directory, output=tmp_path / "out", reducers=2, params=params)
@@ -75,8 +75,8 @@ def test_each_bad_end_has_its_cause(
         assert error["input"] == {"url": str(text.directory / "001.txt"), "offset": size - len("bad\n")}
 
 
-def test_a_bad_end_in_a_reduce(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
-    """The maps stay done, the reduce fails the job, and its half-written partition is nowhere."""
+def test_reduce_failure_fails_job_without_partial_output(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+    """The maps stay done, and the partially written partition is not visible."""
     text = bad_text(tmp_path / "in")
     handle = client.submit(bad_reduce, input=text.directory, output=tmp_path / "out", reducers=2)
     shown = check_failed(
@@ -88,8 +88,8 @@ def test_a_bad_end_in_a_reduce(cluster: LocalCluster, client: Client, tmp_path: 
     assert "status 9" in waited.stderr and shown["error"]["attempt"] in waited.stderr
 
 
-def test_a_map_that_returns_no_pairs_is_told_so(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
-    """A traceback of ours, in which nothing is the user's, would send them looking in the wrong place."""
+def test_map_that_returns_non_pairs_gets_clear_error(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+    """A traceback with only jobrunner frames would point the user to the wrong place."""
     text = bad_text(tmp_path / "in")
     handle = client.submit(number_job, input=text.directory, output=tmp_path / "out", reducers=2)
     error = check_failed(
@@ -103,7 +103,7 @@ def test_a_map_that_returns_no_pairs_is_told_so(cluster: LocalCluster, client: C
 def check_failed(
     cluster: LocalCluster, job: str, output: Path, *, stage: str, cause: str, attempts: int, words: str
 ) -> dict[str, Any]:
-    """The job failed by `cause`; `status` and `logs` say so, and nothing of it is to be seen."""
+    """Check that the job failed with `cause`, that `status` and `logs` report it, and that no output is visible."""
     cluster.client.job(job).ended(120, tidy=True)
     shown: dict[str, Any] = json.loads(jobrunner(cluster, "status", job, "--json").stdout)
     assert shown["state"] == "failed"
@@ -112,15 +112,15 @@ def check_failed(
     assert ends[cause] == ends["failed"] == attempts
     logs = jobrunner(cluster, "logs", job, "--failed").stdout
     assert f"({cause})" in logs
-    assert words in logs or "Segmentation fault" in logs  # What it wrote itself; else our words.
+    assert words in logs or "Segmentation fault" in logs  # Its own output, or our message.
     assert not output.exists()
     check_alone(output)
     return shown
 
 
 @pytest.mark.parametrize("how", ["exit", "raise", "segfault", "hang", "kill", "sysexit"])
-def test_what_fails_once_is_tried_again(cluster: LocalCluster, client: Client, tmp_path: Path, how: str) -> None:
-    """One bad moment of a machine must not cost a job."""
+def test_transient_failure_is_retried(cluster: LocalCluster, client: Client, tmp_path: Path, how: str) -> None:
+    """A transient fault on one machine must not fail the job."""
     text = bad_text(tmp_path / "in")
     params = {"how": how, "once": tmp_path / "once"}
     handle = client.submit(bad, input=text.directory, output=tmp_path / "out", reducers=2, params=params)
@@ -130,8 +130,8 @@ def test_what_fails_once_is_tried_again(cluster: LocalCluster, client: Client, t
     assert maps["failed"] == 1
 
 
-def test_what_user_code_shouts_is_bounded(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
-    """Ten megabytes on stdout would fill a disk in a job of thousands of tasks."""
+def test_captured_user_output_is_bounded(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+    """Ten megabytes of stdout per task would fill the disk in a job with thousands of tasks."""
     text = bad_text(tmp_path / "in")
     handle = client.submit(bad, input=text.directory, output=tmp_path / "out", reducers=2, params={"how": "shout"})
     check_output(cluster, handle.ended(120, tidy=True), text)
@@ -143,7 +143,7 @@ def test_what_user_code_shouts_is_bounded(cluster: LocalCluster, client: Client,
 
 
 def test_kill_leaves_no_process(cluster: LocalCluster, tmp_path: Path) -> None:
-    """What user code started would otherwise run for ever, also in a session of its own."""
+    """Processes spawned by user code must be killed too, even those in their own session."""
     text = bad_text(tmp_path / "in")
     pids = tmp_path / "pids"
     with Client.from_dir(cluster.directory) as patient:
@@ -162,7 +162,7 @@ def test_kill_leaves_no_process(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 def running(pid: int) -> bool:
-    """It exists and is no zombie."""
+    """Return whether the process exists and is not a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:

@@ -1,4 +1,4 @@
-"""A tiny job is assigned whole to one worker, and that worker is killed in the middle of it."""
+"""A tiny job is chained on one worker, which is killed partway through."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,8 +17,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_a_tiny_job_is_complete_although_its_worker_dies(cluster: LocalCluster, tmp_path: Path, stage: str) -> None:
-    """The masters may not have heard of any result yet, and have nobody else for the tasks that were to follow."""
+def test_tiny_job_completes_after_its_worker_dies(cluster: LocalCluster, tmp_path: Path, stage: str) -> None:
+    """The masters may not have received any result yet, and the whole chain was assigned to that worker."""
     text, gate = make_text(tmp_path / "in", files=1, lines=20, slow=1), Gate(tmp_path / "gate", stage)
     handle = cluster.client.submit(held, input=text.directory, output=tmp_path / "out", reducers=2, params=gate.params)
     wait_until(lambda: gate.pids(stage), what=f"a {stage} at the gate")

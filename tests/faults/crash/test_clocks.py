@@ -1,4 +1,4 @@
-"""Wall clocks that jump by an hour while jobs run and locks are held: nothing but what people read may go by them."""
+"""Wall clocks jump by an hour while jobs run and locks are held. Only displayed times may be affected."""
 
 import time
 from pathlib import Path
@@ -14,8 +14,8 @@ from tests.support.crash_faults import count_commands
 from tests.support.crash_jobs import slow_reduce
 
 HOUR_S = 3600
-# Every daemon's wall clock is wrong by what the file of its name says. With the file `planted` masters count leases by
-# it: the bug that shows that this test can fail.
+# Each daemon's wall clock is offset by the value in the file named after it. If the file `planted` exists, masters time
+# leases by the wall clock: a mutant that proves this test can fail.
 CLOCK = """
 import os, sys, time
 name, right, right_ns = sys.argv[1] + "-" + sys.argv[sys.argv.index("--id") + 1], time.time, time.time_ns
@@ -35,10 +35,10 @@ if name.startswith("master"):
 """
 
 
-def test_wall_clocks_that_jump_end_no_lease_and_hold_up_nothing(tmp_path: Path) -> None:
-    """Daylight saving by hand, a clock set by NTP after an hour's drift: sessions, locks and attempts are as before.
+def test_wall_clock_jumps_do_not_expire_leases_or_stall_jobs(tmp_path: Path) -> None:
+    """Sessions, locks and attempts are unaffected by a manual clock change or a large NTP step.
 
-    With leases that go by the wall clock they are not: else this test could not fail.
+    The mutant that times leases by the wall clock must be affected, or the test would prove nothing.
     """
     clocks = tmp_path / "clocks"
     clocks.mkdir()
@@ -58,7 +58,7 @@ def test_wall_clocks_that_jump_end_no_lease_and_hold_up_nothing(tmp_path: Path) 
             jump(clocks, {f"master-{leader}": HOUR_S, f"master-{heir}": -HOUR_S, "worker-0": -HOUR_S})
             time.sleep(0.3)
             assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
-            assert client.transfer(heir) == heir  # To one whose clock is two hours behind.
+            assert client.transfer(heir) == heir  # To a master whose clock is two hours behind.
             jump(clocks, {f"master-{heir}": HOUR_S, f"master-{other}": -HOUR_S, "worker-0": HOUR_S})
             status = job.ended(120, tidy=True)
             lock.check()
@@ -76,7 +76,7 @@ def test_wall_clocks_that_jump_end_no_lease_and_hold_up_nothing(tmp_path: Path) 
 
 
 def lost_workers(running: World) -> int:
-    """Verdicts in the log that a worker's lease had run out."""
+    """Count the worker lease expiries in the log."""
     return count_commands(running.cluster, EndSession)
 
 

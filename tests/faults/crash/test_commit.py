@@ -1,7 +1,7 @@
-"""The commit, struck at each of its steps: one cluster, one small job a case, real kills and stops.
+"""Fault injection at every commit failpoint, with real signals, one shared cluster and one small job per case.
 
-A *kill* takes the child process that does the step; a *worker kill* the agent and all that it forked, at the same
-instant; a *zombie* is a worker that is stopped there as a whole until another has done its work, and then wakes.
+A *kill* terminates the child process that runs the step. A *worker kill* terminates the agent and all its children at
+once. A *zombie* is a worker that is paused there until another has done its work, and then resumed.
 """
 
 from collections.abc import Iterator
@@ -20,14 +20,14 @@ from tests.support.crash_jobs import slow_reduce, wordcount
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 COMMITTING = [name for name in NAMES if name.startswith("commit.") and name not in RETRACTING]
-IN_AGENT = "commit.sealed"  # The others are passed by child processes.
+IN_AGENT = "commit.sealed"  # The other failpoints are in child processes.
 ZOMBIES = ["commit.setup.before", "commit.attempt.synced", "commit.record.temp", "commit.move.one",
            "commit.replace.moved", "commit.publish.before", "commit.cleanup.trash"]  # fmt: skip
 
 
 @dataclass(frozen=True)
 class Field:
-    """What all cases share."""
+    """Resources shared by all cases."""
 
     cluster: LocalCluster
     faults: Faults
@@ -35,7 +35,7 @@ class Field:
     root: Path
 
     def new_output(self) -> Path:
-        """A name in a directory of its own."""
+        """Return an output path in a fresh directory."""
         directory = self.root / f"case-{len(list(self.root.iterdir()))}"
         directory.mkdir()
         return directory / "out"
@@ -48,7 +48,7 @@ class Field:
         )  # fmt: skip
 
     def submit_armed(self, point: str, action: str) -> JobHandle:
-        """A job that will pass `point`, which is armed for it."""
+        """Arm the failpoint `point` and submit a job that will reach it."""
         replace = point == "commit.replace.moved"
         output = self.new_output()
         if replace:
@@ -62,7 +62,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
     root = tmp_path_factory.mktemp("commit")
     faults = Faults(root / "faults")
     text = make_text(root / "in", files=2, lines=50)
-    # Three, so that a case need not wait for the worker that the one before has killed.
+    # Three workers, so that a case need not wait for the one that the previous case killed.
     with cluster_for(root, workers=3, slots=1, env=faults.env) as cluster:
         yield Field(cluster, faults, text, root)
 
@@ -76,8 +76,8 @@ def field(shared: Field) -> Iterator[Field]:
 
 
 @pytest.mark.parametrize("point", COMMITTING)
-def test_a_step_whose_process_is_killed_is_done_by_another(field: Field, point: str) -> None:
-    """Each step must be safe to repeat from wherever it was cut off; else a kill loses or doubles output."""
+def test_commit_step_is_retried_after_process_kill(field: Field, point: str) -> None:
+    """Every step must be idempotent from any point of interruption, or a kill would lose or duplicate output."""
     handle = field.submit_armed(point, "kill")
     status = handle.ended(120, tidy=True)
     assert field.faults.struck(point)
@@ -85,8 +85,8 @@ def test_a_step_whose_process_is_killed_is_done_by_another(field: Field, point: 
 
 
 @pytest.mark.parametrize("point", COMMITTING)
-def test_a_step_whose_worker_is_killed_is_done_by_another(field: Field, point: str) -> None:
-    """As above, with nobody left there to report how it ended."""
+def test_commit_step_is_retried_after_worker_kill(field: Field, point: str) -> None:
+    """Unlike a process kill, this leaves no agent to report the failure."""
     handle = field.submit_armed(point, "pause")
     kill_worker_of(field.cluster, field.faults.wait_paused(point))
     status = handle.ended(120, tidy=True)
@@ -94,8 +94,8 @@ def test_a_step_whose_worker_is_killed_is_done_by_another(field: Field, point: s
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
-def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(field: Field, point: str) -> None:
-    """A stopped machine comes back with the next rename in its hands; the output must not notice."""
+def test_zombie_worker_does_not_modify_output(field: Field, point: str) -> None:
+    """A paused worker may resume just before a rename, which must not affect the output."""
     handle = field.submit_armed(point, "pause")
     slot = field.faults.wait_paused(point)
     worker = worker_of(field.cluster, slot)
@@ -103,13 +103,14 @@ def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(field: F
     status = handle.ended(120, tidy=True)
     check_output(field.cluster, status, field.text)
     before = names_and_times(Path(status.output))
-    # The slot first, alone: nobody is awake to stop it, so it gets as far as it can.
+    # Resume the slot alone first: with its agent still paused, it runs as far as it can.
     field.cluster.resume([slot])
     wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
     assert names_and_times(Path(status.output)) == before
     field.cluster.resume(stopped)
     wait_until(lambda: not process_state(slot), what="the end of the zombie")
-    # A set-up that woke before its first mkdir has made the stage again; its agent learns that the job is over.
+    # A setup that resumed before its first mkdir recreates the staging directory, until its agent learns that the job
+    # has ended.
     wait_until(lambda: is_alone(Path(status.output)), what="the end of a stage made too late")
     assert names_and_times(Path(status.output)) == before
     check_output(field.cluster, status, field.text)
@@ -117,8 +118,8 @@ def test_a_worker_that_wakes_after_another_did_its_work_changes_nothing(field: F
 
 @pytest.mark.parametrize("point", RETRACTING)
 @pytest.mark.parametrize("action", ["kill", "pause"])
-def test_a_refused_publication_is_retracted_by_whoever_is_left(field: Field, point: str, action: str) -> None:
-    """A foreign file that came to the output's name is not touched, and the job fails instead of waiting."""
+def test_refused_publication_is_retracted_despite_faults(field: Field, point: str, action: str) -> None:
+    """A foreign file at the output path is left untouched, and the job fails instead of hanging."""
     field.faults.arm(point, action)
     field.faults.arm("commit.setup.after", "pause")
     foreign = field.new_output()
@@ -136,24 +137,24 @@ def test_a_refused_publication_is_retracted_by_whoever_is_left(field: Field, poi
     check_alone(foreign)
 
 
-# tests/integration/web kills a leader whose notice was taken.
+# tests/integration/web covers a leader that is killed after delivering a notification.
 MASTER_POINTS = [name for name in NAMES if name.startswith("master.") and name != "master.notice.taken"]
 
 
 @pytest.mark.parametrize("point", MASTER_POINTS)
-def test_a_leader_that_is_killed_at_a_decision_has_taken_it(field: Field, point: str) -> None:
-    """What was applied is replicated: the others go on from it, without doing anything again."""
+def test_decision_survives_leader_kill(field: Field, point: str) -> None:
+    """An applied entry is replicated, so the other masters continue from it without redoing work."""
     field.faults.arm(point, "kill")
     handle = field.submit()
     status = handle.ended(120, tidy=True)
-    field.faults.wait_struck(point)  # States are compared when that is due: the job may be over by then.
+    field.faults.wait_struck(point)  # The corruption check is periodic, so it may fire after the job ends.
     check_output(field.cluster, status, field.text)
     assert_nothing_was_lost(status)
 
 
 @pytest.mark.parametrize("point", ["master.seal.applied", "master.commit.applied"])
-def test_a_leader_that_is_stopped_at_a_decision_wakes_as_nobody(field: Field, point: str) -> None:
-    """An old leader wakes between applying and telling: what it says then is of an epoch that is over."""
+def test_leader_paused_at_decision_is_fenced_after_resuming(field: Field, point: str) -> None:
+    """The old leader resumes between applying an entry and announcing it, so its messages carry a stale epoch."""
     field.faults.arm(point, "pause")
     handle = field.submit()
     leader = field.faults.wait_paused(point)
@@ -165,8 +166,8 @@ def test_a_leader_that_is_stopped_at_a_decision_wakes_as_nobody(field: Field, po
     assert_nothing_was_lost(status)
 
 
-def test_worker_and_leader_killed_at_the_publication_leave_one_output(field: Field) -> None:
-    """Both who know of it die between the rename and the report; a third worker and leader find it done."""
+def test_killing_worker_and_leader_during_publication_leaves_one_output(field: Field) -> None:
+    """Both die between the rename and the report. Their successors find the publication complete."""
     handle = field.submit_armed("commit.publish.after", "pause")
     slot = field.faults.wait_paused("commit.publish.after")
     field.cluster.kill_leader()
@@ -175,8 +176,8 @@ def test_worker_and_leader_killed_at_the_publication_leave_one_output(field: Fie
     check_output(field.cluster, status, field.text)
 
 
-def test_a_reduce_by_hand_is_committed_like_any_other(field: Field) -> None:
-    """The cases above use a vectorised reducer; the seal of a Python one goes through the same points."""
+def test_python_reducer_uses_same_commit_path(field: Field) -> None:
+    """The cases above use a vectorized reducer. A Python reducer passes through the same failpoints."""
     output = field.new_output()
     field.faults.arm("commit.attempt.written", "kill")
     handle = field.cluster.client.submit(slow_reduce, input=[field.text.directory], output=output, reducers=2)
@@ -184,7 +185,7 @@ def test_a_reduce_by_hand_is_committed_like_any_other(field: Field) -> None:
     assert field.faults.struck("commit.attempt.written")
 
 
-# --- what is struck --------------------------------------------------------------------------------------------------
+# --- helpers ----------------------------------------------------------------------------------------------------------
 
 
 def is_alone(output: Path) -> bool:
@@ -196,6 +197,6 @@ def names_and_times(output: Path) -> dict[str, tuple[int, int]]:
 
 
 def assert_nothing_was_lost(status: JobStatus) -> None:
-    """No task ran twice."""
+    """Assert that no task ran twice."""
     for stage in status.stages:
         assert stage.attempts.get("started") == stage.tasks, f"{stage.name}: {stage.attempts} for {stage.tasks} tasks"

@@ -1,4 +1,4 @@
-"""Every step of a commit killed or failed at each failpoint, then repeated, while a reader looks on."""
+"""Each commit step is killed or failed at each failpoint and then retried, while a concurrent reader watches."""
 
 import errno
 import os
@@ -37,7 +37,7 @@ Crash = Callable[[str, Callable[[], None]], None]
 
 
 def by_signal(name: str, steps: Callable[[], None]) -> None:
-    """Run `steps` in a process of its own that kill -9 ends at the failpoint."""
+    """Run `steps` in a subprocess that receives SIGKILL at the failpoint."""
     child = os.fork()
     if child == 0:
         try:
@@ -50,7 +50,7 @@ def by_signal(name: str, steps: Callable[[], None]) -> None:
 
 
 def by_error(name: str, steps: Callable[[], None]) -> None:
-    """Run `steps` here until the failpoint raises."""
+    """Run `steps` in this process until the failpoint raises."""
     arm(f"{name}=error")
     try:
         with pytest.raises(StorageFailed, match=name):
@@ -60,7 +60,7 @@ def by_error(name: str, steps: Callable[[], None]) -> None:
 
 
 class Reader:
-    """Looks at an output again and again, the way readers do, and keeps each different thing it saw."""
+    """A reader that polls an output and records each distinct state it observes."""
 
     def __init__(self, output: Path) -> None:
         self.output = output
@@ -83,7 +83,7 @@ class Reader:
             try:
                 found = self._read()
             except OSError:
-                continue  # It was moved away in the middle of reading: a reader starts again.
+                continue  # The output was moved mid-read, so start over as a real reader would.
             if not self.seen or self.seen[-1] != found:
                 self.seen.append(found)
 
@@ -115,15 +115,15 @@ def output(tmp_path: Path) -> Path:
     return tmp_path / "out"
 
 
-def test_these_are_all_failpoints_of_a_commit() -> None:
-    """A new one must be crashed at too. The last is passed by the agent."""
+def test_all_commit_failpoints_are_covered() -> None:
+    """A new failpoint must be added to these tests. The last one is in the agent."""
     ours = {name for name in NAMES if name.startswith("commit.")}
     assert ours == {*ATTEMPT, *PUBLISH, *RETRACT, "commit.sealed"}
 
 
 @pytest.mark.parametrize("name", ATTEMPT)
-def test_a_crash_in_set_up_or_in_an_attempt_costs_that_attempt_only(output: Path, name: str, crash: Crash) -> None:
-    """Its leftovers may neither stop the next attempt nor be published."""
+def test_crash_in_setup_or_attempt_loses_only_that_attempt(output: Path, name: str, crash: Crash) -> None:
+    """Leftover files must neither block the next attempt nor be published."""
     commit = make_commit(output)
 
     def steps() -> None:
@@ -146,10 +146,10 @@ def test_a_crash_in_set_up_or_in_an_attempt_costs_that_attempt_only(output: Path
     ("name", "replace"),
     [(name, replace) for name in PUBLISH for replace in (False, True) if replace or name != "commit.replace.moved"],
 )
-def test_a_crashed_publication_is_finished_by_another_and_readers_see_nothing_or_all(
+def test_crashed_publication_is_resumed_and_atomic_for_readers(
     output: Path, name: str, replace: bool, crash: Crash
 ) -> None:
-    """A reader that saw half an output would compute on it; where one replaces another: old, nothing, new."""
+    """Readers must never see partial output. During a replacement they see the old output, nothing, or the new one."""
     expected = complete_output(output.parent / "elsewhere", replace)
     if replace:
         run_job(make_commit(output, 1), 3)
@@ -170,8 +170,8 @@ def test_a_crashed_publication_is_finished_by_another_and_readers_see_nothing_or
 
 
 @pytest.mark.parametrize("name", PUBLISH[1:])
-def test_an_output_is_finished_without_any_master_from_its_record(output: Path, name: str, crash: Crash) -> None:
-    """All masters may be lost for good between CommitJob and the end."""
+def test_output_is_recovered_from_commit_record_without_masters(output: Path, name: str, crash: Crash) -> None:
+    """All masters may be lost permanently between CommitJob and the end of the job."""
     if name == "commit.replace.moved":
         run_job(make_commit(output, 1), 3)
     expected = complete_output(output.parent / "elsewhere", True)
@@ -190,8 +190,8 @@ def test_an_output_is_finished_without_any_master_from_its_record(output: Path, 
 
 
 @pytest.mark.parametrize("name", RETRACT)
-def test_a_crashed_retraction_is_finished_by_another(output: Path, name: str, crash: Crash) -> None:
-    """Crashed between the trash and putting back, the old output would be deleted with the trash."""
+def test_crashed_retraction_is_resumed(output: Path, name: str, crash: Crash) -> None:
+    """After a crash between trashing and restoring the old output, cleanup must not delete it with the trash."""
     run_job(make_commit(output, 1), 3)
     before = contents(output)
     refused = refuse_after_move(output)
@@ -202,7 +202,7 @@ def test_a_crashed_retraction_is_finished_by_another(output: Path, name: str, cr
 
     with Reader(output) as reader:
         crash(name, steps)
-        if name.startswith("commit.retract."):  # The masters ask for clean-up only when they have this outcome.
+        if name.startswith("commit.retract."):  # The masters request cleanup only after this outcome.
             assert refused.retract() == "withdrawn"
         refused.clean_up()
     assert contents(output) == before and beside(output) == []
@@ -210,14 +210,14 @@ def test_a_crashed_retraction_is_finished_by_another(output: Path, name: str, cr
 
 
 def complete_output(directory: Path, replace: bool) -> dict[str, str]:
-    """What job 2 leaves when nothing happens to it."""
+    """Return the output of job 2 in a fault-free run."""
     directory.mkdir()
     run_job(make_commit(directory / "out", 2, if_exists="replace" if replace else "error"))
     return contents(directory / "out")
 
 
 def refuse_after_move(output: Path) -> DirectoryCommitter:
-    """Job 2, refused when the old output was moved away already."""
+    """Return a committer for job 2 whose publication was refused after the old output was moved aside."""
     refusing = FaultyDisk(
         lambda name, path: OSError(errno.EROFS, "") if (name, path) == ("rename", str(output)) else None
     )

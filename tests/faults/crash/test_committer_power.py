@@ -1,4 +1,4 @@
-"""The power is cut between any two operations of a commit: what was reported is there afterwards, under its name."""
+"""Power loss between any two operations of a commit: everything that was reported must be durable."""
 
 import contextlib
 from random import Random
@@ -10,12 +10,12 @@ from jobrunner.protocol.worker import Winner, Winners
 from tests.support.commit_disk import CommitDisk, PowerCut
 from tests.support.commit_fixtures import make_commit, run_attempt
 
-OUTPUT = "/new/deep/out"  # Nothing above it is there.
+OUTPUT = "/new/deep/out"  # None of its parent directories exist.
 FILES = {"_SUCCESS", "_bad_records", "part-00000.txt", "part-00001.txt"}
 
 
 class Cluster:
-    """The masters, which remember what was reported, and workers that do the next step."""
+    """A model of masters that remember reports and workers that run the next commit step."""
 
     def __init__(self, disk: CommitDisk, job: int = 1) -> None:
         self.disk = disk
@@ -29,7 +29,7 @@ class Cluster:
         return make_commit(OUTPUT, self.job, disk=self.disk, if_exists="replace" if self.job > 1 else "error")
 
     def go_on(self) -> None:
-        """From what was reported to the end of the job."""
+        """Run the job to completion from its last reported step."""
         if not self.is_set_up:
             self.commit.set_up()
             self.is_set_up = True
@@ -54,14 +54,14 @@ class Cluster:
 
 
 def cluster_on(disk: CommitDisk, *, replaces: bool = False) -> Cluster:
-    """The next job; with `replaces` there is the output of another."""
+    """Return a cluster for the next job. With `replaces`, another job's output already exists."""
     if replaces:
         Cluster(disk, 1).go_on()
     return Cluster(disk, 2 if replaces else 1)
 
 
 def operations(*, replaces: bool = False) -> int:
-    """Of a job without accidents."""
+    """Count the disk operations of a fault-free job."""
     cluster = cluster_on(CommitDisk(), replaces=replaces)
     cluster.disk.operations_left = 10_000
     cluster.go_on()
@@ -70,8 +70,8 @@ def operations(*, replaces: bool = False) -> int:
 
 @pytest.mark.parametrize("replaces", [False, True], ids=["new", "replaced"])
 @pytest.mark.parametrize("seed", [None, *range(10)])
-def test_a_power_cut_takes_nothing_that_was_reported(seed: int | None, replaces: bool) -> None:
-    """New directories above an output were not synced: a committed output could go with one of them."""
+def test_reported_steps_survive_power_loss(seed: int | None, replaces: bool) -> None:
+    """Regression test: new parent directories were not synced, so a committed output could vanish with them."""
     for count in range(operations(replaces=replaces) + 1):
         disk = CommitDisk(None if seed is None else Random(f"{seed}-{count}"))
         cluster = cluster_on(disk, replaces=replaces)
@@ -87,13 +87,13 @@ def test_a_power_cut_takes_nothing_that_was_reported(seed: int | None, replaces:
         cluster.check()
 
 
-def test_a_worker_that_is_killed_leaves_no_name_for_a_power_cut() -> None:
-    """Another finds the directories that it has made, and has to see that they are durable."""
+def test_directories_created_by_killed_worker_survive_power_loss() -> None:
+    """The next worker finds those directories already present and must still sync them."""
     for count in range(operations() + 1):
         disk = CommitDisk()
         cluster = Cluster(disk)
         disk.operations_left = count
-        with contextlib.suppress(PowerCut):  # Only the process ends here.
+        with contextlib.suppress(PowerCut):  # Only the process dies here.
             cluster.go_on()
         disk.operations_left = None
         cluster.go_on()
@@ -101,8 +101,8 @@ def test_a_worker_that_is_killed_leaves_no_name_for_a_power_cut() -> None:
         cluster.check()
 
 
-def test_directories_that_the_user_has_just_made_stay_too() -> None:
-    """`mkdir -p new/deep` syncs nothing, and the job that follows reports an output in there."""
+def test_unsynced_user_directories_survive_power_loss() -> None:
+    """`mkdir -p new/deep` does not sync, yet the job reports an output inside that directory."""
     disk = CommitDisk()
     disk.mkdir("/new")
     disk.mkdir("/new/deep")

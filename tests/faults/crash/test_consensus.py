@@ -1,6 +1,6 @@
-"""Masters, locks and values under single faults of processes, networks and disks: what each must come to.
+"""Masters, locks and the key-value store under single process, network and disk faults.
 
-tests/faults/linearizability plays them all at random; here each has a name and an expected end.
+tests/faults/linearizability combines these faults at random; here each is a named case with an expected outcome.
 """
 
 import asyncio
@@ -26,8 +26,8 @@ from tests.faults.linearizability import faults
 from tests.faults.linearizability.proxy import OTHERS
 from tests.faults.linearizability.world import World, end_of, world
 
-ELECTION_S = 1.0  # Twice the default: no busy machine is to replace a leader that the test has left alone.
-FEW_S = 30.0  # Long enough for a busy machine; an election takes two or three seconds.
+ELECTION_S = 1.0  # Twice the default, so that a busy machine does not cause spurious elections.
+FEW_S = 30.0  # Generous for a busy machine; an election takes two or three seconds.
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 @pytest.fixture
 def running(shared: World) -> World:
-    """Three masters that know the same, whatever the test before has done."""
+    """Return three masters that are in sync, regardless of what the previous test did."""
     shared.network.mend()
     shared.cluster.start_missing(wait=False)
     shared.wait_whole()
@@ -49,7 +49,7 @@ def running(shared: World) -> World:
 
 @contextmanager
 def new_client(running: World, *slots: int, past_proxy: bool = False) -> Iterator[Client]:
-    """A client that was told of these masters only."""
+    """Yield a client that is configured with only these masters."""
     masters = [running.cluster.masters[slot] for slot in slots or (0, 1, 2)]
     addresses = [daemon.listen if past_proxy else daemon.address for daemon in masters]
     settings = {"limits.reach_timeout_ms": 60_000, "limits.call_timeout_ms": 30_000}
@@ -63,11 +63,11 @@ def put(client: Client, key: str, value: str) -> int:
     return item.modified
 
 
-# --- the leader stopped, cut off, replaced ---------------------------------------------------------------------------
+# --- paused, partitioned and replaced leaders -------------------------------------------------------------------------
 
 
-def test_a_leader_that_wakes_answers_no_read_with_what_was(running: World) -> None:
-    """It believes that it leads, and the requests of two seconds are in its socket. At once or never: never stale."""
+def test_resumed_leader_serves_no_stale_reads(running: World) -> None:
+    """The old leader still believes that it leads, and has two seconds of requests in its socket."""
     leader = running.leader()
     found: list[bytes | None] = []
 
@@ -100,8 +100,8 @@ def test_a_leader_that_wakes_answers_no_read_with_what_was(running: World) -> No
 
 
 @pytest.mark.parametrize("fault", [faults.leader_isolated, faults.leader_deaf, faults.leader_mute])
-def test_a_leader_that_is_cut_off_is_replaced(running: World, fault: faults.Fault) -> None:
-    """Also one way: who is heard by all and hears nobody would otherwise lead for ever, and commit nothing."""
+def test_partitioned_leader_is_replaced(running: World, fault: faults.Fault) -> None:
+    """In a one-way partition, a leader that can send but not receive must not lead forever without committing."""
     before = running.leader()
     with new_client(running) as client:
         put(client, "cut", "before")
@@ -115,8 +115,8 @@ def test_a_leader_that_is_cut_off_is_replaced(running: World, fault: faults.Faul
         assert item is not None and item.value == b"after"
 
 
-def test_transfers_under_load_lose_nothing_and_cost_less_than_an_election(running: World) -> None:
-    """An operator moves the leadership about while programs count."""
+def test_leadership_transfer_under_load_is_lossless_and_faster_than_election(running: World) -> None:
+    """An operator transfers leadership repeatedly while clients increment counters."""
     stop = threading.Event()
     acked: list[float] = []
     unknown: list[JobrunnerError] = []
@@ -157,8 +157,8 @@ def test_transfers_under_load_lose_nothing_and_cost_less_than_an_election(runnin
 # --- snapshots -------------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_that_was_away_for_longer_than_the_log_is_kept_catches_up_and_may_lead(running: World) -> None:
-    """It gets a snapshot while the others go on writing, and knows then what they know."""
+def test_follower_behind_compacted_log_catches_up_and_can_lead(running: World) -> None:
+    """The follower installs a snapshot while writes continue, and ends up with the same state."""
     slot = next(daemon.id for daemon in running.cluster.masters if daemon.id != running.leader())
     with new_client(running) as client:
         running.cluster.kill_master(slot)
@@ -173,8 +173,8 @@ def test_a_follower_that_was_away_for_longer_than_the_log_is_kept_catches_up_and
         assert values == {f"away/{number % 50}": str(number).encode() for number in range(110, 160)}
 
 
-def test_large_snapshots_disturb_nobodys_leadership(running: World) -> None:
-    """Twelve megabytes, taken again and again and sent to a follower, while heartbeats and writes go on."""
+def test_large_snapshots_cause_no_election(running: World) -> None:
+    """Snapshots of 12 MB are taken repeatedly and sent to a follower while heartbeats and writes continue."""
     with new_client(running) as client:
         for part in range(20):
             values = [Put(f"large/{part}/{number}", bytes([97 + number]) * 60_000) for number in range(10)]
@@ -197,8 +197,8 @@ def test_large_snapshots_disturb_nobodys_leadership(running: World) -> None:
 # --- disks -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_master_with_a_full_disk_ends_and_comes_back(running: World) -> None:
-    """With its own exit status and a line that says so; the others go on, and its log is whole when there is room."""
+def test_master_exits_on_full_disk_and_recovers(running: World) -> None:
+    """It exits with a distinct status and message. The others continue, and its log is intact once space is freed."""
     leader = running.leader()
     daemon = running.cluster.masters[leader]
     told = running.cluster.directory / f"master-{leader}" / "master.log"
@@ -213,14 +213,14 @@ def test_a_master_with_a_full_disk_ends_and_comes_back(running: World) -> None:
         assert len(client.kv.list("full/")) == 60
 
 
-def test_a_damaged_follower_refuses_to_start_and_the_others_go_on(running: World) -> None:
-    """It would vote with a memory that is not its own."""
+def test_corrupt_follower_refuses_to_start_while_others_continue(running: World) -> None:
+    """It must not vote on the basis of corrupt state."""
     with faults.under(running, faults.follower_damaged), new_client(running) as client:
         put(client, "damaged", "others")
     running.wait_whole()
 
 
-# --- locks and values ------------------------------------------------------------------------------------------------
+# --- locks and keys ---------------------------------------------------------------------------------------------------
 
 BELIEVER = """
 import sys, time
@@ -240,8 +240,8 @@ with Client(sys.argv[1], token=sys.argv[2]) as client:
 """
 
 
-def test_a_holder_that_was_stopped_does_not_believe_that_it_holds(running: World, tmp_path: Path) -> None:
-    """Not for an instant after it wakes: whoever waited has the lock by then."""
+def test_paused_holder_knows_its_lock_is_lost(running: World, tmp_path: Path) -> None:
+    """A waiter has the lock by then, so the old holder must not consider it held even briefly after resuming."""
     addresses = ",".join(daemon.address for daemon in running.cluster.masters)
     command = [sys.executable, "-c", BELIEVER, addresses, running.cluster.cluster.token]
     with open(tmp_path / "lines", "wb") as lines, new_client(running) as client:
@@ -263,11 +263,11 @@ def test_a_holder_that_was_stopped_does_not_believe_that_it_holds(running: World
     assert int(seen[0][2]) < lock.token
 
 
-def test_a_grant_whose_answer_was_lost_is_given_once(running: World) -> None:
-    """The new leader answers the repeated request with the same token, and nobody stands in line."""
+def test_lock_grant_is_idempotent_after_lost_response(running: World) -> None:
+    """The new leader returns the same token for the retried request, and no waiter is queued."""
     leader = running.leader()
     with new_client(running) as client, new_client(running, leader, past_proxy=True) as witness:
-        client.lock("warm", ttl=20).acquire()  # Its session serves the next, too.
+        client.lock("warm", ttl=20).acquire()  # The next lock reuses this session.
         witness.cluster()
         running.network.cut((leader, OTHERS))
         lock = client.lock("once", ttl=20)
@@ -285,8 +285,8 @@ def test_a_grant_whose_answer_was_lost_is_given_once(running: World) -> None:
         assert lock.release()
 
 
-def test_a_watch_that_is_too_late_is_told_so_by_every_leader(running: World) -> None:
-    """Changes that are left out in silence are the worst that a watch can do."""
+def test_watch_from_compacted_revision_fails_on_every_leader(running: World) -> None:
+    """A watch must never skip changes silently."""
     with new_client(running) as client:
         first = put(client, "watched/0", "x" * 1000)
         for number in range(1, 40):
@@ -304,8 +304,8 @@ def test_a_watch_that_is_too_late_is_told_so_by_every_leader(running: World) -> 
         assert (change.key, change.revision) == ("watched/next", revision)
 
 
-def test_a_client_that_gets_no_answer_says_unknown_and_the_outcome_is_one_or_the_other(running: World) -> None:
-    """Never "failed" for what may be carried out later."""
+def test_request_without_response_reports_unknown_outcome(running: World) -> None:
+    """A request that may still be applied must never be reported as failed."""
     settings = {"limits.reach_timeout_ms": 600, "limits.call_timeout_ms": 300}
     addresses = [daemon.address for daemon in running.cluster.masters]
     with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
@@ -313,11 +313,11 @@ def test_a_client_that_gets_no_answer_says_unknown_and_the_outcome_is_one_or_the
         def is_answered() -> bool:
             try:
                 return bool(put(client, "perhaps", "before"))
-            except Unavailable:  # Not in so short a time, on a busy machine.
+            except Unavailable:  # The short timeout can expire on a busy machine.
                 return False
 
         wait_until(is_answered, what="an answer in time")
-        running.network.cut(*((each, OTHERS) for each in range(3)))  # Requests arrive, answers do not.
+        running.network.cut(*((each, OTHERS) for each in range(3)))  # Requests arrive, responses do not.
         with pytest.raises(Unknown):
             put(client, "perhaps", "after")
         running.network.mend()
@@ -329,8 +329,8 @@ def test_a_client_that_gets_no_answer_says_unknown_and_the_outcome_is_one_or_the
 # --- hostile frames --------------------------------------------------------------------------------------------------
 
 
-def test_hostile_frames_end_their_connection_and_nothing_else(running: World, tmp_path: Path) -> None:
-    """A stranger, a program of another version, or a damaged one of ours must stop no master, nor run code."""
+def test_malformed_frames_close_only_their_connection(running: World, tmp_path: Path) -> None:
+    """An unknown, incompatible or corrupt peer must not be able to stop a master or execute code."""
     leader, epoch = running.leader(), max(info.epoch for info in running.infos())
     daemon, token = running.cluster.masters[leader], running.cluster.cluster.token
     log = running.cluster.directory / f"master-{leader}" / "master.log"
@@ -356,7 +356,7 @@ def test_hostile_frames_end_their_connection_and_nothing_else(running: World, tm
 
 
 def said_since(log: Path, before: int) -> list[str]:
-    """What a master has logged after so many characters, but for its snapshots, which are due whenever they are."""
+    """Return a master's log lines after offset `before`, except those about routine snapshots."""
     lines = log.read_text()[before:].splitlines()
     return [line for line in lines if line and " INFO jobrunner.raft.driver: " not in line]
 

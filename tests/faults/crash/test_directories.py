@@ -1,4 +1,4 @@
-"""What people do to directories and processes: interrupted commands, deleted directories, killed runs."""
+"""Operator accidents: interrupted commands, deleted directories and killed runs."""
 
 import os
 import shutil
@@ -23,7 +23,7 @@ SMALL = ("--masters", "1", "--workers", "1", "--slots", "1")
 
 
 def jobrunner(*words: str | Path, status: int = 0, cwd: Path | None = None) -> str:
-    """What a command prints on stderr; it must end with `status`. New clusters may take two minutes to start."""
+    """Run a command, check its exit status and return its stderr. A new cluster may take two minutes to start."""
     result = subprocess.run(
         [sys.executable, "-m", "jobrunner", *map(str, words)],
         capture_output=True, text=True, timeout=250, check=False, cwd=cwd,
@@ -34,7 +34,7 @@ def jobrunner(*words: str | Path, status: int = 0, cwd: Path | None = None) -> s
 
 
 def processes_of(directory: Path) -> list[int]:
-    """Pids of those whose command line names the directory."""
+    """Return the pids of processes whose command line contains the directory."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
@@ -48,13 +48,13 @@ def processes_of(directory: Path) -> list[int]:
 
 
 def wait_for_no_processes(directory: Path) -> None:
-    """A worker's children get their SIGKILL when it exits, so they may outlive `cluster down` for a moment."""
+    """Wait for all processes to exit. A worker's children are killed on its exit and may outlive `cluster down`."""
     wait_until(lambda: not processes_of(directory), timeout_s=30, what="the end of all processes")
 
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    """Of a cluster; whatever a failed test leaves running there is ended."""
+    """Yield a cluster directory, and terminate any process that a failed test leaves running there."""
     yield tmp_path / "cluster"
     for pid in processes_of(tmp_path):
         os.kill(pid, signal.SIGKILL)
@@ -62,10 +62,8 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
 @pytest.mark.parametrize("daemons", [1, 2])
-def test_an_interrupted_start_leaves_no_daemon_that_nobody_finds(
-    home: Path, number: signal.Signals, daemons: int
-) -> None:
-    """The first daemon ran and was not in cluster.json: `up` found its directory in use, `down` found nothing."""
+def test_interrupted_start_leaves_no_orphaned_daemon(home: Path, number: signal.Signals, daemons: int) -> None:
+    """Regression test: a daemon missing from cluster.json blocked `up` and was invisible to `down`."""
     words = [sys.executable, "-m", "jobrunner", "cluster", "up", "--dir", str(home), *SMALL]
     starting = subprocess.Popen(words, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     children = Path(f"/proc/{starting.pid}/task/{starting.pid}/children")
@@ -77,8 +75,8 @@ def test_an_interrupted_start_leaves_no_daemon_that_nobody_finds(
     wait_for_no_processes(home)
 
 
-def test_a_worker_whose_directory_is_deleted_begins_anew(home: Path) -> None:
-    """It stayed live, and every attempt that it got failed, of every later job."""
+def test_worker_starts_fresh_after_its_directory_is_deleted(home: Path) -> None:
+    """Regression test: the worker stayed live and failed every attempt of every later job."""
     text = make_text(home.parent / "in", files=2, lines=10)
     jobrunner("cluster", "up", "--dir", home, *SMALL)
     shutil.rmtree(home / "worker-0")
@@ -90,8 +88,8 @@ def test_a_worker_whose_directory_is_deleted_begins_anew(home: Path) -> None:
     wait_for_no_processes(home)
 
 
-def test_a_master_whose_directory_is_deleted_ends_and_says_so(home: Path) -> None:
-    """It went on voting, with a memory that nobody would find again."""
+def test_master_exits_with_error_after_its_directory_is_deleted(home: Path) -> None:
+    """Regression test: the master kept voting although its state was no longer durable."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "0")
     cluster = ClusterDir.read(home)
     shutil.rmtree(home / "master-1")
@@ -102,18 +100,18 @@ def test_a_master_whose_directory_is_deleted_ends_and_says_so(home: Path) -> Non
     jobrunner("cluster", "down", "--dir", home)
 
 
-def test_nothing_runs_on_after_the_clusters_directory_is_deleted(home: Path) -> None:
-    """`rm -rf .jobrunner` left daemons that no command could find."""
+def test_all_daemons_exit_after_cluster_directory_is_deleted(home: Path) -> None:
+    """Regression test: `rm -rf .jobrunner` left daemons that no command could find."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "2", "--slots", "1")
     while home.exists():
-        shutil.rmtree(home, ignore_errors=True)  # Daemons still write there.
+        shutil.rmtree(home, ignore_errors=True)  # Daemons are still writing there.
     wait_until(lambda: not processes_of(home), timeout_s=20, what="the end of all daemons")
     assert not home.exists()
 
 
 @pytest.mark.parametrize("held", ["map", "reduce"])
-def test_a_deleted_staging_directory_is_called_that(home: Path, held: str) -> None:
-    """ "The job is over, or this host does not see it", said the job: neither was true."""
+def test_error_names_deleted_staging_directory(home: Path, held: str) -> None:
+    """Regression test: the error wrongly claimed that the job was over or invisible to the host."""
     text, gate = make_text(home.parent / "in", files=1, lines=10), home.parent / "gate"
     jobrunner("cluster", "up", "--dir", home, *SMALL)
     with Client.from_dir(home) as client:
@@ -129,8 +127,8 @@ def test_a_deleted_staging_directory_is_called_that(home: Path, held: str) -> No
     jobrunner("cluster", "down", "--dir", home)
 
 
-def test_a_run_whose_directory_is_deleted_says_so_within_seconds(tmp_path: Path) -> None:
-    """It waited a minute for masters that had noticed at once, and some named a worker that "does not start"."""
+def test_run_fails_promptly_after_its_directory_is_deleted(tmp_path: Path) -> None:
+    """Regression test: the run waited a minute for masters that had already exited, and sometimes blamed a worker."""
     text, temporary = make_text(tmp_path / "in", files=1, lines=10), tmp_path / "tmp"
     temporary.mkdir()
     (tmp_path / "waits.py").write_text(
@@ -144,8 +142,8 @@ def test_a_run_whose_directory_is_deleted_says_so_within_seconds(tmp_path: Path)
     try:
         wait_until(lambda: any(temporary.glob("*/jobs/*/logs/map/*/*/*")), timeout_s=60, what="the map task")
         [directory] = temporary.glob("jobrunner-*")
-        shutil.rmtree(directory, ignore_errors=True)  # Its processes write there.
-        _, told = run.communicate(timeout=30)  # Masters are waited for twice as long.
+        shutil.rmtree(directory, ignore_errors=True)  # Its processes are still writing there.
+        _, told = run.communicate(timeout=30)  # Half the timeout for reaching the masters.
     finally:
         run.kill()
     assert run.returncode == 3
@@ -153,8 +151,8 @@ def test_a_run_whose_directory_is_deleted_says_so_within_seconds(tmp_path: Path)
     assert not directory.exists()
 
 
-def test_a_moved_cluster_goes_on_and_a_copy_is_refused(home: Path) -> None:
-    """A moved one did not start. Daemons of a copy wrote to the original: whoever deleted that lost it all."""
+def test_moved_cluster_starts_and_copy_is_rejected(home: Path) -> None:
+    """Regression test: a moved cluster did not start, and a copy's daemons wrote to the original directory."""
     small = ("--masters", "1", "--workers", "0")
     jobrunner("cluster", "up", "--dir", home, *small)
     jobrunner("kv", "put", "k", "v", "--dir", home)
@@ -172,8 +170,8 @@ def test_a_moved_cluster_goes_on_and_a_copy_is_refused(home: Path) -> None:
     jobrunner("cluster", "down", "--dir", moved)
 
 
-def test_a_cluster_with_a_drained_worker_starts_again(home: Path) -> None:
-    """`up` waited for the worker in vain, then stopped all masters: what they knew was out of reach for good."""
+def test_cluster_with_drained_worker_restarts(home: Path) -> None:
+    """Regression test: `up` timed out waiting for the worker and stopped all masters, leaving the cluster unusable."""
     jobrunner("cluster", "up", "--dir", home, *SMALL)
     jobrunner("workers", "drain", "0", "--wait", "60", "--dir", home)
     jobrunner("cluster", "down", "--dir", home)
@@ -182,8 +180,8 @@ def test_a_cluster_with_a_drained_worker_starts_again(home: Path) -> None:
     jobrunner("cluster", "down", "--dir", home)
 
 
-def test_a_worker_that_does_not_start_is_named_and_the_others_stay(home: Path) -> None:
-    """`up` stopped all that it had started, and did not say which log has the reason."""
+def test_worker_start_failure_is_reported_and_others_keep_running(home: Path) -> None:
+    """Regression test: `up` stopped everything it had started and did not point to the relevant log."""
     jobrunner("cluster", "up", "--dir", home, "--masters", "1", "--workers", "0", "--slots", "1")
     cluster = ClusterDir.read(home)
     for port in free_ports("127.0.0.1", 3):

@@ -1,4 +1,4 @@
-"""An embedded run and the signals that a shell, a terminal or `timeout` sends to all of its processes at once."""
+"""Signals that a shell, a terminal or `timeout` sends to the whole process group of an embedded run."""
 
 import os
 import signal
@@ -28,13 +28,13 @@ job = Job(map=words, reduce=Sum())
 
 @dataclass
 class Embedded:
-    """`jobrunner run` as a job of a shell: a process group of its own."""
+    """A `jobrunner run` in its own process group, like a shell job."""
 
     process: "subprocess.Popen[str]"
     directory: Path
 
     def wait_running(self) -> list[int]:
-        """Until user code runs; returns all its processes."""
+        """Wait until user code is running, and return all processes of the run."""
         wait_until((self.directory / "begun").exists, what="the first map")
         return [self.process.pid, *descendants(self.process.pid)]
 
@@ -42,21 +42,21 @@ class Embedded:
         return self.process.communicate(timeout=90)
 
     def left(self) -> list[str]:
-        """Names beside the input, the job and the output."""
+        """Return the names of leftover files other than the input, the job and the output."""
         known = {"tmp", "begun", "job.py", "in.txt", "out", "__pycache__"}
         return sorted(path.name for path in self.directory.iterdir() if path.name not in known)
 
 
 @contextmanager
 def embedded(directory: Path, map_s: float | str, *, nohup: bool = False, modules: str = "") -> Iterator[Embedded]:
-    """`modules`: a directory whose modules come before those that are installed."""
+    """Start an embedded run. Modules in the directory `modules` shadow installed ones."""
     (directory / "tmp").mkdir(exist_ok=True)
     (directory / "job.py").write_text(JOB)
     (directory / "in.txt").write_text("a\nb\na\n")
     words = ["run", str(directory / "job.py"), str(directory / "in.txt"), "--output", str(directory / "out"),
              "--slots", "1", "--param", f"map_s={map_s}", "--param", f"begun={directory}/begun",
              "--reach-timeout", "10"]  # fmt: skip
-    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Whoever runs the tests under nohup must see the same.
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Behave the same when pytest itself runs under nohup.
     process = subprocess.Popen(
         ["nohup"] * nohup + [sys.executable, "-m", "jobrunner", *words],
         env={**os.environ, "TMPDIR": str(directory / "tmp"), **({"PYTHONPATH": modules} if modules else {})},
@@ -72,8 +72,8 @@ def embedded(directory: Path, map_s: float | str, *, nohup: bool = False, module
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM])
-def test_a_signal_to_the_whole_group_kills_the_job_cleanly(tmp_path: Path, number: signal.Signals) -> None:
-    """A closed terminal, or `timeout`: masters that died of it could not kill the job, and its stage would stay."""
+def test_signal_to_process_group_kills_job_cleanly(tmp_path: Path, number: signal.Signals) -> None:
+    """The masters must survive the signal long enough to kill the job and delete its staging directory."""
     with embedded(tmp_path, map_s=30) as run:
         pids = run.wait_running()
         os.killpg(run.process.pid, number)
@@ -85,8 +85,7 @@ def test_a_signal_to_the_whole_group_kills_the_job_cleanly(tmp_path: Path, numbe
         assert list((tmp_path / "tmp").iterdir()) == []
 
 
-def test_under_nohup_a_closed_terminal_is_nothing(tmp_path: Path) -> None:
-    """That is what nohup is for."""
+def test_sighup_is_ignored_under_nohup(tmp_path: Path) -> None:
     with embedded(tmp_path, map_s=0.3, nohup=True) as run:
         run.wait_running()
         os.killpg(run.process.pid, signal.SIGHUP)
@@ -95,8 +94,8 @@ def test_under_nohup_a_closed_terminal_is_nothing(tmp_path: Path) -> None:
         assert (tmp_path / "out" / "_SUCCESS").exists()
 
 
-def test_nothing_outlives_a_killed_supervisor(tmp_path: Path) -> None:
-    """Masters and agents without it would run for ever: nobody is left who would end them."""
+def test_no_process_outlives_killed_supervisor(tmp_path: Path) -> None:
+    """Orphaned masters and agents would otherwise run forever."""
     with embedded(tmp_path, map_s=30) as run:
         pids = run.wait_running()
         zygote = next(pid for pid in descendants(run.process.pid) if len(descendants(pid)) > 3)
@@ -106,8 +105,8 @@ def test_nothing_outlives_a_killed_supervisor(tmp_path: Path) -> None:
         wait_until(lambda: all(not process_alive(pid) for pid in pids), what="the end of its processes")
 
 
-def test_a_worker_that_never_starts_ends_the_job(tmp_path: Path) -> None:
-    """An installation that is broken where only workers look: the job would wait for one for ever."""
+def test_job_fails_if_worker_cannot_start(tmp_path: Path) -> None:
+    """If the installation is broken only for workers, the job must not wait for one forever."""
     (tmp_path / "tmp" / "pyarrow").mkdir(parents=True)
     (tmp_path / "tmp" / "pyarrow" / "__init__.py").write_text("raise ImportError('no libarrow')")
     with embedded(tmp_path, map_s=0, modules=str(tmp_path / "tmp")) as run:
@@ -118,8 +117,8 @@ def test_a_worker_that_never_starts_ends_the_job(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
-def test_what_a_killed_run_leaves_is_deleted_and_what_a_failed_one_keeps_is_not(tmp_path: Path) -> None:
-    """Each `kill -9` left a directory of map output in /tmp for ever."""
+def test_gc_deletes_leftovers_of_killed_run_but_keeps_failed_run(tmp_path: Path) -> None:
+    """Regression test: each `kill -9` leaked a directory of map output in /tmp."""
     tmp = tmp_path / "tmp"
     with embedded(tmp_path, map_s="no number") as run:
         run.end()
@@ -143,7 +142,7 @@ def test_what_a_killed_run_leaves_is_deleted_and_what_a_failed_one_keeps_is_not(
 
 
 def kill_a_run(directory: Path, tmp: Path) -> set[Path]:
-    """What `gc` leaves there while it runs, but for its own."""
+    """Kill a run. Return the other entries that `gc` left in `tmp` while the run was alive."""
     (directory / "begun").unlink(missing_ok=True)
     before = set(tmp.iterdir())
     with embedded(directory, map_s=30) as run:

@@ -1,7 +1,7 @@
-"""Real masters survive extreme values, and start from a log that has some.
+"""Real masters survive extreme values, both in requests and in an existing log.
 
-`fixtures/counter-overflow` is the directory of a master of commit d6f242f. All three masters of that cluster ended with
-an OverflowError, because the counter `nanoseconds` of a job added up to more than 64 bits.
+`fixtures/counter-overflow` is a master's directory from commit d6f242f. All three masters of that cluster crashed with
+an OverflowError, because a job's `nanoseconds` counter exceeded 64 bits.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ OLD_SUM = 12 * 1_798_200_000_000_000_000
 
 
 def install_old_log(cluster: LocalCluster) -> None:
-    """Give the old commands, byte for byte, to the masters of a stopped cluster, whose ports are different."""
+    """Copy the old commands verbatim into the logs of a stopped cluster, which uses different ports."""
     old = [entry for entry in committed_entries(OLD_LOG) if entry.kind == EntryKind.DATA]
     entries = tuple(Entry(index, one.term, one.kind, one.data) for index, one in enumerate(old, 2))
     members = tuple(Member(MemberId(one.member), one.id, one.address) for one in cluster.masters)
@@ -51,7 +51,7 @@ def install_old_log(cluster: LocalCluster) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """A cluster that began with the old log, and takes snapshots and compares hashes often."""
+    """Yield a cluster that starts from the old log, with frequent snapshots and corruption checks."""
     settings = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
     with cluster_for(tmp_path_factory.mktemp("extreme"), settings, workers=1) as cluster:
         cluster_down(cluster.directory)
@@ -76,7 +76,7 @@ def assert_no_master_failed(cluster: LocalCluster) -> None:
         assert "Traceback" not in log.read_text()
 
 
-def test_masters_start_from_a_log_with_an_overflowing_counter(cluster: LocalCluster) -> None:
+def test_masters_start_from_log_with_overflowing_counter(cluster: LocalCluster) -> None:
     old = cluster.client.job("j-01maqbfq4h5hrm82ekyrg4915j")
     assert old.counters()["nanoseconds"] == OLD_SUM
     assert_no_master_failed(cluster)
@@ -91,7 +91,7 @@ def test_counter_sum_beyond_64_bits_is_exact(cluster: LocalCluster, tmp_path: Pa
     assert_no_master_failed(cluster)
 
 
-def test_counter_beyond_64_bits_in_one_task_fails_the_job_by_name(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_task_counter_beyond_64_bits_fails_job_naming_counter(cluster: LocalCluster, tmp_path: Path) -> None:
     status = count(cluster, tmp_path, [2**63, 2**63])
     assert status.state == JobState.FAILED and status.error is not None
     assert "counter 'nanoseconds'" in status.error.message
@@ -99,7 +99,7 @@ def test_counter_beyond_64_bits_in_one_task_fails_the_job_by_name(cluster: Local
 
 
 @pytest.mark.parametrize("chars", [900_000, 2_000_000], ids=["beyond an entry", "beyond a frame"])
-def test_report_that_is_too_large_fails_its_job(cluster: LocalCluster, tmp_path: Path, chars: int) -> None:
+def test_oversized_report_fails_its_job(cluster: LocalCluster, tmp_path: Path, chars: int) -> None:
     (tmp_path / "in.txt").write_text(f"{chars}\n")
     handle = cluster.client.submit(counting_jobs.wide_table, input=tmp_path / "in.txt", output=tmp_path / "out")
     status = handle.ended(120, tidy=True)
@@ -107,7 +107,7 @@ def test_report_that_is_too_large_fails_its_job(cluster: LocalCluster, tmp_path:
 
 
 async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
-    """Send the fuzzer's requests, with live values from backups of the real state. Return how many were answered."""
+    """Send fuzzed requests that use live values from backups of the real state. Return the number of responses."""
     rng, mirror, answered = Random(1), FuzzedMaster(), 0
     peers, values = HonestPeers(mirror, rng), ExtremeValues(rng, lambda: live_values(mirror.state))
     masters = masters_of(cluster.cluster)
@@ -146,4 +146,4 @@ def test_exact_sum_survives_a_restart_from_snapshots(cluster: LocalCluster) -> N
     assert_no_master_failed(cluster)
     cluster_down(cluster.directory)
     cluster.reopen()
-    test_masters_start_from_a_log_with_an_overflowing_counter(cluster)
+    test_masters_start_from_log_with_overflowing_counter(cluster)

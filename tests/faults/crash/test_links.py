@@ -1,4 +1,4 @@
-"""Real masters in a network of which only some links are cut. The simulator plays many more such networks."""
+"""Real masters under partial network partitions. The simulator covers many more topologies."""
 
 from pathlib import Path
 
@@ -9,12 +9,12 @@ from jobrunner.cluster.members import add_master
 from jobrunner.testing.local import wait_until
 from tests.faults.linearizability.world import World, world
 
-# A busy machine takes its time, and the worker's session must outlast the election.
+# Allow for a busy machine: the worker's session must outlast the election.
 SETTINGS = {"session.ttl_ms": 30_000, "raft.snapshot_entries": 10_000}
 
 
-def test_the_only_master_that_reaches_a_majority_gets_what_it_lacks_and_leads(tmp_path: Path) -> None:
-    """Nobody else can win, and nobody votes for a master without the last entries: all would wait for an engineer."""
+def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path) -> None:
+    """No other master can win and this one's log is behind, so without catch-up the group would need an operator."""
     with world(tmp_path, seed="links", masters=5, workers=1, settings=SETTINGS) as running:
         leader = running.leader()
         hub, *leaves = [slot for slot in range(5) if slot != leader]
@@ -45,8 +45,8 @@ def add_behind_proxy(running: World, slot: int) -> None:
     add_master(cluster.path, slot, reach_s=60, log=print)
 
 
-def test_hub_that_missed_the_addition_of_its_peers_leads(tmp_path: Path) -> None:
-    """The hub's log has neither the names nor the addresses of the two masters that it reaches."""
+def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path) -> None:
+    """The hub's log has neither the ids nor the addresses of the two masters that it can reach."""
     settings = {**SETTINGS, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}
     with world(tmp_path, seed="links", masters=3, workers=0, settings=settings) as running:
         cluster = running.cluster
@@ -59,7 +59,7 @@ def test_hub_that_missed_the_addition_of_its_peers_leads(tmp_path: Path) -> None
         with Client([daemon.address for daemon in cluster.masters], token=cluster.cluster.token) as client:
             for number in range(50):  # The hub will need a snapshot.
                 client.kv.put("x", str(number))
-            for slot in (hub, *old):  # With the hub dead, nothing that the proxy has held back reaches it.
+            for slot in (hub, *old):  # With the hub down, traffic buffered in the proxy cannot reach it.
                 cluster.kill_master(slot)
             running.network.mend(drop=True)
             running.network.cut(new, new[::-1])

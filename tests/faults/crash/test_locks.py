@@ -1,4 +1,4 @@
-"""Named locks on real processes: holders, leaders and whole groups killed or stopped while a lock is held."""
+"""Named locks with real processes: holders, leaders and whole groups are killed or paused while a lock is held."""
 
 import os
 import signal
@@ -36,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture(autouse=True)
 def _whole(cluster: LocalCluster) -> None:
-    """Three masters, whatever the test before has killed."""
+    """Restore all three masters, regardless of what the previous test killed."""
     cluster.start_missing()
 
 
@@ -52,15 +52,15 @@ def lock_command(cluster: LocalCluster, *words: str) -> list[str]:
 
 
 def alive(pid: int) -> bool:
-    """Running, that is: an orphan's zombie waits for whoever adopted it."""
+    """Return whether the process is running. An orphaned zombie that awaits reaping does not count."""
     try:
         return (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]) != "Z"
     except OSError:
         return False
 
 
-def test_the_lock_of_a_killed_holder_is_handed_over_after_ttl_and_delay(cluster: LocalCluster, client: Client) -> None:
-    """Sooner: its last writes may still come. Never: kill -9 would close a lock for ever."""
+def test_killed_holders_lock_passes_on_after_ttl_and_delay(cluster: LocalCluster, client: Client) -> None:
+    """An early handover could race with the holder's last writes, but kill -9 must not block the lock forever."""
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(cluster.directory), "6", "1"], stdout=subprocess.PIPE, text=True
     )
@@ -73,7 +73,7 @@ def test_the_lock_of_a_killed_holder_is_handed_over_after_ttl_and_delay(cluster:
         with client.lock("x", wait=60) as lock:
             waited_s = time.monotonic() - killed_at
             assert lock.token > token
-        assert waited_s >= 6 * 0.4 + 1  # A keepalive every quarter of the ttl, and late on a busy machine.
+        assert waited_s >= 6 * 0.4 + 1  # Keepalives are sent every quarter TTL, later on a busy machine.
     finally:
         holder.kill()
         holder.wait()
@@ -81,21 +81,21 @@ def test_the_lock_of_a_killed_holder_is_handed_over_after_ttl_and_delay(cluster:
         holder.stdout.close()
 
 
-def test_a_lock_is_held_through_the_death_of_the_leader(cluster: LocalCluster, client: Client) -> None:
-    """Every election would break every lock."""
+def test_lock_stays_held_across_leader_failure(cluster: LocalCluster, client: Client) -> None:
+    """An election must not invalidate locks."""
     with Client.from_dir(cluster.directory) as other, client.lock("leader", ttl=8) as lock:
         cluster.kill_leader()
         with pytest.raises(LockBusy):
             other.lock("leader", wait=0).acquire()
-        end = time.monotonic() + 9  # More than the ttl.
+        end = time.monotonic() + 9  # Longer than the TTL.
         while time.monotonic() < end:
             lock.check()
             time.sleep(0.1)
-    assert lock.state is LeaseState.LOST  # Given back.
+    assert lock.state is LeaseState.LOST  # Released.
 
 
-def test_two_contenders_never_hold_at_once_while_leaders_are_killed(cluster: LocalCluster) -> None:
-    """The one promise of a lock. Tokens rise in the order of the grants."""
+def test_mutual_exclusion_holds_while_leaders_are_killed(cluster: LocalCluster) -> None:
+    """Holders never overlap, and fencing tokens increase in grant order."""
     inside: list[str] = []
     grants: list[int] = []
     problems: list[str] = []
@@ -113,7 +113,7 @@ def test_two_contenders_never_hold_at_once_while_leaders_are_killed(cluster: Loc
                         time.sleep(0.01)
                         lock.check()
                         inside.remove(name)
-                except LockLost as error:  # On a machine that is very slow.
+                except LockLost as error:  # Possible on a very slow machine.
                     problems.append(f"{name}: {error}")
                     return
 
@@ -135,8 +135,8 @@ def test_two_contenders_never_hold_at_once_while_leaders_are_killed(cluster: Loc
     assert grants == sorted(set(grants))
 
 
-def test_the_command_under_a_lock_is_killed_when_all_masters_are_silent(cluster: LocalCluster, tmp_path: Path) -> None:
-    """When they wake they give the lock to somebody else, and the command would still be writing."""
+def test_command_under_lock_is_killed_when_masters_are_unresponsive(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Once the masters resume they may grant the lock to another client, so the command must have stopped writing."""
     pids = tmp_path / "pids"
     script = f"(echo $$; sleep 600 & echo $!) > {pids}.new; mv {pids}.new {pids}; echo $JOBRUNNER_LOCK_TOKEN; sleep 600"
     command = lock_command(cluster, "silent", "--ttl", "2", "--reach-timeout", "20", script)
@@ -150,7 +150,7 @@ def test_the_command_under_a_lock_is_killed_when_all_masters_are_silent(cluster:
             stopped += cluster.pause(master)
         stopped_at = time.monotonic()
         wait_until(lambda: not any(alive(pid) for pid in members), what="the command's end")
-        assert time.monotonic() - stopped_at < 15  # And not only when the masters are waited for no longer.
+        assert time.monotonic() - stopped_at < 15  # Well before the timeout for reaching the masters.
         out, error = process.communicate(timeout=90)
         assert process.returncode == 3
         assert int(out) > 0
@@ -161,8 +161,8 @@ def test_the_command_under_a_lock_is_killed_when_all_masters_are_silent(cluster:
         process.communicate()
 
 
-def test_a_lock_is_in_doubt_while_the_masters_are_silent_and_comes_back(cluster: LocalCluster, client: Client) -> None:
-    """In doubt, nothing may be done; but a pause of the masters need not cost the lock: they end nobody for it."""
+def test_lock_is_in_doubt_during_master_pause_and_recovers(cluster: LocalCluster, client: Client) -> None:
+    """The holder must not act while in doubt, but keeps the lock because the pause expires no session."""
     turns: list[LeaseState] = []
     lock = client.lock("pause", ttl=2, on_doubt=lambda lock: turns.append(lock.state))
     lock.acquire()
@@ -179,14 +179,13 @@ def test_a_lock_is_in_doubt_while_the_masters_are_silent_and_comes_back(cluster:
 
 
 @pytest.mark.parametrize(("script", "status"), [("exit 0", 0), ("exit 7", 7), ("kill -TERM $$", 128 + signal.SIGTERM)])
-def test_the_exit_status_of_the_command_is_passed_on(cluster: LocalCluster, script: str, status: int) -> None:
-    """Scripts go by it."""
+def test_command_exit_status_is_propagated(cluster: LocalCluster, script: str, status: int) -> None:
     result = subprocess.run(lock_command(cluster, "status", script), capture_output=True, text=True, check=False)
     assert result.returncode == status, result.stderr
 
 
-def test_locks_are_shown_and_taken_from_the_command_line(cluster: LocalCluster, client: Client) -> None:
-    """What an operator has when a program hangs with a lock."""
+def test_cli_lists_and_force_releases_locks(cluster: LocalCluster, client: Client) -> None:
+    """This is the operator's remedy when a client hangs while holding a lock."""
 
     def locks(*words: str, status: int = 0) -> str:
         where = ["--dir", str(cluster.directory)]
@@ -208,8 +207,8 @@ def test_locks_are_shown_and_taken_from_the_command_line(cluster: LocalCluster, 
     locks("release", "shown/here", "--reason", "again", status=2)
 
 
-def test_a_job_and_a_program_never_have_one_output(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
-    """`output:` and the directory's canonical URL is the lock that jobs take."""
+def test_job_and_client_exclude_each_other_from_output(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+    """Jobs take the lock named `output:` plus the directory's canonical URL."""
     text = make_text(tmp_path / "in", files=2, slow=0)
     output = tmp_path / "out"
     with client.lock(f"output:{output}"), pytest.raises(OutputBusy):
@@ -221,10 +220,10 @@ def test_a_job_and_a_program_never_have_one_output(cluster: LocalCluster, client
         pass
 
 
-def test_small_values_outlive_their_leader_and_ephemeral_ones_do_not_outlive_their_client(
+def test_keys_survive_leader_failure_and_ephemeral_keys_expire_with_client(
     cluster: LocalCluster, client: Client
 ) -> None:
-    """What programs agreed upon must not depend on one master; who is gone must be seen to be gone."""
+    """Stored keys must not depend on one master, and a dead client must be detectable."""
     kv = client.kv
     with Client.from_dir(cluster.directory) as other:
         first = kv.put("config/a", "1")

@@ -1,4 +1,4 @@
-"""A worker is lost again and again while one task runs there."""
+"""Repeated worker losses while the same task is running."""
 
 import os
 import signal
@@ -22,7 +22,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
-def test_only_losses_without_notice_fail_the_job(cluster: LocalCluster, tmp_path: Path, how: signal.Signals) -> None:
+def test_only_unannounced_losses_fail_job(cluster: LocalCluster, tmp_path: Path, how: signal.Signals) -> None:
     text, gate = make_text(tmp_path / "in", files=1, lines=20, slow=1), Gate(tmp_path / "gate", "map")
     with Client.from_dir(cluster.directory, settings={"attempt.losses_max": 3}) as client:
         handle = client.submit(held, input=text.directory, output=tmp_path / "out", reducers=2, params=gate.params)

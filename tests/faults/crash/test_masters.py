@@ -1,4 +1,4 @@
-"""Masters killed, stopped and cut off while jobs run: the job ends right, and nothing that was done is done again."""
+"""Masters are killed, paused and partitioned while jobs run. Jobs finish correctly without repeating work."""
 
 import os
 import signal
@@ -37,12 +37,12 @@ from tests.support.crash_faults import ENDED, count_commands, make_ready
 from tests.support.crash_jobs import slow_reduce
 from tests.support.proxies import Proxy, only_worker, resume_all, worker_behind, worker_state
 
-TTL_S = 3.0  # Of workers that are not to be lost, on a machine that starts their masters at the same time.
+TTL_S = 3.0  # Long enough that no worker is lost while masters restart on the same machine.
 
 
 @dataclass(frozen=True)
 class Field:
-    """What all cases share."""
+    """Resources shared by all cases."""
 
     cluster: LocalCluster
     text: Text
@@ -50,13 +50,13 @@ class Field:
     gates: dict[JobId, Path] = attribute(default_factory=dict)
 
     def new_output(self) -> Path:
-        """A name in a directory of its own."""
+        """Return an output path in a fresh directory."""
         directory = self.root / f"case-{len(list(self.root.iterdir()))}"
         directory.mkdir()
         return directory / "out"
 
     def submit(self, *, map_s: float = 0.0, reduce_s: float = 0.0, gate: str = "") -> JobHandle:
-        """8 maps of 3 * map_s, 4 reduces of 3 * reduce_s in all; those of the stage `gate` end after `open_gate`."""
+        """Submit 8 maps of 3 * map_s and 4 reduces of 3 * reduce_s in total. Stage `gate` blocks until `open_gate`."""
         output = self.new_output()
         params: dict[str, object] = {"map_s": map_s, "reduce_s": reduce_s}
         if gate:
@@ -68,7 +68,7 @@ class Field:
         return handle
 
     def submit_until(self, stage: str, *, map_s: float = 0.0, reduce_s: float = 0.0, gate: str = "reduce") -> JobHandle:
-        """A job of which `stage` runs, and which cannot end before `open_gate`, however slow this test is."""
+        """Submit a job and wait until `stage` is running. The job cannot finish before `open_gate`."""
         handle = self.submit(map_s=map_s, reduce_s=reduce_s, gate=gate)
         wait_until(lambda: has_started(handle.status(), stage), what=f"the start of {stage}")
         return handle
@@ -99,13 +99,13 @@ def field(shared: Field) -> Field:
 
 
 def has_started(status: JobStatus, stage: str) -> bool:
-    """Attempts of the stage run or have run; the job has not ended."""
+    """Return whether the stage has started attempts and the job has not ended."""
     assert status.state not in ENDED, f"it is over before it was struck: {status}"
     return any(each.running or each.done for each in status.stages if each.name == stage)
 
 
 def assert_nothing_was_redone(status: JobStatus) -> None:
-    """As many attempts as tasks: none was lost, none was started again."""
+    """Assert that each task had exactly one attempt."""
     for stage in status.stages:
         assert stage.attempts.get("started") == stage.tasks, f"{stage.name}: {stage.attempts} for {stage.tasks} tasks"
 
@@ -115,19 +115,19 @@ def assert_no_worker_was_lost(status: JobStatus) -> None:
         assert EndCause.LOST_WORKER not in stage.attempts, f"{stage.name}: {stage.attempts}"
 
 
-# --- the leader killed -----------------------------------------------------------------------------------------------
+# --- killed leader ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_a_killed_leader_costs_no_attempt(field: Field, stage: str) -> None:
-    """Attempts go on without a leader, and what they report to the next one counts."""
+def test_leader_kill_loses_no_attempt(field: Field, stage: str) -> None:
+    """Attempts keep running without a leader, and the next leader accepts their reports."""
     handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
     field.cluster.kill_leader()
     assert_nothing_was_redone(field.check(handle))
 
 
-def test_two_leaders_killed_in_one_job_cost_no_attempt(field: Field) -> None:
-    """The second leader's memory is as good as the first's, and the restarted master has caught up to vote."""
+def test_two_leader_kills_during_one_job_lose_no_attempt(field: Field) -> None:
+    """The second leader must have the full state, and the restarted master must have caught up to vote."""
     handle = field.submit_until("map", gate="map")
     for _ in range(2):
         field.cluster.kill_leader()
@@ -136,20 +136,20 @@ def test_two_leaders_killed_in_one_job_cost_no_attempt(field: Field) -> None:
     assert_nothing_was_redone(field.check(handle))
 
 
-def test_a_leader_killed_while_many_short_tasks_run_loses_none(field: Field) -> None:
-    """Short tasks are assigned ahead: what was promised to workers but not yet told is told by the next leader."""
+def test_leader_kill_loses_no_prefetched_tasks(field: Field) -> None:
+    """The next leader sends the prefetched attempts that were assigned but not yet delivered."""
     many = replace(field, text=make_text(field.new_output().with_name("in"), files=100, lines=20, slow=1))
     handle = many.submit_until("map", map_s=0.005)
     field.cluster.kill_leader()
     many.check(handle)
 
 
-# --- stopped, and woken ----------------------------------------------------------------------------------------------
+# --- paused and resumed -----------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def paused(cluster: LocalCluster, *slots: int) -> Iterator[None]:
-    """These masters stopped."""
+    """Pause these masters for the duration of the block."""
     pids = [pid for slot in slots for pid in cluster.pause(cluster.masters[slot])]
     try:
         yield
@@ -157,8 +157,8 @@ def paused(cluster: LocalCluster, *slots: int) -> Iterator[None]:
         cluster.resume(pids)
 
 
-def test_a_stopped_leader_is_replaced_and_wakes_as_a_follower(field: Field) -> None:
-    """Longer than any lease; its sockets stay open, so only silence tells. Awake, it must expire nobody."""
+def test_paused_leader_is_replaced_and_resumes_as_follower(field: Field) -> None:
+    """The pause outlasts every lease and leaves sockets open. After resuming, the old leader must expire no session."""
     ended_before = count_commands(field.cluster, EndSession)
     handle = field.submit_until("map", map_s=0.3)
     leader = field.cluster.leader().id
@@ -172,8 +172,8 @@ def test_a_stopped_leader_is_replaced_and_wakes_as_a_follower(field: Field) -> N
     field.check(field.submit())
 
 
-def test_a_stopped_follower_is_not_missed_and_catches_up(field: Field) -> None:
-    """Many election time-outs long: it must not take the leadership away when it wakes, nor hold anybody up."""
+def test_paused_follower_does_not_block_and_catches_up(field: Field) -> None:
+    """After many election timeouts, the follower must not disrupt the leader when it resumes."""
     ended_before = count_commands(field.cluster, EndSession)
     leader = field.cluster.leader().id
     follower = next(master.id for master in field.cluster.masters if master.id != leader)
@@ -189,8 +189,8 @@ def test_a_stopped_follower_is_not_missed_and_catches_up(field: Field) -> None:
     assert count_commands(field.cluster, EndSession) == ended_before
 
 
-def test_all_masters_stopped_for_longer_than_a_lease_expire_nobody(field: Field) -> None:
-    """A suspended host: no time passes for leases while nobody can listen."""
+def test_pausing_all_masters_expires_no_lease(field: Field) -> None:
+    """This models a suspended host: leases must not run down while no master can receive heartbeats."""
     ended_before = count_commands(field.cluster, EndSession)
     handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
     with paused(field.cluster, 0, 1, 2):
@@ -202,12 +202,12 @@ def test_all_masters_stopped_for_longer_than_a_lease_expire_nobody(field: Field)
     assert count_commands(field.cluster, EndSession) == ended_before
 
 
-# --- without a quorum ------------------------------------------------------------------------------------------------
+# --- quorum loss ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("left", ["leader", "follower"])
-def test_without_a_quorum_nothing_is_decided_and_with_one_the_job_ends(field: Field, left: str) -> None:
-    """A minority that decided anything could decide otherwise than the majority that comes back."""
+def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(field: Field, left: str) -> None:
+    """A decision by a minority could conflict with that of the returning majority."""
     handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
     leader = field.cluster.leader().id
     survivor = leader if left == "leader" else (leader + 1) % 3
@@ -226,7 +226,7 @@ def test_without_a_quorum_nothing_is_decided_and_with_one_the_job_ends(field: Fi
 
 
 def commit_index(cluster: LocalCluster, slot: int) -> int:
-    """What one master says of itself, leader or not."""
+    """Return the commit index that one master reports, whether or not it is the leader."""
     request = urllib.request.Request(
         f"http://{cluster.masters[slot].address}/member", headers={"Authorization": f"Bearer {cluster.cluster.token}"}
     )
@@ -235,7 +235,7 @@ def commit_index(cluster: LocalCluster, slot: int) -> int:
 
 
 def settled_commit_index(cluster: LocalCluster, slot: int) -> int:
-    """The same, once it has learned what was decided before."""
+    """Return a master's commit index once it has learned of all earlier commits."""
     known, now = -1, commit_index(cluster, slot)
     while now != known:
         time.sleep(0.5)
@@ -243,12 +243,12 @@ def settled_commit_index(cluster: LocalCluster, slot: int) -> int:
     return now
 
 
-# --- everything down -------------------------------------------------------------------------------------------------
+# --- total outage -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_a_job_survives_the_death_of_all_masters(field: Field, stage: str) -> None:
-    """All that they knew is in their logs, and the workers waited."""
+def test_job_survives_killing_all_masters(field: Field, stage: str) -> None:
+    """The masters recover from their logs while the workers wait."""
     handle = field.submit_until(stage, map_s=0.2, reduce_s=0.3)
     for slot in range(3):
         field.cluster.kill_master(slot)
@@ -260,8 +260,8 @@ def test_a_job_survives_the_death_of_all_masters(field: Field, stage: str) -> No
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_a_job_survives_the_death_of_every_process(field: Field, stage: str) -> None:
-    """A power cut, but for what the disks had not written: finished maps are offered again, not all made again."""
+def test_job_survives_killing_every_process(field: Field, stage: str) -> None:
+    """This models a power loss in which unsynced data survives. Finished maps are offered again, not all rerun."""
     handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
     wait_until(lambda: handle.status().stages[0].done, what="the first map")
     for slot in range(3):
@@ -270,11 +270,11 @@ def test_a_job_survives_the_death_of_every_process(field: Field, stage: str) -> 
         field.cluster.kill_worker(worker.id)
     field.cluster.start_missing()
     maps = field.check(handle).stages[0]
-    if stage == "reduce":  # The first worker back may take over maps of one that is still starting.
+    if stage == "reduce":  # The first worker to return may take over maps of one that is still starting.
         assert maps.attempts["started"] < 2 * maps.tasks, maps.attempts
 
 
-# --- the client ------------------------------------------------------------------------------------------------------
+# --- client failures --------------------------------------------------------------------------------------------------
 
 JOBS = Path(__file__).parents[2] / "support" / "crash_jobs.py"
 
@@ -287,8 +287,8 @@ def command(words: list[str], **env: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize("point", ["client.submit.before", "client.submit.after"])
-def test_a_client_killed_while_submitting_may_submit_again(field: Field, point: str) -> None:
-    """It cannot know whether the job was accepted; with its job id the answer is one job, once."""
+def test_client_killed_during_submission_can_resubmit(field: Field, point: str) -> None:
+    """The client cannot know whether the job was accepted. Resubmitting with the same id yields exactly one job."""
     output, id = field.new_output(), str(uuid.uuid4())
     words = ["submit", f"{JOBS}:wordcount", str(field.text.directory), "--output", str(output), "--job-id", id,
              "--reducers", "3", "--dir", str(field.cluster.directory)]  # fmt: skip
@@ -305,20 +305,20 @@ def test_a_client_killed_while_submitting_may_submit_again(field: Field, point: 
     assert [each.id for each in field.cluster.client.jobs()].count(job) == 1
 
 
-# --- an embedded run -------------------------------------------------------------------------------------------------
+# --- embedded runs ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Embedded:
-    """`jobrunner run` as a job of a shell: a process group of its own in this session."""
+    """A `jobrunner run` in its own process group within this session, like a shell job."""
 
     process: "subprocess.Popen[str]"
     output: Path
     temporary: Path
-    gate: Path  # Its reduces end after this file is there.
+    gate: Path  # The reduces block until this file exists.
 
     def wait_running(self) -> list[int]:
-        """Until user code has run; returns all its processes."""
+        """Wait until user code has run, and return all processes of the run."""
         wait_until(lambda: entries(self.temporary, "jobrunner-*/worker-0/blocks/*/**/*"), what="the first map")
         return [self.process.pid, *descendants(self.process.pid)]
 
@@ -350,8 +350,8 @@ def embedded_run(field: Field, **params: float) -> Iterator[Embedded]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTSTP, signal.SIGSTOP])
-def test_an_embedded_run_goes_on_after_ctrl_z_and_fg(field: Field, number: signal.Signals) -> None:
-    """All its processes stop and wake together, after longer than a lease: nobody is lost, nothing runs twice."""
+def test_embedded_run_continues_after_ctrl_z_and_fg(field: Field, number: signal.Signals) -> None:
+    """All processes pause together for longer than a lease. No worker is lost and no task reruns."""
     with embedded_run(field, map_s=0.1) as run:
         run.wait_running()
         os.killpg(run.process.pid, number)
@@ -366,8 +366,8 @@ def test_an_embedded_run_goes_on_after_ctrl_z_and_fg(field: Field, number: signa
         assert not list(run.temporary.iterdir())
 
 
-def test_ctrl_c_ends_an_embedded_run_and_leaves_nothing(field: Field) -> None:
-    """130, no output, no process; its directory is gone or named."""
+def test_ctrl_c_terminates_embedded_run_cleanly(field: Field) -> None:
+    """It exits with 130 and leaves no output or process. Its directory is deleted or reported."""
     with embedded_run(field, map_s=0.5) as run:
         pids = run.wait_running()
         os.killpg(run.process.pid, signal.SIGINT)
@@ -380,7 +380,7 @@ def test_ctrl_c_ends_an_embedded_run_and_leaves_nothing(field: Field) -> None:
         assert all(str(path) in err for path in run.temporary.iterdir()), err
 
 
-# --- cut off ---------------------------------------------------------------------------------------------------------
+# --- partitions -------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -390,8 +390,8 @@ def proxy(field: Field) -> Iterator[Proxy]:
     made.close()
 
 
-def test_a_worker_cut_from_the_masters_but_not_from_the_disk_publishes_nothing(field: Field, proxy: Proxy) -> None:
-    """It finishes what it runs and can write where the others write; only a seal would make that count."""
+def test_worker_partitioned_from_masters_publishes_nothing(field: Field, proxy: Proxy) -> None:
+    """The worker can still finish attempts and write to shared storage, but its files count only once sealed."""
     with worker_behind(proxy, field.cluster) as process, only_worker(field.cluster, process.pid):
         handle = field.submit_until("reduce", reduce_s=1.0)
 
@@ -407,7 +407,7 @@ def test_a_worker_cut_from_the_masters_but_not_from_the_disk_publishes_nothing(f
         assert worker_state(field.cluster, process.pid) == "lost"
         sealed = {str(a.attempt) for a in handle.attempts() if a.state == "done" and a.attempt.stage == "reduce"}
         assert sealed and not theirs & sealed
-        time.sleep(1.0)  # It is still at it, or has nothing left to do.
+        time.sleep(1.0)  # It is either still running or idle by now.
         proxy.mend()
         wait_until(lambda: worker_state(field.cluster, process.pid) == "live", what="its next session")
         check_output(field.cluster, status, field.text)

@@ -1,4 +1,4 @@
-"""What an operator does with masters, on real processes: replace, remove, back up, restore, recover, while jobs run."""
+"""Operator procedures on real masters while jobs run: replace, remove, back up, restore and recover."""
 
 import os
 import shutil
@@ -24,14 +24,14 @@ from tests.support.crash_jobs import slow_reduce
 
 @dataclass(frozen=True)
 class Field:
-    """What the cases share."""
+    """Resources shared by all cases."""
 
     cluster: LocalCluster
     text: Text
     root: Path
 
     def submit(self) -> tuple[JobHandle, Path]:
-        """A job whose reduces end after the file returned is there; returns when one of them runs."""
+        """Submit a job and wait for a reduce to start. Reduces block until the returned file exists."""
         directory = self.root / f"case-{len(list(self.root.iterdir()))}"
         directory.mkdir()
         gate = directory / "gate"
@@ -70,7 +70,7 @@ def field(shared: Field) -> Field:
 
 
 def jobrunner(directory: Path, *words: str, status: int = 0) -> str:
-    """What a command prints on both streams; it must end with `status`."""
+    """Run a command, check its exit status and return its combined output."""
     result = subprocess.run(
         [sys.executable, "-m", "jobrunner", *words, "--dir", str(directory)],
         capture_output=True, text=True, timeout=150, check=False,
@@ -80,8 +80,8 @@ def jobrunner(directory: Path, *words: str, status: int = 0) -> str:
     return result.stdout + result.stderr
 
 
-def test_a_lost_leader_is_replaced_while_a_job_runs(field: Field) -> None:
-    """Its disk is gone with it. The new one counts: the group stands the loss of another of the first."""
+def test_lost_leader_is_replaced_while_job_runs(field: Field) -> None:
+    """Its disk is lost too. The replacement is a full voter, so the group survives losing another original master."""
     cluster = field.cluster
     handle, gate = field.submit()
     lost = cluster.kill_leader()
@@ -96,14 +96,14 @@ def test_a_lost_leader_is_replaced_while_a_job_runs(field: Field) -> None:
     assert "nothing to replace" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
 
 
-def test_a_damaged_log_is_refused_and_its_master_replaced(field: Field) -> None:
-    """Exit 5 with file and offset; the others go on; the operator is told what to do, and that works."""
+def test_corrupt_log_is_rejected_and_master_is_replaced(field: Field) -> None:
+    """The master exits with 5, reporting file and offset. The others continue, and the suggested remedy works."""
     cluster, slot = field.cluster, field.follower().id
     handle, gate = field.submit()
     cluster.kill_master(slot)
     segment = cluster.directory / f"master-{slot}" / "00000001.log"
     data = bytearray(segment.read_bytes())
-    data[len(data.rstrip(b"\0")) // 2] ^= 0xFF  # Of the records: behind them is room.
+    data[len(data.rstrip(b"\0")) // 2] ^= 0xFF  # The middle of the records; the rest is preallocated.
     segment.write_bytes(data)
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
     assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {slot}" in text
@@ -113,13 +113,13 @@ def test_a_damaged_log_is_refused_and_its_master_replaced(field: Field) -> None:
     assert field.roles() == ["follower", "follower", "leader"]
 
 
-def test_a_removed_master_that_wakes_up_disturbs_nobody(field: Field) -> None:
-    """It slept through its removal, and thinks that it is one of three."""
+def test_resumed_removed_master_does_not_disrupt_group(field: Field) -> None:
+    """It was paused during its removal and still considers itself one of three."""
     cluster, info = field.cluster, field.follower()
     daemon = cluster.cluster.master(info.id)
     pids = cluster.pause(daemon)
     cluster.client.remove_master(info.member)
-    cluster.client.remove_master(info.member)  # Asked again: a reply may be lost.
+    cluster.client.remove_master(info.member)  # A retry, as after a lost response.
     handle, gate = field.submit()
     epoch = cluster.status().epoch
     cluster.resume(pids)
@@ -128,28 +128,28 @@ def test_a_removed_master_that_wakes_up_disturbs_nobody(field: Field) -> None:
     assert cluster.status().epoch == epoch
     log = (cluster.directory / f"master-{info.id}" / "master.log").read_text()
     assert "was removed from the group" in log
-    jobrunner(cluster.directory, "masters", "remove", str(info.id))  # What is left of it: entry and directory.
+    jobrunner(cluster.directory, "masters", "remove", str(info.id))  # Deletes its entry and directory.
     assert not (cluster.directory / f"master-{info.id}").exists()
     jobrunner(cluster.directory, "masters", "add", "--slot", str(info.id))
     assert field.roles() == ["follower", "follower", "leader"]
 
 
-def test_the_leader_is_removed_and_another_master_added(field: Field) -> None:
-    """Another leads before the reply; clients and workers follow the group to an address they were never given."""
+def test_leader_can_be_removed_and_new_master_added(field: Field) -> None:
+    """Leadership moves before the response. Clients and workers discover an address they were not configured with."""
     cluster = field.cluster
     handle, gate = field.submit()
     lost = cluster.leader()
     jobrunner(cluster.directory, "masters", "remove", str(lost.id))
     assert lost.member not in {master.member for master in cluster.status().masters}
     jobrunner(cluster.directory, "masters", "add")
-    jobrunner(cluster.directory, "masters", "add", "--slot", str(cluster.masters[-1].id))  # Again: it is done.
+    jobrunner(cluster.directory, "masters", "add", "--slot", str(cluster.masters[-1].id))  # A repeat is a no-op.
     assert field.roles() == ["follower", "follower", "leader"]
     field.check(handle, gate)
     assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
 
 
-def test_the_last_masters_that_make_a_quorum_are_not_removed(field: Field) -> None:
-    """A change that cannot be agreed on would end the group, and nothing could mend it."""
+def test_removal_that_would_break_quorum_is_rejected(field: Field) -> None:
+    """A change that cannot be committed would leave the group permanently unavailable."""
     cluster, info = field.cluster, field.follower()
     dead = next(m for m in cluster.status().masters if m.role == "follower" and m.id != info.id)
     cluster.kill_master(dead.id)
@@ -158,8 +158,8 @@ def test_the_last_masters_that_make_a_quorum_are_not_removed(field: Field) -> No
     assert cluster.client.jobs() is not None
 
 
-def test_a_supervised_master_takes_the_place_of_a_lost_one_by_itself(tmp_path: Path) -> None:
-    """Nobody is awake at night: the supervisor starts `master --join` anew, with an empty disk, and that is all."""
+def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path) -> None:
+    """No operator is involved: the supervisor only restarts `master --join` with an empty disk."""
     settings = {**SETTINGS, "raft.replace_after_ms": 1000}
     with cluster_of(tmp_path, settings, workers=0) as cluster:
         lost = next(m for m in cluster.status().masters if m.role == "follower")
@@ -182,8 +182,8 @@ def test_a_supervised_master_takes_the_place_of_a_lost_one_by_itself(tmp_path: P
             process.wait(60)
 
 
-def test_a_backup_becomes_another_cluster_with_jobs_locks_values_and_higher_tokens(tmp_path: Path) -> None:
-    """The whole point of a backup. The job that ran goes on; whoever held a lock must not be believed any more."""
+def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(tmp_path: Path) -> None:
+    """The running job continues, and previous lock holders are fenced off."""
     text = make_text(tmp_path / "in", files=4, lines=40)
     gate, file = tmp_path / "gate", tmp_path / "state.backup"
     with cluster_of(tmp_path, SETTINGS) as cluster:
@@ -212,8 +212,8 @@ def test_a_backup_becomes_another_cluster_with_jobs_locks_values_and_higher_toke
         check_counts(status.state, Path(status.output), text)
 
 
-def test_a_group_goes_on_from_one_of_three_masters(tmp_path: Path) -> None:
-    """Two disks are lost for good. What the third knows is kept, what may be lost is said, and nobody can come back."""
+def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
+    """The survivor's state is kept, possible data loss is reported, and the two lost masters cannot rejoin."""
     text = make_text(tmp_path / "in", files=4, lines=40)
     gate = tmp_path / "gate"
     with cluster_of(tmp_path, SETTINGS) as cluster:
@@ -244,14 +244,14 @@ def test_a_group_goes_on_from_one_of_three_masters(tmp_path: Path) -> None:
         assert maps.attempts["started"] == maps.tasks, "map output on the workers' disks was not taken again"
 
 
-# --- what the last ones use ------------------------------------------------------------------------------------------
+# --- helpers ----------------------------------------------------------------------------------------------------------
 
 
 @contextmanager
 def cluster_of(
     tmp_path: Path, settings: dict[str, int], *, workers: int = 1, directory: Path | None = None
 ) -> Iterator[LocalCluster]:
-    """A cluster of this test's own, whose logs are printed when it fails."""
+    """Start a private cluster whose logs are printed if the test fails."""
     with LocalCluster(workers=workers, settings=settings, directory=directory or tmp_path / "cluster") as cluster:
         try:
             yield cluster
@@ -261,7 +261,7 @@ def cluster_of(
 
 
 def kill_all(cluster: LocalCluster) -> None:
-    """The machine loses power."""
+    """Kill every process, as in a power loss."""
     for daemon in [*cluster.masters, *cluster.workers]:
         os.kill(daemon.pid, signal.SIGKILL)
     wait_until(lambda: not any(daemon.alive for daemon in [*cluster.masters, *cluster.workers]), what="their end")

@@ -1,4 +1,4 @@
-"""A publication of many files that takes long gets a second attempt: two publishers work on one output."""
+"""A slow publication of many files gets a speculative attempt, so two publishers work on one output."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.support.crash_faults import Faults, end_stopped, process_state
 from tests.support.crash_jobs import wordcount
 
 FILES = 40
-# On a busy machine no worker may seem lost, and slow reduces must not use up the job's second attempts.
+# On a busy machine, no worker may appear lost, and slow reduces must not exhaust the speculation budget.
 PATIENT = SETTINGS | {"session.ttl_ms": 120_000, "attempt.speculation_percent": 100}
 
 
@@ -37,12 +37,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, faults: Faults) -> Iterato
     ],
     ids=["the first wins", "the second wins", "both move files", "the first finds the output published"],
 )
-def test_a_slow_publication_gets_a_second_attempt_and_leaves_one_output(
+def test_slow_publication_is_speculated_and_leaves_one_output(
     cluster: LocalCluster, faults: Faults, tmp_path: Path, first: str, second: str, woken: list[str]
 ) -> None:
-    """One slow machine would hold the job, or a publisher would miss the files that the other one has moved.
+    """A slow machine must not stall the job, and neither publisher may fail on files that the other has moved.
 
-    Each publisher pauses at a failpoint while its worker lives. So only speculation can bring the second one.
+    Each publisher pauses at a failpoint while its worker stays alive, so only speculation can start the second one.
     """
     text, points = make_text(tmp_path / "in", files=2, lines=100), {"first": first, "second": second}
     faults.clear()

@@ -1,4 +1,4 @@
-"""Many jobs at once: they wait in the masters, and the worker has no more to do than its slots can take."""
+"""A large backlog of jobs waits on the masters instead of overloading the worker."""
 
 import resource
 from pathlib import Path
@@ -10,12 +10,12 @@ from tests.support.crash_cluster import check_alone, cluster_for, make_text, rea
 from tests.support.crash_jobs import wordcount
 
 JOBS = 30
-FILES_MAX = 120  # Open files of the agent: as if a thousand and 24 were all, and some 300 jobs queued.
+FILES_MAX = 120  # The agent's open file limit. It models about 300 queued jobs under a limit of 1024.
 PROCESSES_MAX = 20
 
 
-def test_a_queue_of_jobs_ends_no_worker_whoever_leads(tmp_path: Path) -> None:
-    """Each queued job had processes and pipes at the worker, which ended without them, or lost its session."""
+def test_job_backlog_does_not_crash_worker_across_failover(tmp_path: Path) -> None:
+    """Regression test: each queued job held processes and pipes on the worker, which crashed or lost its session."""
     text = make_text(tmp_path / "in", files=1, lines=20, slow=0)
     with cluster_for(tmp_path, masters=3, workers=1, slots=1) as cluster:
         (worker,) = cluster.workers

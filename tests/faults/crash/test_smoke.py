@@ -1,4 +1,4 @@
-"""The road itself on real processes, undisturbed, and the proof that the crash tests share."""
+"""The happy path on real processes, verified with the checks that the crash tests share."""
 
 from pathlib import Path
 
@@ -7,8 +7,8 @@ from tests.support.crash_cluster import check_output, cluster_for, make_text
 from tests.support.crash_jobs import wordcount
 
 
-def test_an_undisturbed_job_is_right_whole_and_alone(tmp_path: Path) -> None:
-    """What every other crash test compares with."""
+def test_fault_free_job_writes_correct_output_without_leftovers(tmp_path: Path) -> None:
+    """This is the baseline for all other crash tests."""
     text = make_text(tmp_path / "in")
     with cluster_for(tmp_path) as cluster:
         handle = cluster.client.submit(wordcount, input=[text.directory], output=tmp_path / "out", reducers=3)

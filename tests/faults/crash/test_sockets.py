@@ -1,4 +1,4 @@
-"""Silent connections to every daemon, more than it has file descriptors: the cluster goes on, and lets its own in."""
+"""Idle connections that outnumber each daemon's file descriptors must not lock out legitimate clients."""
 
 import contextlib
 import resource
@@ -11,8 +11,8 @@ from jobrunner.testing.local import LocalCluster
 from tests.support.crash_cluster import cluster_for
 
 FEW = 256
-STRANGERS = 300  # To each daemon: more than it has descriptors.
-HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # Half of one.
+STRANGERS = 300  # Per daemon; more than its descriptor limit.
+HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request header.
 
 
 def descriptors(line: str) -> Iterator[tuple[str, int]]:
@@ -24,7 +24,7 @@ limits = Job(map=descriptors)
 
 @contextlib.contextmanager
 def few_descriptors() -> Iterator[None]:
-    """For what is started meanwhile; it may have more if it asks."""
+    """Lower the soft descriptor limit for processes started in this block."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (FEW, before[1]))
     try:
@@ -45,8 +45,8 @@ def silent_strangers(cluster: LocalCluster) -> Iterator[None]:
         yield
 
 
-def test_silent_connections_keep_nobody_out_and_cost_no_master(tmp_path: Path) -> None:
-    """They were never closed. Nobody else got in, and a master that needed a new file ended: "too many open files"."""
+def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) -> None:
+    """Regression test: idle connections were never closed, so masters refused clients and crashed with EMFILE."""
     settings = {"raft.segment_bytes_max": 4096, "raft.snapshot_bytes": 16_384, "limits.reach_timeout_ms": 20_000}
     (tmp_path / "in.txt").write_text("line\n")
     with few_descriptors():

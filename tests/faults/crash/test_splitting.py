@@ -1,4 +1,4 @@
-"""A worker killed while a partition is reduced in parts: the parts run again, and the output is right."""
+"""A worker is killed while a skewed partition is being merged. The merges rerun and the output is correct."""
 
 from pathlib import Path
 
@@ -12,9 +12,9 @@ from tests.support.crash_faults import stopped_slots, wake_slots
 SPLIT = {"input.split_files_max": 1, "shuffle.split_factor": 2, "shuffle.split_bytes_min": 1}
 
 
-def test_a_worker_killed_while_parts_are_merged(tmp_path: Path) -> None:
-    """Its parts and its maps are gone at once: the parts wait for the maps, and the reduce for the parts."""
-    env = {"JOBRUNNER_FAILPOINTS": "merge.fetched=pause"}  # Each slot stops at its first part, having read its input.
+def test_job_survives_worker_kill_during_merges(tmp_path: Path) -> None:
+    """Its merges and maps are lost together, so the merges wait for the maps and the reduce waits for the merges."""
+    env = {"JOBRUNNER_FAILPOINTS": "merge.fetched=pause"}  # Each slot pauses after fetching its first merge input.
     with cluster_for(tmp_path, masters=1, workers=2, slots=2, env=env) as cluster:
         text = make_text(tmp_path / "in", files=8, lines=60)
         with Client.from_dir(cluster.directory, settings=SPLIT) as client:

@@ -1,4 +1,4 @@
-"""A job of several steps loses a worker, and the leader, in its last step: what it still needs is made again."""
+"""A multi-step job loses a worker and the leader in its last step, and recomputes the output it still needs."""
 
 from pathlib import Path
 
@@ -7,8 +7,8 @@ from tests.support.crash_cluster import check_output, cluster_for, make_text
 from tests.support.crash_jobs import chained
 
 
-def test_a_worker_and_the_leader_killed_in_the_last_step(tmp_path: Path) -> None:
-    """The worker had outputs of all steps: each is needed again by the one after it, up to the first."""
+def test_job_survives_worker_and_leader_kill_in_last_step(tmp_path: Path) -> None:
+    """The worker stored output of every step, so recomputation cascades back to the first."""
     with cluster_for(tmp_path, masters=3, workers=2, slots=2) as cluster:
         text, gate = make_text(tmp_path / "in", files=6), tmp_path / "gate"
         handle = cluster.client.submit(

@@ -1,4 +1,4 @@
-"""A task that takes long at one worker runs at a second one too: both finish, and the output is right."""
+"""A straggler gets a speculative attempt on another worker. Both finish, and the output is correct."""
 
 import os
 import signal
@@ -29,12 +29,12 @@ def stage_of(handle: JobHandle, name: str) -> StageStatus:
 
 @pytest.mark.parametrize("late", ["first", "second"])
 @pytest.mark.parametrize(("stage", "words"), [("map", "word{}"), ("reduce", "slow{}")])
-def test_two_attempts_of_a_task_finish_and_one_counts(
+def test_only_one_of_two_finished_attempts_counts(
     cluster: LocalCluster, tmp_path: Path, stage: str, words: str, late: str
 ) -> None:
-    """Rows would be there twice, or be deleted with the files of the attempt that came too late.
+    """Rows must not be duplicated, or deleted along with the losing attempt's files.
 
-    The agent of one of the two is stopped. Its slot finishes, and the agent hears that only after the other result.
+    One attempt's agent is paused. Its slot finishes, but the agent sees that only after the other result is accepted.
     """
     text, gate = make_text(tmp_path / "in", files=4, lines=20, slow=4), Gate(tmp_path / "gate", stage)
     with Client.from_dir(cluster.directory, settings={**EACH_FILE_A_MAP, "attempt.speculation_percent": 10}) as client:

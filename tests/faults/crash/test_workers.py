@@ -1,4 +1,4 @@
-"""Workers killed, stopped and woken, their disks damaged and full: the job goes on, and its output is right."""
+"""Jobs produce correct output when workers are killed or paused, or their disks are corrupt or full."""
 
 import hashlib
 import os
@@ -26,7 +26,7 @@ EACH_FILE_A_MAP = {"input.split_files_max": 1}
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Two workers of two slots; one master is a group of one."""
+    """Yield a cluster with one master and two workers of two slots each."""
     with cluster_for(tmp_path_factory.mktemp("workers"), masters=1, workers=2, slots=2) as cluster:
         yield cluster
 
@@ -39,7 +39,7 @@ def cluster(running: LocalCluster) -> LocalCluster:
 
 @pytest.fixture(scope="module")
 def running_paused(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """As `running`, but each slot stops when its first reduce starts, before it fetches anything."""
+    """Yield a cluster like `running`, in which each slot pauses at its first reduce before fetching."""
     path = tmp_path_factory.mktemp("paused")
     env = {"JOBRUNNER_FAILPOINTS": "reduce.start=pause"}
     with cluster_for(path, masters=1, workers=2, slots=2, env=env) as cluster:
@@ -53,7 +53,7 @@ def pausing(running_paused: LocalCluster) -> LocalCluster:
 
 
 class Run:
-    """One job of MAPS maps: its input, its gate, its handle."""
+    """A job with MAPS maps, with its input, gate and handle."""
 
     def __init__(
         self, cluster: LocalCluster, path: Path, *hold: str, job: Job = held, reducers: int = 4, slow: int = 4
@@ -78,14 +78,14 @@ class Run:
         wait_until(lambda: len(self.gate.pids(stage)) >= count, what=f"{count} of {stage} at the gate")
 
     def check(self, text: Text | None = None) -> dict[str, StageStatus]:
-        """The job commits, and its output is right. Returns its stages."""
+        """Check that the job commits with correct output, and return its stages."""
         status = self.handle.ended(120, tidy=True)
         check_output(self.cluster, status, text or self.text)
         return {stage.name: stage for stage in status.stages}
 
 
 def wake_until_ended(run: Run) -> None:
-    """Wake every slot that stops at the failpoint, until the job has ended."""
+    """Resume every slot that pauses at the failpoint, until the job ends."""
 
     def ended() -> bool:
         wake_slots(run.cluster)
@@ -97,8 +97,8 @@ def wake_until_ended(run: Run) -> None:
 # --- killed ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_worker_killed_while_maps_run(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The commonest loss: its maps run elsewhere, and nobody is charged."""
+def test_job_survives_worker_kill_during_maps(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The worker's maps rerun elsewhere, and no task is charged."""
     run = Run(cluster, tmp_path, "map")
     run.wait_at_gate("map", 4)
     cluster.kill_worker(0)
@@ -109,8 +109,8 @@ def test_a_worker_killed_while_maps_run(cluster: LocalCluster, tmp_path: Path) -
     assert stages["map"].attempts["failed"] == 0
 
 
-def test_a_worker_killed_before_its_output_was_fetched(pausing: LocalCluster, tmp_path: Path) -> None:
-    """Finished maps run again; reducers that need them fill all slots, and must make room."""
+def test_job_survives_worker_kill_before_fetch(pausing: LocalCluster, tmp_path: Path) -> None:
+    """Finished maps must rerun, so the reduces that fill all slots must yield to them."""
     run = Run(pausing, tmp_path)
     wait_until(
         lambda: len(stopped_slots(pausing, 0)) == 2 and len(stopped_slots(pausing, 1)) == 2, what="four stopped reduces"
@@ -123,14 +123,14 @@ def test_a_worker_killed_before_its_output_was_fetched(pausing: LocalCluster, tm
     assert stages["reduce"].attempts["failed"] == 0
 
 
-def test_a_worker_killed_while_all_slots_reduce(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Reduces with all their input go on while lost maps wait for their slots: no deadlock, nothing redone."""
+def test_job_survives_worker_kill_while_all_slots_reduce(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Reduces that have all their input continue while lost maps wait for slots, without deadlock or rework."""
     run = Run(cluster, tmp_path, "reduce", reducers=6, slow=6)
     run.wait_at_gate("reduce", 4)
     cluster.kill_worker(1)
     run.wait_for("reduce", lambda stage: stage.attempts["lost"] == 2, "the loss of two reduces")
     run.wait_for("map", lambda stage: stage.done < MAPS, "maps that are open again")
-    time.sleep(0.5)  # Were the two reduces that are left to be restarted, it would be now.
+    time.sleep(0.5)  # Allow time for a wrongful restart of the two remaining reduces.
     run.gate.open("reduce")
     stages = run.check()
     assert stages["reduce"].attempts["started"] == 6 + 2
@@ -138,8 +138,8 @@ def test_a_worker_killed_while_all_slots_reduce(cluster: LocalCluster, tmp_path:
     assert stages["map"].attempts["started"] > MAPS
 
 
-def test_the_only_worker_killed(tmp_path: Path) -> None:
-    """No worker at all is a time to wait, not a failure; and what the dead one finished is still on its disk."""
+def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
+    """With no workers the job waits instead of failing, and finished output is still on the worker's disk."""
     with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
         run = Run(cluster, tmp_path / "restarted", "reduce")
         run.wait_at_gate("reduce", 2)
@@ -160,12 +160,14 @@ def test_the_only_worker_killed(tmp_path: Path) -> None:
         run.check()
 
 
-# --- stopped and woken -----------------------------------------------------------------------------------------------
+# --- paused and resumed -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("slots_first", [False, True])
-def test_a_worker_that_wakes_changes_nothing(cluster: LocalCluster, tmp_path: Path, slots_first: bool) -> None:
-    """It was lost long ago, its job is committed and its output replaced: all it may do is delete what is its own."""
+def test_zombie_worker_does_not_modify_replaced_output(
+    cluster: LocalCluster, tmp_path: Path, slots_first: bool
+) -> None:
+    """By the time it resumes, its job is committed and the output replaced. It may only delete its own files."""
     first = Run(cluster, tmp_path, "reduce")
     first.wait_at_gate("reduce", 4)
     zombie = cluster.workers[0]
@@ -180,7 +182,7 @@ def test_a_worker_that_wakes_changes_nothing(cluster: LocalCluster, tmp_path: Pa
         )
         check_output(cluster, second.ended(120, tidy=True), text)
     before = hashes(first.output)
-    if slots_first:  # They write to their ends, and ask for a seal, before the agent hears that its session is over.
+    if slots_first:  # They finish writing and request a seal before the agent learns that its session has ended.
         cluster.resume(pids[1:])
         time.sleep(1.0)
         assert hashes(first.output) == before
@@ -201,11 +203,11 @@ def test_a_worker_that_wakes_changes_nothing(cluster: LocalCluster, tmp_path: Pa
     third.check()
 
 
-def test_a_set_up_that_wakes_after_the_job_leaves_nothing(cluster: LocalCluster, tmp_path: Path) -> None:
-    """It makes the stage of a job that is over and cleaned up: nobody else will ever look there again."""
+def test_setup_resumed_after_job_end_leaves_no_files(cluster: LocalCluster, tmp_path: Path) -> None:
+    """It recreates the staging directory of a cleaned-up job, which nothing else would ever delete."""
     cluster.kill_worker(0)
     cluster.start_missing(env={"JOBRUNNER_FAILPOINTS": "commit.setup.before=pause"})
-    cluster.kill_worker(1)  # So that its session is the younger one: the set-up goes to the other.
+    cluster.kill_worker(1)  # Give it the newer session, so that the setup goes to the other worker.
     cluster.start_missing(env={})
     run = Run(cluster, tmp_path)
     wait_until(lambda: stopped_slots(cluster, 0), what="a stopped set-up")
@@ -219,7 +221,7 @@ def test_a_set_up_that_wakes_after_the_job_leaves_nothing(cluster: LocalCluster,
     cluster.resume(pids)
     wait_until(lambda: not [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="its clean-up")
     wait_until(lambda: state_of(cluster, 0) == "live", what="the woken worker's new session")
-    cluster.kill_worker(0)  # Its failpoint with it.
+    cluster.kill_worker(0)  # This also clears its failpoint.
     time.sleep(0.5)
     check_alone(run.output)
 
@@ -243,15 +245,15 @@ def hashes(directory: Path) -> dict[str, str]:
 
 
 def flip_a_byte(path: Path) -> None:
-    """In the first partition that holds anything."""
+    """Corrupt a byte in the first non-empty partition."""
     data = bytearray(path.read_bytes())
     data[64] ^= 0xFF
     path.write_bytes(data)
 
 
 @pytest.mark.parametrize("harm", [flip_a_byte, Path.unlink])
-def test_damaged_map_output_is_made_again(pausing: LocalCluster, tmp_path: Path, harm: Callable[[Path], None]) -> None:
-    """A bad disk under one map's output costs that map, and no reducer is blamed for it."""
+def test_corrupt_map_output_is_recomputed(pausing: LocalCluster, tmp_path: Path, harm: Callable[[Path], None]) -> None:
+    """Only the affected map reruns, and no reduce is charged."""
     run = Run(pausing, tmp_path)
     wait_until(
         lambda: len(stopped_slots(pausing, 0)) == 2 and len(stopped_slots(pausing, 1)) == 2, what="four stopped reduces"
@@ -265,8 +267,8 @@ def test_damaged_map_output_is_made_again(pausing: LocalCluster, tmp_path: Path,
     assert stages["reduce"].attempts["failed"] == 0
 
 
-def test_a_map_that_is_not_deterministic_fails_once_something_is_sealed(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Half of the output would be of one run of the map, half of another."""
+def test_nondeterministic_map_fails_job_after_seal(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The output would otherwise mix two different runs of the map."""
     run = Run(cluster, tmp_path, "reduce", job=random_map, reducers=8, slow=6)
     run.wait_at_gate("reduce", 4)
     run.gate.open("reduce", "slow0")
@@ -282,8 +284,8 @@ def test_a_map_that_is_not_deterministic_fails_once_something_is_sealed(cluster:
     check_alone(run.output)
 
 
-def test_a_map_that_is_not_deterministic_passes_before_any_seal(pausing: LocalCluster, tmp_path: Path) -> None:
-    """Nothing was made of its first output: there is nothing to contradict."""
+def test_nondeterministic_map_is_tolerated_before_any_seal(pausing: LocalCluster, tmp_path: Path) -> None:
+    """No sealed partition depends on the first output, so there is no inconsistency."""
     run = Run(pausing, tmp_path, job=random_map)
     wait_until(
         lambda: len(stopped_slots(pausing, 0)) == 2 and len(stopped_slots(pausing, 1)) == 2, what="four stopped reduces"
@@ -293,8 +295,8 @@ def test_a_map_that_is_not_deterministic_passes_before_any_seal(pausing: LocalCl
     run.check(Text(run.text.directory, {**run.text.counts, "noise": 0}))
 
 
-def test_input_that_changes_fails_the_job_by_name(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Half of the output would be of one content of the file, half of another."""
+def test_changed_input_fails_job_naming_file(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The output would otherwise mix two versions of the file."""
     run = Run(cluster, tmp_path, "map")
     run.wait_at_gate("map", 4)
     with (run.text.directory / "007.txt").open("a") as file:
@@ -310,7 +312,7 @@ def test_input_that_changes_fails_the_job_by_name(cluster: LocalCluster, tmp_pat
 
 
 def deep_entries(directory: Path) -> list[str]:
-    """What lies three levels down or deeper. A walk, since the agent may be deleting: a glob would raise."""
+    """Return entries at least three levels deep. Unlike a glob, a walk tolerates concurrent deletion by the agent."""
     return [
         os.path.join(root, name)
         for root, directories, files in os.walk(directory)
@@ -321,7 +323,7 @@ def deep_entries(directory: Path) -> list[str]:
 
 @contextmanager
 def small_disk(disk: Path) -> Iterator[None]:
-    """Two megabytes at the directory `disk`."""
+    """Provide a 2 MB file system at the directory `disk`."""
     disk.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=2m,mode=700", "tmpfs", str(disk)]
     if os.geteuid() or subprocess.run(command, check=False, capture_output=True).returncode:
@@ -332,8 +334,8 @@ def small_disk(disk: Path) -> Iterator[None]:
         subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
-def test_a_full_disk_under_a_worker(tmp_path: Path) -> None:
-    """Its attempts fail with one clear line; tried again where there is room the job commits, else it fails whole."""
+def test_full_worker_disk_is_retried_elsewhere_or_fails_cleanly(tmp_path: Path) -> None:
+    """Attempts fail with a one-line error. The job commits if another worker has space, and otherwise fails cleanly."""
     disk = tmp_path / "cluster" / "worker-1"
     with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster, small_disk(disk):
         cluster.start_missing(workers=2)

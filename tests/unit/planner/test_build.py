@@ -1,4 +1,4 @@
-"""From JobSpec and listing to plan and SubmitJob."""
+"""Building a plan and a SubmitJob from a JobSpec and a listing."""
 
 import msgspec
 import pytest
@@ -51,23 +51,23 @@ def built(
     )
 
 
-def test_the_stages_are_map_and_reduce() -> None:
-    """Task ids in logs, stories and paths are made of these names."""
+def test_stages_are_named_map_and_reduce() -> None:
+    """These names appear in task ids in logs, event histories and paths."""
     assert built().submit.stages == [
         StageSpec("map", TaskKind.MAP, 3, final=False),
         StageSpec("reduce", TaskKind.REDUCE, 2, final=True, reads="map"),
     ]
 
 
-def test_a_map_only_job_seals_one_part_a_map_task() -> None:
-    """Its output is the maps' own; a reduce stage of zero tasks would never be done."""
+def test_map_only_job_seals_one_part_per_map() -> None:
+    """The maps write the final output; a reduce stage with zero tasks would never complete."""
     job = built(reducers=0)
     assert job.submit.stages == [StageSpec("map", TaskKind.MAP, 3, final=True)]
     assert job.plan.shuffle.reducers == 0
 
 
-def test_steps_follow_each_other_and_the_last_one_seals() -> None:
-    """A map of a later step reads what one task before it has made: there must be as many."""
+def test_steps_are_chained_and_last_one_is_final() -> None:
+    """Each map of a later step reads the output of one upstream task, so the task counts must match."""
     both, only_map = StepSpec(has_reduce=True), StepSpec(has_reduce=False)
     job = built(steps=(only_map, both, StepSpec(has_reduce=True, sort_values=True), only_map))
     assert job.submit.stages == [
@@ -84,8 +84,8 @@ def test_steps_follow_each_other_and_the_last_one_seals() -> None:
     assert [job.plan.step_of(stage.name) for stage in job.submit.stages] == [0, 1, 1, 2, 2, 3]
 
 
-def test_the_blobs_are_what_submit_names() -> None:
-    """Workers fetch plan and code by these hashes."""
+def test_blobs_match_hashes_in_submit() -> None:
+    """Workers fetch the plan and the code by these hashes."""
     job = built()
     assert decode_plan(job.blobs[job.submit.plan]) == job.plan
     assert job.blobs[job.submit.code] == b"code"
@@ -93,20 +93,20 @@ def test_the_blobs_are_what_submit_names() -> None:
     assert (job.submit.output, job.plan.output.url, job.plan.output.extension) == ("/data/out", "/data/out", ".txt")
 
 
-def test_the_same_words_give_the_same_plan() -> None:
-    """A plan that differed would be another blob, and a repeated submission another job."""
+def test_same_arguments_produce_same_plan() -> None:
+    """A different plan would have a different hash, so a resubmission would not match the original job."""
     assert built() == built()
     assert list(built().plan.params) == ["a", "b"]
 
 
-def test_empty_input_is_one_map_task_without_pieces() -> None:
+def test_empty_input_produces_one_map_without_byte_ranges() -> None:
     """The job must succeed with empty parts."""
     job = built(sizes=())
     assert list(job.plan.splits) == [[]] and job.submit.stages[0].tasks == 1
 
 
-def test_a_job_above_its_byte_limit_is_refused_by_part() -> None:
-    """Masters keep plan and code in memory and in the log: the limit is theirs."""
+def test_oversized_job_is_rejected_naming_larger_part() -> None:
+    """The limit protects the masters, which keep the plan and code in memory and in the log."""
     with pytest.raises(SpecError, match=r"limits.job_bytes_max: found .* the code is the larger part"):
         built(code=b"x" * 5_000_000)
     small = msgspec.structs.replace(Settings(), limits=LimitsSection(job_bytes_max=65_536))
@@ -114,8 +114,8 @@ def test_a_job_above_its_byte_limit_is_refused_by_part() -> None:
         built(sizes=range(1, 60_000), settings=small)
 
 
-def test_too_many_tasks_are_refused_by_key() -> None:
-    """A split_bytes of 1 on a large file would fill the masters."""
+def test_too_many_tasks_are_rejected_naming_setting() -> None:
+    """A split_bytes of 1 on a large file would exhaust the masters' memory."""
     settings = Settings(input=InputSection(split_bytes=1), limits=LimitsSection(tasks_max=10))
     with pytest.raises(SpecError, match=r"input.split_bytes: found 1, which makes 250 map tasks"):
         built(settings=settings)
@@ -127,16 +127,16 @@ def test_too_many_tasks_are_refused_by_key() -> None:
     ("slots", "rule"),
     [(0, SplitRule(3, 33_554_432, 8)), (1, None), (2, SplitRule(7, 33_554_432, 2)), (100, SplitRule(3, 33_554_432, 8))],
 )
-def test_a_partition_is_split_where_slots_would_wait_for_it(slots: int, rule: SplitRule | None) -> None:
-    """With two slots and eight reducers, one of four times the usual size takes no longer than the others together."""
+def test_partition_is_split_only_if_slots_would_idle(slots: int, rule: SplitRule | None) -> None:
+    """With two slots and eight reducers, a partition of four times the typical size takes no longer than the rest."""
     assert built(reducers=8, foldable=True, slots=slots).submit.split == rule
 
 
 @pytest.mark.parametrize(
     ("attempt_bytes", "buffer_bytes"), [(0, 64 << 20), (4 << 30, 64 << 20), (256 << 20, 24 << 20), (1 << 20, 65_536)]
 )
-def test_buffers_fit_into_what_an_attempt_may_have(attempt_bytes: int, buffer_bytes: int) -> None:
-    """An attempt with the usual buffers would end by its own limit, whatever the job is."""
+def test_buffers_fit_in_attempt_memory(attempt_bytes: int, buffer_bytes: int) -> None:
+    """With default buffers, any attempt would exceed a small memory limit."""
     plan = built(settings=Settings(attempt=AttemptSection(memory_bytes=attempt_bytes))).plan
     assert plan.shuffle.buffer_bytes_max == buffer_bytes
     assert plan.shuffle.fetch_bytes_max == min(buffer_bytes, 48 << 20)

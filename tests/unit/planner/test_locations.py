@@ -1,4 +1,4 @@
-"""From mounts and blocks to the hosts of each split."""
+"""Deriving the hosts of each split from mounts and block locations."""
 
 import socket
 from collections import Counter
@@ -23,8 +23,8 @@ BLOCKS = st.lists(st.lists(st.sampled_from([DataHost(name) for name in "abcde"])
 
 
 @given(st.lists(BLOCKS, max_size=3), st.integers(1, 30))
-def test_a_split_gets_the_hosts_with_most_of_its_bytes(files: list[list[list[DataHost]]], split_bytes: int) -> None:
-    """Splits and blocks have different borders. Here each byte is counted."""
+def test_split_gets_hosts_with_most_of_its_bytes(files: list[list[list[DataHost]]], split_bytes: int) -> None:
+    """Split and block boundaries differ, so the oracle counts individual bytes."""
     extents = {
         file: [Extent(7 * number, 7 * number + 7, tuple(hosts)) for number, hosts in enumerate(blocks)]
         for file, blocks in enumerate(files)
@@ -48,10 +48,10 @@ def test_a_split_gets_the_hosts_with_most_of_its_bytes(files: list[list[list[Dat
         ("webhdfs://127.0.0.1:1/a", None),
     ],
 )
-def test_a_file_lies_on_the_host_behind_its_mount(
+def test_file_is_located_on_host_behind_its_mount(
     url: str, host: DataHost | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A store that tells no host, or does not answer, is no error."""
+    """A store that reports no host, or does not respond, is not an error."""
     monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
     mounts.MOUNTS.write_text(MOUNTS)
     assert locations.locate_files([InputFile(url, 5, 0)]) == ({0: [Extent(0, 5, (host,))]} if host else {})

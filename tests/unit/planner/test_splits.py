@@ -1,4 +1,4 @@
-"""Input splits: every byte once, in order, sizes as promised."""
+"""Input splits cover every byte exactly once, in order and within the size limits."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,8 +11,8 @@ def list_of(sizes: list[int], **limits: int) -> list[list[Piece]]:
     return list(plan_splits(sizes, **limits))
 
 
-def test_a_large_file_is_cut_at_split_bytes_with_a_slop_of_a_tenth() -> None:
-    """Without the slop a file of 32 MiB and a line would cost a second task for one line."""
+def test_large_file_is_split_at_split_bytes_with_ten_percent_slop() -> None:
+    """Without the slop, a file just over 32 MiB would need a second task for its last line."""
     assert list_of([310], split_bytes=100, files_max=10) == [
         [Piece(0, 0, 100)],
         [Piece(0, 100, 100)],
@@ -21,8 +21,8 @@ def test_a_large_file_is_cut_at_split_bytes_with_a_slop_of_a_tenth() -> None:
     assert len(plan_splits([311], split_bytes=100, files_max=10)) == 4
 
 
-def test_small_files_share_a_split_in_listing_order() -> None:
-    """A task a tiny file is the small-files problem of Hadoop."""
+def test_small_files_share_split_in_listing_order() -> None:
+    """One task per tiny file is Hadoop's small-files problem."""
     assert list_of([40, 40, 40], split_bytes=100, files_max=10) == [
         [Piece(0, 0, 40), Piece(1, 0, 40)],
         [Piece(2, 0, 40)],
@@ -30,16 +30,16 @@ def test_small_files_share_a_split_in_listing_order() -> None:
     assert [len(split) for split in list_of([1] * 5, split_bytes=100, files_max=2)] == [2, 2, 1]
 
 
-def test_empty_files_give_no_piece_and_empty_input_gives_one_empty_split() -> None:
-    """A job with nothing to read must end with empty parts and _SUCCESS, not hang without tasks."""
+def test_empty_files_are_skipped_and_empty_input_has_one_empty_split() -> None:
+    """A job with no input must finish with empty parts and _SUCCESS instead of hanging without tasks."""
     assert list_of([0, 5, 0], split_bytes=100, files_max=10) == [[Piece(1, 0, 5)]]
     assert list_of([0, 0], split_bytes=100, files_max=10) == [[]]
     assert list_of([], split_bytes=100, files_max=10) == [[]]
 
 
 @given(st.lists(st.integers(0, 500), max_size=30), st.integers(1, 200), st.integers(1, 5))
-def test_every_byte_is_in_exactly_one_piece_and_order_is_kept(sizes: list[int], split: int, files: int) -> None:
-    """A byte in no piece is lost input; in two, counted twice."""
+def test_every_byte_is_in_exactly_one_range_in_order(sizes: list[int], split: int, files: int) -> None:
+    """A gap would lose input, and an overlap would count it twice."""
     splits = list_of(sizes, split_bytes=split, files_max=files)
     pieces = [piece for part in splits for piece in part]
     place = 0, 0
@@ -54,8 +54,8 @@ def test_every_byte_is_in_exactly_one_piece_and_order_is_kept(sizes: list[int], 
     assert splits == [[]] or all(splits)
 
 
-def test_a_million_splits_are_a_small_plan() -> None:
-    """The plan would not fit the masters' limit for a job, nor ten copies of it a worker's memory."""
+def test_plan_with_million_splits_is_small() -> None:
+    """The plan must fit within the masters' job size limit, and ten copies within a worker's memory."""
     splits = plan_splits([2_000_000], split_bytes=2, files_max=10)
     assert len(splits) == 1_000_000 and splits[999_999] == [Piece(0, 1_999_998, 2)]
     assert sum(map(len, (splits.ends, splits.file, splits.start, splits.length))) < 200_000

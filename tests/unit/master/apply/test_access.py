@@ -1,4 +1,4 @@
-"""The masters on separate hosts: workers that lack paths, cannot reach each other, or die of their tasks."""
+"""Multi-host faults: workers that lack paths, cannot reach each other, or are crashed by their tasks."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -39,7 +39,7 @@ OPTIONS = pytest.mark.parametrize(
 
 
 class Hosts(FakeCluster):
-    """Worker N runs on host hN. Its attempts end as those of a real worker with these problems do."""
+    """A cluster in which worker N runs on host hN, and attempts fail as they would under the configured faults."""
 
     def __init__(self, workers: int, slots: int = 2) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class Hosts(FakeCluster):
         self.lacks: dict[int, Sequence[str]] = {}
         self.kind = DenialKind.DEFINITE
         self.reaches: Callable[[int, int], bool] = lambda reader, source: True
-        self.ran: list[tuple[int, AttemptId]] = []  # Attempts with a result, and their workers.
+        self.ran: list[tuple[int, AttemptId]] = []  # Successful attempts, with their workers.
         self.sessions: dict[int, SessionId] = {}
         self._processes = 0
         for number in range(workers):
@@ -90,7 +90,7 @@ class Hosts(FakeCluster):
         return job_status(self.state, self.record)
 
     def step(self, *, but: Callable[[Start], bool] = lambda start: False) -> None:
-        """Let 0.2 s pass, and end every attempt that may run."""
+        """Advance time by 0.2 s and end every runnable attempt."""
         self.now += 0.2
         self.tick()
         for session in [one for one in self.held if one in self.state.sessions.live]:
@@ -150,7 +150,7 @@ def is_publication(start: Start) -> bool:
 
 
 @OPTIONS
-def test_each_task_runs_only_where_its_own_paths_are(options: dict[str, Any]) -> None:
+def test_task_runs_only_on_workers_with_access_to_its_paths(options: dict[str, Any]) -> None:
     cluster = Hosts(3)
     cluster.lacks = {0: ["/out"], 1: ["/a"], 2: ["/b"]}
     cluster.begin(maps=24, reduces=6, **options)
@@ -166,7 +166,7 @@ def test_each_task_runs_only_where_its_own_paths_are(options: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_job_fails_before_any_work_if_no_worker_has_a_path(path: str) -> None:
+def test_job_fails_before_any_work_if_no_worker_has_access(path: str) -> None:
     cluster = Hosts(3)
     cluster.lacks = {number: [path] for number in range(3)}
     cluster.begin()
@@ -177,7 +177,7 @@ def test_job_fails_before_any_work_if_no_worker_has_a_path(path: str) -> None:
     assert status.stages[0].attempts["started"] == 0 and cluster.now < 5
 
 
-def test_job_waits_without_live_workers_and_runs_when_one_has_the_path() -> None:
+def test_job_waits_without_workers_and_runs_once_one_has_access() -> None:
     cluster = Hosts(0)
     cluster.begin(access_timeout_ms=0)
     for _ in range(20):
@@ -189,7 +189,7 @@ def test_job_waits_without_live_workers_and_runs_when_one_has_the_path() -> None
 
 @OPTIONS
 @pytest.mark.parametrize("returns", [True, False])
-def test_job_waits_a_limited_time_for_the_only_host_with_its_input(options: dict[str, Any], returns: bool) -> None:
+def test_wait_for_only_host_with_input_is_bounded(options: dict[str, Any], returns: bool) -> None:
     cluster = Hosts(2)
     cluster.lacks = {1: ["/a"]}
     cluster.begin(maps=20, access_timeout_ms=8_000, **options)
@@ -206,7 +206,7 @@ def test_job_waits_a_limited_time_for_the_only_host_with_its_input(options: dict
     assert cluster.workers_of("map", range(10)) == {0}
 
 
-def test_input_that_every_worker_finds_changed_fails_the_job_at_once() -> None:
+def test_input_changed_on_every_worker_fails_job_immediately() -> None:
     cluster = Hosts(2)
     cluster.begin(maps=20)
     cluster.until(lambda: cluster.workers_of("map"))
@@ -215,7 +215,7 @@ def test_input_that_every_worker_finds_changed_fails_the_job_at_once() -> None:
     assert error is not None and error.kind == "input_changed" and "/b" in error.message and cluster.now < 10
 
 
-def test_job_continues_when_its_only_storage_responds_again() -> None:
+def test_job_continues_when_storage_recovers() -> None:
     cluster = Hosts(1)
     cluster.begin()
     cluster.until(lambda: cluster.workers_of("map"))
@@ -231,7 +231,7 @@ def test_job_continues_when_its_only_storage_responds_again() -> None:
 
 @pytest.mark.parametrize(("path", "kind"), [("/out", DenialKind.DEFINITE), ("/b", DenialKind.MISSING)])
 @pytest.mark.parametrize("returns", [True, False])
-def test_job_waits_briefly_for_a_mount_that_disappears(path: str, kind: DenialKind, returns: bool) -> None:
+def test_job_waits_briefly_for_vanished_mount(path: str, kind: DenialKind, returns: bool) -> None:
     cluster = Hosts(1)
     cluster.begin(maps=20)
     cluster.until(lambda: cluster.workers_of("map"))
@@ -244,7 +244,7 @@ def test_job_waits_briefly_for_a_mount_that_disappears(path: str, kind: DenialKi
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_job_waits_for_a_host_that_restarts_before_its_mount(returns: bool) -> None:
+def test_job_waits_for_host_that_restarts_before_its_mount(returns: bool) -> None:
     cluster = Hosts(1)
     cluster.begin(maps=20, access_timeout_ms=40_000)
     cluster.until(lambda: cluster.workers_of("map"))
@@ -259,7 +259,7 @@ def test_job_waits_for_a_host_that_restarts_before_its_mount(returns: bool) -> N
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_job_waits_a_limited_time_for_a_draining_worker_with_the_only_access(returns: bool) -> None:
+def test_wait_for_draining_worker_with_sole_access_is_bounded(returns: bool) -> None:
     cluster = Hosts(2)
     cluster.lacks = {1: ["/out"]}
     cluster.propose(DrainWorkers([cluster.sessions[0]], True, "maintenance"))
@@ -273,7 +273,7 @@ def test_job_waits_a_limited_time_for_a_draining_worker_with_the_only_access(ret
     assert cluster.to_end().state is (JobState.COMMITTED if returns else JobState.FAILED) and cluster.now < 14
 
 
-def test_slow_checks_of_hung_mounts_do_not_extend_the_wait_forever() -> None:
+def test_slow_checks_of_hung_mounts_do_not_extend_wait_forever() -> None:
     cluster = Hosts(4, slots=1)
     cluster.begin(maps=20, access_timeout_ms=5_000)
     cluster.until(lambda: cluster.workers_of("map"))
@@ -287,7 +287,7 @@ def test_slow_checks_of_hung_mounts_do_not_extend_the_wait_forever() -> None:
     assert cluster.job is JobState.FAILED
 
 
-def test_committed_job_says_that_its_clean_up_was_given_up() -> None:
+def test_committed_job_reports_abandoned_cleanup() -> None:
     cluster = Hosts(1)
     cluster.begin()
     cluster.until(lambda: cluster.running("cleanup"), but=lambda start: start.kind is TaskKind.CLEANUP)
@@ -296,7 +296,7 @@ def test_committed_job_says_that_its_clean_up_was_given_up() -> None:
     assert status.state is JobState.COMMITTED and "`jobrunner gc`" in status.not_promised[-1]
 
 
-def test_avoided_worker_gets_the_tasks_that_no_other_can_run() -> None:
+def test_avoided_worker_gets_tasks_that_no_other_can_run() -> None:
     cluster = Hosts(3)
     cluster.lacks = {1: ["/out"], 2: ["/out"]}
     cluster.step()
@@ -309,7 +309,7 @@ def test_avoided_worker_gets_the_tasks_that_no_other_can_run() -> None:
 
 
 def lose_publisher(**rules: int) -> Hosts:
-    """Return a cluster whose publisher was lost. The other worker lacks the output."""
+    """Return a cluster whose publisher was lost and whose other worker cannot access the output."""
     cluster = Hosts(2)
     cluster.lacks = {1: ["/out"]}
     cluster.begin(**rules)
@@ -331,7 +331,7 @@ def test_interrupted_publication_waits_for_access_and_then_commits() -> None:
     assert cluster.to_end().state is JobState.COMMITTED
 
 
-def test_interrupted_publication_ends_with_an_unknown_outcome_and_no_clean_up() -> None:
+def test_interrupted_publication_times_out_with_unknown_outcome_and_no_cleanup() -> None:
     cluster = lose_publisher(commit_timeout_ms=5_000)
     error = cluster.to_end().error
     assert error is not None and error.kind == "outcome_unknown"
@@ -339,7 +339,7 @@ def test_interrupted_publication_ends_with_an_unknown_outcome_and_no_clean_up() 
     assert not cluster.record.commit_stages["cleanup"].started
 
 
-def test_retraction_that_always_fails_ends_with_an_unknown_outcome() -> None:
+def test_persistently_failing_retraction_ends_with_unknown_outcome() -> None:
     cluster = Hosts(1)
     cluster.begin(commit_timeout_ms=5_000)
     cluster.until(lambda: cluster.running("publish"), but=is_publication)
@@ -379,7 +379,7 @@ def test_job_commits_despite_broken_links(workers: int, reaches: Callable[[int, 
     assert status.excluded and all(one.path is None and "10.0.0." in one.reason for one in status.excluded)
 
 
-def test_later_jobs_avoid_an_unreachable_worker() -> None:
+def test_later_jobs_avoid_unreachable_worker() -> None:
     cluster = Hosts(5)
     cluster.reaches = lambda reader, source: source != 2
     cluster.begin(maps=10, reduces=10)
@@ -393,7 +393,7 @@ def test_later_jobs_avoid_an_unreachable_worker() -> None:
     assert not cluster.state.jobs[second].unsuccessful
 
 
-def test_job_fails_naming_both_hosts_if_the_only_reader_cannot_reach_the_only_mapper() -> None:
+def test_job_fails_naming_both_hosts_if_only_reader_cannot_reach_only_mapper() -> None:
     cluster = Hosts(2)
     cluster.lacks, cluster.reaches = {0: ["/out"], 1: ["/a"]}, lambda reader, source: False
     cluster.begin()
@@ -403,7 +403,7 @@ def test_job_fails_naming_both_hosts_if_the_only_reader_cannot_reach_the_only_ma
     assert status.stages[0].attempts["done"] == 6
 
 
-def test_map_output_that_keeps_vanishing_fails_the_job() -> None:
+def test_repeatedly_vanishing_map_output_fails_job() -> None:
     cluster = Hosts(1)
     cluster.begin(maps=2, reduces=5)
     for _ in range(100):
@@ -420,7 +420,7 @@ def test_map_output_that_keeps_vanishing_fails_the_job() -> None:
 
 
 def kill_workers_of(cluster: Hosts, is_deadly: Callable[[Start], bool], how: Callable[[int], object]) -> list[int]:
-    """Run the job. End each worker with a deadly attempt, up to 20 times. Return how many tasks ran there each time."""
+    """Run the job, killing each worker that runs a fatal attempt, up to 20 times. Return its task count each time."""
     company: list[int] = []
     for _ in range(300):
         cluster.step(but=lambda start: start.kind is TaskKind.MAP and len(company) < 20 and is_deadly(start))
@@ -436,8 +436,8 @@ def kill_workers_of(cluster: Hosts, is_deadly: Callable[[Start], bool], how: Cal
 
 @OPTIONS
 @pytest.mark.parametrize("losses_max", [1, 3, 8])
-def test_task_that_kills_its_workers_runs_alone_and_fails_the_job(options: dict[str, Any], losses_max: int) -> None:
-    """Map 0 is slow and innocent. It runs beside map 1 at first."""
+def test_task_that_crashes_workers_is_isolated_and_fails_job(options: dict[str, Any], losses_max: int) -> None:
+    """Map 0 is slow but harmless, and initially shares a worker with map 1."""
     cluster = Hosts(1, slots=4)
     cluster.begin(losses_max=losses_max, **options)
     sizes: list[int] = []
@@ -459,7 +459,7 @@ def test_task_that_kills_its_workers_runs_alone_and_fails_the_job(options: dict[
     assert len(sizes) == max(2, losses_max) and sizes[0] < 4 and set(sizes[2:] + sizes[-1:]) == {4}
 
 
-def test_deadly_task_is_retried_on_other_hosts_first() -> None:
+def test_task_that_crashes_worker_is_retried_on_other_hosts_first() -> None:
     cluster = Hosts(4)
     cluster.begin(losses_max=5)
     hosts: list[int] = []
@@ -468,7 +468,7 @@ def test_deadly_task_is_retried_on_other_hosts_first() -> None:
 
 
 @pytest.mark.parametrize("how", ["drain", "stop"])
-def test_announced_losses_never_count(how: str) -> None:
+def test_announced_losses_are_not_charged(how: str) -> None:
     cluster = Hosts(1)
 
     def announce(number: int) -> None:
@@ -484,7 +484,7 @@ def test_announced_losses_never_count(how: str) -> None:
     assert cluster.job is JobState.COMMITTED
 
 
-def test_task_that_provokes_sigterm_fails_the_job_in_the_end() -> None:
+def test_task_that_triggers_sigterm_eventually_fails_job() -> None:
     cluster = Hosts(1, slots=1)
     cluster.begin(maps=2, reduces=0)
     for _ in range(400):
@@ -496,14 +496,14 @@ def test_task_that_provokes_sigterm_fails_the_job_in_the_end() -> None:
     assert error is not None and error.kind == "lost_worker"
 
 
-def test_losses_spread_over_tasks_never_fail_the_job() -> None:
+def test_losses_spread_over_tasks_do_not_fail_job() -> None:
     cluster = Hosts(1, slots=1)
     cluster.begin(maps=20, reduces=0, losses_max=3)
     assert len(kill_workers_of(cluster, lambda start: start.attempt.attempt == 0, lambda number: None)) == 20
     assert cluster.job is JobState.COMMITTED
 
 
-def test_state_below_level_3_has_nothing_that_older_masters_refuse() -> None:
+def test_state_below_level_3_is_readable_by_older_masters() -> None:
     cluster = FakeCluster()
     session = cluster.register(0)
     cluster.propose(PutChunk(code := blob_hash(b"code"), 0, 4, b"code"))

@@ -1,4 +1,4 @@
-"""Which ended jobs the masters forget, and when."""
+"""Retention of ended jobs."""
 
 from jobrunner.ids import JobId
 from jobrunner.master.leader.controller import Controller, LeaderLimits
@@ -14,16 +14,16 @@ def finish_jobs(cluster: FakeCluster, count: int) -> list[JobId]:
     return ids
 
 
-def test_no_more_ended_jobs_are_remembered_than_asked_for() -> None:
-    """The masters would grow for ever."""
+def test_ended_jobs_are_limited_to_retention_count() -> None:
+    """The state would otherwise grow without bound."""
     cluster = FakeCluster()
     cluster.register(1)
     ids = finish_jobs(cluster, 5)
     assert list(cluster.state.jobs) == ids[2:], "the limit is 3"
 
 
-def test_a_job_is_remembered_until_its_workers_know_that_it_is_over() -> None:
-    """A worker that was cut off for a while would keep the job's map output on its disk until it is started again."""
+def test_job_is_retained_until_workers_acknowledge_its_end() -> None:
+    """A briefly partitioned worker would otherwise keep the job's map output until it restarts."""
     cluster = FakeCluster()
     cluster.register(1)
     finish_jobs(cluster, 3)
@@ -39,8 +39,8 @@ def test_a_job_is_remembered_until_its_workers_know_that_it_is_over() -> None:
     assert len(cluster.state.jobs) == 1
 
 
-def test_a_forgotten_job_that_ran_again_is_in_snapshots_as_it_is_now() -> None:
-    """A master that began with the snapshot would show the first run, and be stopped for differing from the others."""
+def test_snapshot_reflects_resubmitted_job_after_first_run_was_dropped() -> None:
+    """A master restored from a stale encoding would show the first run and fail the corruption check."""
     cluster = FakeCluster()
     cluster.register(1)
     first = finish_jobs(cluster, 1)[0]

@@ -1,4 +1,4 @@
-"""All tables of an output have one schema, though tasks that do not know each other write them."""
+"""Schema unification across the independently written tables of an output."""
 
 from typing import Any
 
@@ -18,12 +18,12 @@ INT, FLOAT, NONE = '["str","int"]', '["str","float"]', '["null","null"]'
 
 
 class Tables(FakeCluster):
-    """Reduces write tables, each of the types that its own values need."""
+    """A cluster whose reduces each write a table with the narrowest types for their own values."""
 
     def __init__(self, own: list[str]) -> None:
         super().__init__()
         self.own = own
-        self.sealed: list[tuple[int, str]] = []  # Partition and schema of each, in order.
+        self.sealed: list[tuple[int, str]] = []  # Partition and schema, in seal order.
 
     def finish(self, session: SessionId, start: Start, digest: int | None = None) -> Verdict:
         if start.attempt.stage != REDUCE:
@@ -50,8 +50,8 @@ def run(own: list[str], slots: int) -> Tables:
 
 @pytest.mark.parametrize("slots", [1, 4])
 @pytest.mark.parametrize("own", [[NONE, INT, FLOAT], [FLOAT, NONE, INT], [INT, INT, INT], ["", "", ""]])
-def test_narrower_tables_are_written_again_before_anything_is_published(own: list[str], slots: int) -> None:
-    """Readers take the schema of one part for all: the others would not be read, or rounded."""
+def test_narrower_tables_are_rewritten_before_publication(own: list[str], slots: int) -> None:
+    """Readers apply one part's schema to all parts, so mismatched parts would be unreadable or lose precision."""
     cluster = run(own, slots)
     job = cluster.state.jobs[JOB]
     assert job.state is JobState.COMMITTED and job.counters == {"m": 2, "r": 3}
@@ -60,8 +60,8 @@ def test_narrower_tables_are_written_again_before_anything_is_published(own: lis
     assert len(cluster.sealed) == 3 + sum(schema not in found for _, schema in cluster.sealed)
 
 
-def test_a_late_report_of_a_table_that_is_written_again_does_not_win() -> None:
-    """The agent sends a report until it is answered: it may come again after the decision."""
+def test_late_report_of_rewritten_table_does_not_win() -> None:
+    """The agent retries a report until it is acknowledged, so a duplicate can arrive after the table is reopened."""
     cluster = Tables([INT, FLOAT])
     session = cluster.register(1, 4)
     cluster.submit(reduces=2)
@@ -81,8 +81,8 @@ def test_a_late_report_of_a_table_that_is_written_again_does_not_win() -> None:
     assert cluster.state.jobs[JOB].state is JobState.COMMITTED and cluster.state.jobs[JOB].counters["r"] == 2
 
 
-def test_tables_that_no_schema_holds_fail_the_job_and_say_why() -> None:
-    """A column of numbers here and of text there is no column."""
+def test_incompatible_schemas_fail_job_with_explanation() -> None:
+    """A column cannot be numeric in one part and a string in another."""
     cluster = run([INT, '["str","str"]'], 1)
     error = cluster.state.jobs[JOB].error
     assert cluster.state.jobs[JOB].state is JobState.FAILED and error is not None
@@ -101,8 +101,8 @@ def test_tables_that_no_schema_holds_fail_the_job_and_say_why() -> None:
         ([{"a": "int"}, {"b": "str"}], {"a": "int", "b": "str"}), ([{"a": "int"}, {"a": "str"}], None),
     ],
 )  # fmt: skip
-def test_the_merged_type_holds_the_values_of_both(types: list[Any], merged: Any) -> None:
-    """Masters decide it, in whatever order the parts come."""
+def test_merged_type_covers_both_inputs(types: list[Any], merged: Any) -> None:
+    """The result must not depend on the order in which parts arrive."""
     assert merge_types(types) == merge_types(types[::-1]) == merged
     assert merge_types([*types, "null"]) == merged
     assert msgspec.json.decode(msgspec.json.encode(merged)) == merged

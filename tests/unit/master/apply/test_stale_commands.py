@@ -1,4 +1,4 @@
-"""What comes late, from a leader that was replaced, or for ever: no master may stop, grow or say what is not so."""
+"""Late, stale and repeated requests must not crash a master, grow its state or produce false responses."""
 
 import threading
 from pathlib import Path
@@ -47,17 +47,17 @@ from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_ma
 from tests.support.lock_cluster import Front, LockCluster, run
 
 
-def test_a_report_about_a_forgotten_job_does_not_stop_the_leader() -> None:
-    """Its worker would say it again to the next leader, and that one would stop too."""
+def test_report_for_dropped_job_does_not_crash_leader() -> None:
+    """The worker would resend the report and crash each new leader in turn."""
     item = Failed(AttemptId(JOB, MAP, 0, 0), Token(5), EndCause.EXITED, "")
     pass_failpoints(EndAttempts(SessionId(1), [item]), [Verdict.GONE], FakeCluster().state)
 
 
-# --- a leader that was replaced, and does not know it ----------------------------------------------------------------
+# --- deposed leaders --------------------------------------------------------------------------------------------------
 
 
 class Replaced(Front):
-    """It lags behind the others, and learns so from the barrier."""
+    """A deposed leader with stale state, which learns of its replacement from the read barrier."""
 
     async def barrier(self) -> None:
         raise NotLeader("another leads", leader="")
@@ -74,14 +74,14 @@ LATE = SessionId(77)  # It registered with the new leader.
         WaitJob(JOB, 0, 0),
     ],
 )
-def test_a_replaced_leader_denies_nobody(message: Any) -> None:
-    """A worker told "session ended" kills all that it runs; a client told "no such job" gives up."""
+def test_deposed_leader_sends_no_negative_responses(message: Any) -> None:
+    """A false "session ended" makes a worker kill its attempts, and a false "no such job" makes a client abort."""
     with pytest.raises(NotLeader):
         run(Replaced(LockCluster()).ask(message))
 
 
-def test_a_leader_that_still_leads_says_what_is_not_there() -> None:
-    """Who waited for the new leader must be told in the end."""
+def test_confirmed_leader_sends_negative_responses() -> None:
+    """A caller that waited for the new leader must eventually get a definite response."""
     front = Front(LockCluster())
     with pytest.raises(SessionEnded):
         run(front.ask(WorkerHeartbeat(LATE, Epoch(9), 0, [])))
@@ -89,8 +89,8 @@ def test_a_leader_that_still_leads_says_what_is_not_there() -> None:
         run(front.ask(WaitJob(JOB, 0, 0)))
 
 
-def test_what_was_applied_while_the_barrier_was_awaited_counts() -> None:
-    """The barrier is there to bring what this master lacks."""
+def test_entries_applied_during_barrier_are_visible() -> None:
+    """The barrier exists to bring this master up to date."""
     lagging = LockCluster()
     front = Front(lagging)
 
@@ -106,8 +106,8 @@ def test_what_was_applied_while_the_barrier_was_awaited_counts() -> None:
     assert isinstance(run(front.ask(lost)), Ack)
 
 
-def test_one_reader_that_cannot_reach_a_live_worker_costs_none_of_its_maps() -> None:
-    """A moment of a bad network would have all maps of that worker run again: it is believed when it is said twice."""
+def test_single_unreachable_report_does_not_rerun_maps() -> None:
+    """A brief network fault must not rerun all of a worker's maps, so it takes two reports."""
     masters = LockCluster()
     sessions = start_job(masters, maps=4, reduces=2)
     finish_maps(masters)
@@ -131,8 +131,8 @@ def test_one_reader_that_cannot_reach_a_live_worker_costs_none_of_its_maps() -> 
         Settings(raft=RaftSection(append_bytes_max=1 << 22, bulk_bytes_max=1 << 23)),
     ],
 )
-def test_what_masters_send_each_other_fits_a_frame_whatever_is_set(settings: Settings) -> None:
-    """The leader would end of the first snapshot or batch of entries that does not, and so would each one after it."""
+def test_peer_messages_fit_in_frame_under_any_settings(settings: Settings) -> None:
+    """An oversized snapshot chunk or entry batch would crash each leader in turn."""
     raft, high = raft_settings(settings), (1 << 53) - 1
     channel = Channel(frame_bytes_max=settings.limits.frame_bytes_max, queue_bytes_max=1 << 30, calls_max=1)
     assert channel.push(encode_message(SnapshotChunk(*[high] * 6, bytes(raft.snapshot_piece_bytes))))
@@ -142,11 +142,11 @@ def test_what_masters_send_each_other_fits_a_frame_whatever_is_set(settings: Set
             assert channel.push(encode_message(Append(high, high, high, high, (entry,) * count)))
 
 
-# --- late, and for ever ----------------------------------------------------------------------------------------------
+# --- late reports and unbounded growth --------------------------------------------------------------------------------
 
 
-def test_a_publisher_that_reports_after_the_end_changes_nothing(cluster: FakeCluster) -> None:  # noqa: F811
-    """A committed job would show the error of a publication that another worker completed."""
+def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa: F811
+    """A committed job must not show an error from a publication that another worker completed."""
     start_job(cluster, faults_max=1)
     for stage in ("map", "reduce"):
         cluster.run_stage(stage)
@@ -167,8 +167,8 @@ def test_a_publisher_that_reports_after_the_end_changes_nothing(cluster: FakeClu
     assert job.error is None and job.version == version
 
 
-def test_workers_lost_long_ago_are_forgotten(cluster: FakeCluster) -> None:  # noqa: F811
-    """Where each restart brings a new directory, the state would grow for ever."""
+def test_oldest_lost_workers_are_dropped(cluster: FakeCluster) -> None:  # noqa: F811
+    """If each restart uses a new directory, the state would otherwise grow without bound."""
     for name in range(LOST_KEPT_MAX + 3):
         cluster.propose(EndSession(cluster.register(name), "gone"))
     cluster.tick()
@@ -183,7 +183,7 @@ GROUP = Membership.of(1, Configuration(MEMBERS))
 
 
 class Meddling(RealFiles):
-    """While a member's own snapshot is about to be opened, `meanwhile` runs in another thread."""
+    """A file system that runs `meanwhile` in another thread just before the member's own snapshot is opened."""
 
     meanwhile: Any = None
 
@@ -193,12 +193,12 @@ class Meddling(RealFiles):
             self.meanwhile = None
             self.thread = thread
             thread.start()
-            thread.join(0.05)  # In vain, if it has to wait for this one.
+            thread.join(0.05)  # Times out if that thread is blocked on this one.
         return super().open(path)
 
 
-def test_a_snapshot_that_arrives_while_one_is_taken_harms_neither(tmp_path: Path) -> None:
-    """A follower that catches up does both: one would remove the file of the other, and the master stop."""
+def test_receiving_snapshot_while_taking_one_is_safe(tmp_path: Path) -> None:
+    """A lagging follower does both. If one removed the other's file, the master would crash."""
     files, directory = Meddling(), str(tmp_path / "d")
     init_store(directory, cluster_id="c", member=ME, slot=1, members=MEMBERS, files=files)
     store = Store.open(directory, RaftSettings(), files)
@@ -217,8 +217,8 @@ def test_a_snapshot_that_arrives_while_one_is_taken_harms_neither(tmp_path: Path
 # --- blobs -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_blob_that_a_client_was_told_of_stays_for_its_job(cluster: FakeCluster) -> None:  # noqa: F811
-    """It would be dropped just before the job that names it arrives."""
+def test_queried_blob_is_retained_for_its_job(cluster: FakeCluster) -> None:  # noqa: F811
+    """It could otherwise be dropped just before the job that references it arrives."""
     code = blob_hash(b"code")
     cluster.propose(PutChunk(code, 0, 4, b"code"))
     cluster.tick()
@@ -232,8 +232,8 @@ def test_a_blob_that_a_client_was_told_of_stays_for_its_job(cluster: FakeCluster
     assert not cluster.state.blobs.names()
 
 
-def test_an_offered_block_counts_what_its_map_counted_once(cluster: FakeCluster) -> None:  # noqa: F811
-    """A map whose end its worker could not report any more would be missing in the job's counters for ever."""
+def test_offered_block_adds_map_counters_once(cluster: FakeCluster) -> None:  # noqa: F811
+    """A map that finished but was never reported must still contribute to the job's counters."""
     sessions = start_job(cluster, maps=2, reduces=1)
     _, start = next(found for found in cluster.running("map") if found[0] == sessions[0])
     again = cluster.register(0, process="p2")

@@ -1,4 +1,4 @@
-"""The state machine and the leader's tick, driven by a small fake cluster: no process, no socket, time that jumps."""
+"""The state machine and the leader's tick, driven by an in-process fake cluster with simulated time."""
 
 from typing import Any
 
@@ -28,8 +28,7 @@ from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, f
 __all__ = ["cluster"]  # Fixtures.
 
 
-def test_an_undisturbed_job_runs_every_task_once_and_ends_tidy(cluster: FakeCluster) -> None:
-    """The road itself."""
+def test_fault_free_job_runs_each_task_once_and_cleans_up(cluster: FakeCluster) -> None:
     start_job(cluster, maps=5, reduces=3)
     cluster.run()
     job = cluster.state.jobs[JOB]
@@ -40,15 +39,15 @@ def test_an_undisturbed_job_runs_every_task_once_and_ends_tidy(cluster: FakeClus
     assert cluster.forgotten
 
 
-def test_a_map_only_job_seals_its_maps(cluster: FakeCluster) -> None:
-    """A job without a reduce would otherwise leave blocks nobody reads."""
+def test_map_only_job_seals_its_maps(cluster: FakeCluster) -> None:
+    """Without reduces, the maps must write final output instead of block files."""
     start_job(cluster, maps=3, reduces=0)
     cluster.run()
     assert cluster.job == JobState.COMMITTED
 
 
 def test_reduces_wait_for_all_maps(cluster: FakeCluster) -> None:
-    """A reduce that holds a slot while its maps wait for one is a deadlock."""
+    """Reduces that hold slots while their maps wait for one would deadlock."""
     start_job(cluster, maps=3, reduces=2)
     session, start = cluster.running("map")[0]
     cluster.finish(session, start)
@@ -57,38 +56,38 @@ def test_reduces_wait_for_all_maps(cluster: FakeCluster) -> None:
     assert not cluster.running("reduce")
 
 
-def test_the_same_submission_is_answered_as_the_first(cluster: FakeCluster) -> None:
-    """A client that lost the reply asks again."""
+def test_submission_is_idempotent(cluster: FakeCluster) -> None:
+    """A client retries after a lost response."""
     assert cluster.submit() is False
     assert cluster.submit() is True
     assert len(cluster.state.jobs) == 1
 
 
-def test_two_live_jobs_never_share_an_output(cluster: FakeCluster) -> None:
-    """Two jobs would mix their files."""
+def test_active_jobs_cannot_share_output(cluster: FakeCluster) -> None:
+    """Their files would be mixed."""
     cluster.submit()
     with pytest.raises(OutputBusy):
         cluster.submit(job=job_id_from_number(8))
 
 
 @pytest.mark.parametrize("outputs", [("/a", "/a/b"), ("/a/b", "/a")])
-def test_no_output_of_a_live_job_is_inside_another(cluster: FakeCluster, outputs: tuple[str, str]) -> None:
-    """One of the two could not be published, once all its work is done."""
+def test_active_jobs_cannot_have_nested_outputs(cluster: FakeCluster, outputs: tuple[str, str]) -> None:
+    """One of the two would fail to publish after doing all its work."""
     cluster.submit(output=outputs[0])
     with pytest.raises(OutputBusy, match="which overlaps"):
         cluster.submit(job=job_id_from_number(8), output=outputs[1])
     cluster.submit(job=job_id_from_number(9), output="/a-b")
 
 
-def test_a_job_whose_blobs_are_missing_is_refused(cluster: FakeCluster) -> None:
+def test_job_with_missing_blobs_is_rejected(cluster: FakeCluster) -> None:
     """Workers could never run it."""
     stages = [StageSpec(MAP, TaskKind.MAP, 1, final=True)]
     with pytest.raises(Refused):
         cluster.propose(Submit(SubmitJob(JOB, "x", "/o", Hash("a" * 64), Hash("b" * 64), stages, 4, 1)))
 
 
-def test_a_lost_worker_costs_its_tasks_no_fault(cluster: FakeCluster) -> None:
-    """Crashing machines would otherwise use up the budget of a healthy task."""
+def test_worker_loss_is_not_charged_to_tasks(cluster: FakeCluster) -> None:
+    """Crashing machines must not use up a healthy task's retries."""
     sessions = start_job(cluster, maps=4)
     cluster.propose(EndSession(sessions[0], "gone"))
     table = cluster.state.jobs[JOB].stages[MAP]
@@ -98,8 +97,8 @@ def test_a_lost_worker_costs_its_tasks_no_fault(cluster: FakeCluster) -> None:
     assert cluster.job == JobState.COMMITTED
 
 
-def test_a_silent_worker_is_ended_after_its_lease(cluster: FakeCluster) -> None:
-    """Its tasks would wait for ever."""
+def test_silent_worker_expires_after_its_lease(cluster: FakeCluster) -> None:
+    """Its tasks would otherwise wait forever."""
     sessions = start_job(cluster, maps=4)
     cluster.listen(4.9)
     cluster.beat(sessions[1])
@@ -107,8 +106,8 @@ def test_a_silent_worker_is_ended_after_its_lease(cluster: FakeCluster) -> None:
     assert list(cluster.state.sessions.live) == [sessions[1]]
 
 
-def test_a_new_leader_gives_every_lease_its_full_time(cluster: FakeCluster) -> None:
-    """A worker that renewed with the old leader would be ended for its leader's death."""
+def test_new_leader_restarts_all_leases(cluster: FakeCluster) -> None:
+    """A worker that renewed with the old leader must not expire because of the failover."""
     sessions = start_job(cluster)
     cluster.now = 100.0
     cluster.new_leader()
@@ -117,8 +116,8 @@ def test_a_new_leader_gives_every_lease_its_full_time(cluster: FakeCluster) -> N
     assert list(cluster.state.sessions.live) == sessions
 
 
-def test_a_gap_in_which_the_leader_slept_expires_nobody(cluster: FakeCluster) -> None:
-    """Ctrl-Z and fg of a whole cluster would lose all workers: a tick may be the first thing that runs after it."""
+def test_leader_pause_expires_no_lease(cluster: FakeCluster) -> None:
+    """After Ctrl-Z and fg on a whole cluster, a tick may run before any heartbeat arrives."""
     sessions = start_job(cluster)
     cluster.now = 60.0
     cluster.tick(beats=False)
@@ -127,8 +126,8 @@ def test_a_gap_in_which_the_leader_slept_expires_nobody(cluster: FakeCluster) ->
     assert not cluster.state.sessions.live
 
 
-def test_map_output_of_a_lost_worker_runs_again_only_while_needed(cluster: FakeCluster) -> None:
-    """Reducers could never fetch it; but sealed partitions need nothing."""
+def test_lost_map_output_is_recomputed_only_while_needed(cluster: FakeCluster) -> None:
+    """Unfinished reduces need the output, but sealed partitions do not."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     lost = cluster.state.jobs[JOB].stages[MAP].owner.tolist().count(sessions[0])
@@ -138,8 +137,8 @@ def test_map_output_of_a_lost_worker_runs_again_only_while_needed(cluster: FakeC
     assert cluster.job == JobState.COMMITTED
 
 
-def test_output_of_a_lost_worker_is_not_made_again_when_all_is_sealed(cluster: FakeCluster) -> None:
-    """Work for nothing, and the job would end later."""
+def test_lost_map_output_is_not_recomputed_once_all_is_sealed(cluster: FakeCluster) -> None:
+    """Recomputing it would only delay the job."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     cluster.finish_all("reduce")
@@ -147,8 +146,8 @@ def test_output_of_a_lost_worker_is_not_made_again_when_all_is_sealed(cluster: F
     assert cluster.state.jobs[JOB].stages[MAP].complete
 
 
-def test_what_fits_no_frame_comes_in_pages(cluster: FakeCluster) -> None:
-    """Where 30,000 maps are, or a thousand jobs, is more than a frame: the answer would never leave the master."""
+def test_responses_larger_than_frame_are_paginated(cluster: FakeCluster) -> None:
+    """The locations of 30,000 maps, or a list of a thousand jobs, do not fit in one frame."""
     start_job(cluster, maps=3, reduces=3)
     finish_maps(cluster)
     whole = map_outputs(cluster.state, JOB, MAP, 0)
@@ -172,8 +171,8 @@ def test_what_fits_no_frame_comes_in_pages(cluster: FakeCluster) -> None:
     assert [job.id for job in job_list(cluster.state, ListJobs(after=jobs.last)).jobs] == [JOB]
 
 
-def test_the_masters_choose_which_jobs_they_list(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of thousands of jobs, most are not asked for. One request looks at a few thousand, and says where it stopped."""
+def test_job_list_is_filtered_on_masters(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One request scans a bounded number of jobs and returns a cursor."""
     ids = [job_id_from_number(number) for number in range(6)]
     for number, id in enumerate(ids):
         cluster.submit(job=id, output=f"/{number}")
@@ -203,8 +202,8 @@ def test_the_masters_choose_which_jobs_they_list(cluster: FakeCluster, monkeypat
     assert jobs_found(cluster.state, ids[3]).jobs == [ids[3]]
 
 
-def test_who_asks_late_for_map_output_that_is_gone_is_refused(cluster: FakeCluster) -> None:
-    """A reduce that was paused asks when all is sealed and the maps' worker is lost: the master must not fail on it."""
+def test_late_request_for_lost_map_output_is_rejected(cluster: FakeCluster) -> None:
+    """A paused reduce may ask after all partitions are sealed and the map worker is lost. The master must not crash."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     cluster.finish_all("reduce")
@@ -214,8 +213,8 @@ def test_who_asks_late_for_map_output_that_is_gone_is_refused(cluster: FakeClust
         map_outputs(cluster.state, JOB, MAP, 0)
 
 
-def test_what_was_said_in_an_instruction_that_did_not_arrive_is_said_again(cluster: FakeCluster) -> None:
-    """A later one that did arrive hid it: the worker would keep the blocks of a job that is over until it restarts."""
+def test_lost_instruction_is_resent_after_later_one_arrives(cluster: FakeCluster) -> None:
+    """Regression test: a later instruction masked the loss, so the worker kept an ended job's blocks."""
     session = start_job(cluster)[0]
     cluster.run()
     assert cluster.state.jobs[JOB].cleaned_up
@@ -236,8 +235,8 @@ def test_what_was_said_in_an_instruction_that_did_not_arrive_is_said_again(clust
     assert core.sequence == view.sequence
 
 
-def test_no_deadlock_when_reduces_fill_all_slots_and_maps_are_needed_again(cluster: FakeCluster) -> None:
-    """Reduces that wait for maps that wait for their slots."""
+def test_no_deadlock_when_reduces_fill_all_slots_and_maps_must_rerun(cluster: FakeCluster) -> None:
+    """The reduces wait for the maps, which in turn wait for the reduces' slots."""
     sessions = start_job(cluster, maps=4, reduces=8)
     finish_maps(cluster)
     assert len(cluster.running("reduce")) == 4
@@ -250,8 +249,8 @@ def test_no_deadlock_when_reduces_fill_all_slots_and_maps_are_needed_again(clust
     assert cluster.job == JobState.COMMITTED
 
 
-def test_a_reduce_that_has_read_its_input_goes_on_when_maps_are_lost(cluster: FakeCluster) -> None:
-    """It needs nothing more: starting it again would throw work away."""
+def test_reduce_with_fetched_input_continues_when_maps_are_lost(cluster: FakeCluster) -> None:
+    """It needs no more input, so restarting it would waste work."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     survivor = next((s, h) for s, h in cluster.running("reduce") if s == sessions[1])
@@ -261,8 +260,8 @@ def test_a_reduce_that_has_read_its_input_goes_on_when_maps_are_lost(cluster: Fa
     assert cluster.finish(*survivor) == Verdict.WON
 
 
-def test_a_sealed_partition_keeps_its_winner(cluster: FakeCluster) -> None:
-    """A paused attempt that wakes would replace what readers have seen."""
+def test_sealed_partition_keeps_its_winner(cluster: FakeCluster) -> None:
+    """A paused attempt that resumes must not replace output that readers have seen."""
     sessions = start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     zombie_session, zombie = cluster.running("reduce")[0]
@@ -279,8 +278,8 @@ def test_a_sealed_partition_keeps_its_winner(cluster: FakeCluster) -> None:
     assert cluster.state.locks.winner(JOB, REDUCE, 0) == winner
 
 
-def test_an_attempt_called_lost_may_still_win(cluster: FakeCluster) -> None:
-    """Its work is as good as any: a worker cut off for a while would otherwise work for nothing."""
+def test_attempt_presumed_lost_can_still_win(cluster: FakeCluster) -> None:
+    """The result of a briefly partitioned worker is still valid."""
     start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     session, start = cluster.running("reduce")[0]
@@ -289,8 +288,8 @@ def test_an_attempt_called_lost_may_still_win(cluster: FakeCluster) -> None:
     assert cluster.state.jobs[JOB].all_sealed()
 
 
-def test_the_same_seal_again_is_won_and_another_descriptor_is_refused(cluster: FakeCluster) -> None:
-    """A lost reply is repeated; a token never seals twice."""
+def test_repeated_seal_wins_only_with_identical_files(cluster: FakeCluster) -> None:
+    """A seal is retried after a lost response, but one token must never seal two different outputs."""
     start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     session, start = cluster.running("reduce")[0]
@@ -300,8 +299,8 @@ def test_the_same_seal_again_is_won_and_another_descriptor_is_refused(cluster: F
     assert cluster.report(session, other) == Verdict.REFUSED
 
 
-def test_a_reduce_that_read_outdated_map_output_does_not_win(cluster: FakeCluster) -> None:
-    """It would mix rows of two runs of a map."""
+def test_reduce_that_read_stale_map_output_does_not_win(cluster: FakeCluster) -> None:
+    """The output would otherwise mix rows from two runs of a map."""
     start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     session, start = cluster.running("reduce")[0]
@@ -312,8 +311,8 @@ def test_a_reduce_that_read_outdated_map_output_does_not_win(cluster: FakeCluste
     assert cluster.job == JobState.COMMITTED
 
 
-def test_a_map_that_runs_again_differently_fails_the_job_once_something_is_sealed(cluster: FakeCluster) -> None:
-    """Rows would be lost or doubled without anybody knowing."""
+def test_differing_map_rerun_fails_job_after_seal(cluster: FakeCluster) -> None:
+    """Rows would otherwise be silently lost or duplicated."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     sealed = cluster.running("reduce")[0]
@@ -329,9 +328,10 @@ def test_a_map_that_runs_again_differently_fails_the_job_once_something_is_seale
     assert error is not None and error.kind == "not_deterministic" and error.task == str(start.attempt.task)
 
 
-def test_a_result_that_was_refused_for_its_input_never_wins_later(cluster: FakeCluster) -> None:
-    """Its worker deletes the files at once: a copy of the report that comes late, when the maps have made again what
-    it had read, would make a winner that has none."""
+def test_result_rejected_for_stale_input_never_wins_later(cluster: FakeCluster) -> None:
+    """The worker deletes the files immediately. If the input later reverts, a late duplicate of the report would create
+    a winner without files.
+    """
     sessions = start_job(cluster, workers=3, maps=2, reduces=1)
     finish_maps(cluster)
     _, reduce = cluster.running("reduce")[0]
@@ -349,8 +349,8 @@ def test_a_result_that_was_refused_for_its_input_never_wins_later(cluster: FakeC
     assert cluster.state.locks.winner(JOB, REDUCE, 0) is None
 
 
-def test_a_map_that_runs_again_differently_restarts_readers_while_nothing_is_sealed(cluster: FakeCluster) -> None:
-    """Nobody has seen anything yet, so the new output may simply count."""
+def test_differing_map_rerun_restarts_readers_before_any_seal(cluster: FakeCluster) -> None:
+    """Nothing is sealed yet, so the new output can replace the old."""
     sessions = start_job(cluster, maps=4, reduces=1)
     finish_maps(cluster)
     cluster.propose(EndSession(sessions[0], "gone"))
@@ -363,8 +363,8 @@ def test_a_map_that_runs_again_differently_restarts_readers_while_nothing_is_sea
     assert cluster.job == JobState.COMMITTED
 
 
-def test_a_restarted_worker_offers_its_blocks_and_nothing_runs_again(cluster: FakeCluster) -> None:
-    """A process crash would cost all finished maps of the machine."""
+def test_restarted_worker_offers_its_blocks_and_avoids_reruns(cluster: FakeCluster) -> None:
+    """A process crash must not lose all finished maps on the machine."""
     sessions = start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     table = cluster.state.jobs[JOB].stages[MAP]
@@ -391,8 +391,8 @@ def _attempt(partition: int, attempt: int):  # type: ignore[no-untyped-def]
     return AttemptId(JOB, MAP, partition, attempt)
 
 
-def test_an_offered_block_with_another_digest_is_not_taken(cluster: FakeCluster) -> None:
-    """It is not the output that others may have read."""
+def test_offered_block_with_different_digest_is_rejected(cluster: FakeCluster) -> None:
+    """It differs from the output that other tasks may have read."""
     sessions = start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     table = cluster.state.jobs[JOB].stages[MAP]
@@ -402,8 +402,8 @@ def test_an_offered_block_with_another_digest_is_not_taken(cluster: FakeCluster)
     assert cluster.propose(Offer(again, [wrong])) == [False]
 
 
-def test_a_task_that_keeps_failing_fails_the_job_after_its_budget(cluster: FakeCluster) -> None:
-    """It would run for ever; and the error must name task, attempt and traceback."""
+def test_failing_task_fails_job_after_retry_limit(cluster: FakeCluster) -> None:
+    """The error must include the task, the attempt and the traceback."""
     start_job(cluster, maps=1, reduces=1, faults_max=2)
     for _ in range(2):
         cluster.tick()
@@ -418,8 +418,8 @@ def test_a_task_that_keeps_failing_fails_the_job_after_its_budget(cluster: FakeC
     assert job.cleaned_up
 
 
-def test_the_same_error_at_the_same_record_fails_the_job_on_the_second_try(cluster: FakeCluster) -> None:
-    """A record that no worker can map cost three more tries of everything before it in its split."""
+def test_same_error_on_same_record_fails_job_after_second_attempt(cluster: FakeCluster) -> None:
+    """Further retries would reprocess the split up to the bad record only to fail again."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     for offset in (9, 7, 7):
         assert cluster.job == JobState.RUNNING
@@ -428,8 +428,8 @@ def test_the_same_error_at_the_same_record_fails_the_job_on_the_second_try(clust
     assert cluster.job == JobState.FAILED
 
 
-def test_the_same_error_at_the_same_key_fails_the_job_on_the_second_try(cluster: FakeCluster) -> None:
-    """Each of the other tries fetched, merged and reduced again all that comes before the key."""
+def test_same_error_on_same_key_fails_job_after_second_attempt(cluster: FakeCluster) -> None:
+    """Further retries would fetch, merge and reduce everything up to the key only to fail again."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     cluster.finish_all("map")
     for _ in range(2):
@@ -439,8 +439,8 @@ def test_the_same_error_at_the_same_key_fails_the_job_on_the_second_try(cluster:
     assert cluster.job == JobState.FAILED
 
 
-def test_a_record_is_not_blamed_for_one_worker_while_there_is_another(cluster: FakeCluster) -> None:
-    """That worker may lack a file or a package."""
+def test_record_is_not_blamed_until_another_worker_also_fails(cluster: FakeCluster) -> None:
+    """The first worker may lack a file or a package."""
     start_job(cluster, workers=2, maps=1, reduces=1)
     first, start = cluster.running("map")[0]
     for _ in range(2):
@@ -451,15 +451,15 @@ def test_a_record_is_not_blamed_for_one_worker_while_there_is_another(cluster: F
         assert session == first, "the leader was not told, so that it tries the same worker again"
 
 
-def test_fatal_fails_the_job_at_once(cluster: FakeCluster) -> None:
-    """The user said that retries are pointless."""
+def test_fatal_error_fails_job_immediately(cluster: FakeCluster) -> None:
+    """The user has declared that retries are pointless."""
     start_job(cluster, maps=2)
     cluster.fail(*cluster.running("map")[0], EndCause.FATAL)
     assert cluster.job == JobState.FAILED
 
 
-def test_lost_input_costs_the_reader_nothing_and_damage_is_limited(cluster: FakeCluster) -> None:
-    """A bad disk is not the reducer's fault, but four damaged outputs of one map are somebody's."""
+def test_lost_input_is_not_charged_to_reader_and_corruption_is_bounded(cluster: FakeCluster) -> None:
+    """A bad disk is not the reducer's fault, but four corrupt outputs of one map fail the job."""
     start_job(cluster, maps=1, reduces=1)
     for round in range(4):
         cluster.run_stage("map") if not cluster.running("reduce") else None
@@ -475,7 +475,7 @@ def test_lost_input_costs_the_reader_nothing_and_damage_is_limited(cluster: Fake
     assert cluster.state.jobs[JOB].stages[REDUCE].faults == {}
 
 
-def test_a_killed_job_publishes_nothing_and_a_committing_one_cannot_be_killed(cluster: FakeCluster) -> None:
+def test_killed_job_is_not_published_and_committing_job_cannot_be_killed(cluster: FakeCluster) -> None:
     """Log order decides between kill and commit."""
     start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
@@ -491,8 +491,8 @@ def test_a_killed_job_publishes_nothing_and_a_committing_one_cannot_be_killed(cl
     assert cluster.propose(Kill(other, "again")) == JobState.KILLED
 
 
-def test_a_set_up_that_comes_after_the_end_does_not_count(cluster: FakeCluster) -> None:
-    """It may have made the stage again after its clean-up; only GONE makes its worker look after that."""
+def test_setup_reported_after_job_end_is_rejected(cluster: FakeCluster) -> None:
+    """It may have recreated the staging directory after cleanup. The GONE verdict makes its worker delete it."""
     cluster.submit()
     cluster.register(1)
     cluster.register(2)
@@ -508,8 +508,8 @@ def test_a_set_up_that_comes_after_the_end_does_not_count(cluster: FakeCluster) 
     assert cluster.job == JobState.KILLED
 
 
-def test_a_refused_publication_is_retracted_and_the_job_fails_with_its_reason(cluster: FakeCluster) -> None:
-    """A foreign directory in the way must not cost data, nor hang the job."""
+def test_refused_publication_is_retracted_and_fails_job_with_reason(cluster: FakeCluster) -> None:
+    """A foreign directory at the output path must neither lose data nor hang the job."""
     start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     cluster.finish_all("reduce")
@@ -524,8 +524,8 @@ def test_a_refused_publication_is_retracted_and_the_job_fails_with_its_reason(cl
     assert job.error is not None and job.error.message == "foreign"
 
 
-def test_a_report_from_an_ended_session_is_told_so(cluster: FakeCluster) -> None:
-    """The agent must kill its slots and register anew."""
+def test_report_from_ended_session_is_rejected(cluster: FakeCluster) -> None:
+    """The agent must kill its slots and register again."""
     start_job(cluster)
     session, start = cluster.running("map")[0]
     cluster.propose(EndSession(session, "gone"))
@@ -533,21 +533,21 @@ def test_a_report_from_an_ended_session_is_told_so(cluster: FakeCluster) -> None
         cluster.finish(session, start)
 
 
-def test_commands_of_a_replaced_leader_are_refused(cluster: FakeCluster) -> None:
-    """A leader that slept would assign by an outdated view."""
+def test_commands_from_deposed_leader_are_rejected(cluster: FakeCluster) -> None:
+    """A paused leader would assign tasks based on stale state."""
     cluster.submit()
     with pytest.raises(NotLeader):
         cluster.propose(Kill(JOB, ""), epoch=1)
 
 
-def test_an_unknown_job_is_named(cluster: FakeCluster) -> None:
-    """`kill` of a typo must not look like success."""
+def test_error_names_unknown_job(cluster: FakeCluster) -> None:
+    """`kill` with a mistyped id must not appear to succeed."""
     with pytest.raises(UnknownJob, match=str(JOB)):
         cluster.propose(Kill(JOB, ""))
 
 
-def test_an_instruction_that_never_arrived_is_sent_again(cluster: FakeCluster) -> None:
-    """A cut connection would leave the task assigned to nobody for ever."""
+def test_lost_instruction_is_resent(cluster: FakeCluster) -> None:
+    """After a broken connection, the task would otherwise stay assigned without ever running."""
     session = cluster.register(0)
     cluster.submit(maps=1)
     cluster.beat(session)
@@ -563,8 +563,8 @@ def test_an_instruction_that_never_arrived_is_sent_again(cluster: FakeCluster) -
     assert [item for i in again for item in i.items] == [item for i in lost for item in i.items]
 
 
-def test_an_attempt_that_its_worker_does_not_have_is_taken_back(cluster: FakeCluster) -> None:
-    """A worker that refused or forgot a start would hold the task for ever."""
+def test_attempt_missing_from_worker_is_revoked(cluster: FakeCluster) -> None:
+    """A worker that rejected or dropped a Start would otherwise hold the task forever."""
     start_job(cluster, workers=1, maps=1)
     session, start = cluster.running("map")[0]
     cluster.held[session].clear()
@@ -575,8 +575,8 @@ def test_an_attempt_that_its_worker_does_not_have_is_taken_back(cluster: FakeClu
     assert cluster.state.jobs[JOB].stages[MAP].ends == {EndCause.PREEMPTED: 1}
 
 
-def test_a_new_leader_resends_only_what_the_worker_does_not_hold(cluster: FakeCluster) -> None:
-    """Running tasks must survive a change of leader."""
+def test_new_leader_resends_only_attempts_that_worker_lacks(cluster: FakeCluster) -> None:
+    """Running tasks must survive a leader change."""
     start_job(cluster, maps=4)
     before = {h.token for _, h in cluster.running("map")}
     cluster.new_leader()
@@ -588,8 +588,8 @@ def test_a_new_leader_resends_only_what_the_worker_does_not_hold(cluster: FakeCl
     assert cluster.job == JobState.COMMITTED
 
 
-def test_old_ended_jobs_are_forgotten(cluster: FakeCluster) -> None:
-    """A cluster that runs for years must not grow."""
+def test_old_ended_jobs_are_dropped(cluster: FakeCluster) -> None:
+    """The state of a long-running cluster must stay bounded."""
     cluster.register(0)
     for number in range(6):
         cluster.submit(job=job_id_from_number(100 + number), output=f"/o{number}", maps=1, reduces=0)

@@ -1,4 +1,4 @@
-"""Jobs of several steps: what is between two steps may be lost at any time, and is made again only where it is read."""
+"""Multi-step jobs: intermediate output can be lost at any time, and is recomputed only where needed."""
 
 import pytest
 from msgspec.structs import replace
@@ -20,8 +20,8 @@ def chain() -> Chain:
     return Chain()
 
 
-def test_each_step_begins_when_the_one_before_is_done(chain: Chain) -> None:
-    """A map of the second step reads what the task with its number has made, and nothing else."""
+def test_step_starts_when_previous_step_is_done(chain: Chain) -> None:
+    """Map N of the second step reads only the output of task N of the first."""
     for stage, verdict in (("1-map", "accepted"), ("1-reduce", "accepted"), ("2-map", "accepted"), ("2-reduce", "won")):
         chain.tick()
         chain.tick()
@@ -33,8 +33,8 @@ def test_each_step_begins_when_the_one_before_is_done(chain: Chain) -> None:
     assert chain.state.jobs[JOB].cleaned_up and set(chain.started().values()) == {2, 4}
 
 
-def test_a_lost_worker_costs_only_what_is_still_read(chain: Chain) -> None:
-    """To make all of the first step again would double a long job."""
+def test_worker_loss_reruns_only_needed_output(chain: Chain) -> None:
+    """Rerunning the whole first step could double the job's run time."""
     for stage in ("1-map", "1-reduce", "2-map"):
         chain.end(stage)
     before = chain.started()
@@ -50,8 +50,8 @@ def test_a_lost_worker_costs_only_what_is_still_read(chain: Chain) -> None:
     assert again == {"1-map": len(first), "1-reduce": len(reduces), "2-map": len(maps), "2-reduce": 2}
 
 
-def test_what_was_lost_while_nobody_needed_it_is_made_again_when_somebody_does(chain: Chain) -> None:
-    """The job would wait for ever for outputs on a worker that is long gone."""
+def test_lost_output_is_recomputed_once_needed_again(chain: Chain) -> None:
+    """The job would otherwise wait forever for output on a worker that was lost long ago."""
     for stage in ("1-map", "1-reduce", "2-map"):
         chain.end(stage)
     for worker in (0, 1):
@@ -63,8 +63,8 @@ def test_what_was_lost_while_nobody_needed_it_is_made_again_when_somebody_does(c
     assert chain.started() == {"1-map": 8, "1-reduce": 4, "2-map": 4, "2-reduce": 2}
 
 
-def test_an_output_that_only_done_tasks_read_is_not_made_again(chain: Chain) -> None:
-    """A reader that comes too late finds the source gone; nobody else needs it."""
+def test_output_read_only_by_finished_tasks_is_not_recomputed(chain: Chain) -> None:
+    """A late reader finds the source gone, but no unfinished task needs it."""
     for stage in ("1-map", "1-reduce", "2-map"):
         chain.end(stage)
     gone = AttemptId(JOB, StageName("1-reduce"), 0, 0)
@@ -72,8 +72,8 @@ def test_an_output_that_only_done_tasks_read_is_not_made_again(chain: Chain) -> 
     assert chain.table("1-reduce").complete
 
 
-def test_a_first_step_that_differs_when_it_runs_again_takes_back_all_that_was_made_of_it(chain: Chain) -> None:
-    """Partitions of one output would be made of different inputs: keys missing, or there twice."""
+def test_differing_rerun_of_first_step_invalidates_downstream_output(chain: Chain) -> None:
+    """Partitions built from different inputs could have missing or duplicate keys."""
     for stage in ("1-map", "1-reduce", "2-map"):
         chain.end(stage)
     chain.lose(0)
@@ -90,10 +90,8 @@ def test_a_first_step_that_differs_when_it_runs_again_takes_back_all_that_was_ma
     assert chain.state.jobs[JOB].all_sealed()
 
 
-def test_tasks_that_start_again_because_their_input_differs_count_once(
-    chain: Chain, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Counters would be too high, and a job could fail for more bad records than it has."""
+def test_tasks_restarted_for_changed_input_are_counted_once(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Inflated counters could fail a job for more bad records than it has."""
     plain = chain.result
     counted = {"tasks": 1}
     monkeypatch.setattr(chain, "result", lambda *of, **other: replace(plain(*of, **other), counters=counted))
@@ -113,8 +111,8 @@ def test_tasks_that_start_again_because_their_input_differs_count_once(
     assert chain.state.jobs[JOB].counters == {"tasks": 4 + 2 + 2 + 2}
 
 
-def test_a_first_step_that_differs_after_a_partition_is_sealed_fails_the_job(chain: Chain) -> None:
-    """What readers will see cannot be taken back."""
+def test_differing_rerun_of_first_step_fails_job_after_seal(chain: Chain) -> None:
+    """A sealed partition cannot be rolled back."""
     for stage in ("1-map", "1-reduce", "2-map"):
         chain.end(stage)
     chain.tick()
@@ -134,8 +132,8 @@ def test_a_first_step_that_differs_after_a_partition_is_sealed_fails_the_job(cha
     assert error is not None and "your reduce is not deterministic" in error.message
 
 
-def test_readers_are_told_of_owners_that_are_gone_only_where_nobody_reads_them() -> None:
-    """An output that is lost and not needed must not keep the second step's other maps from theirs."""
+def test_readers_see_lost_owners_only_for_unneeded_output() -> None:
+    """A lost but unneeded output must not block the second step's other maps from fetching their input."""
     chain = Chain([*STAGES[:2], StageSpec(StageName("2-map"), TaskKind.MAP, 2, True, StageName("1-reduce"))])
     chain.end("1-map")
     chain.end("1-reduce")
@@ -155,8 +153,8 @@ def test_readers_are_told_of_owners_that_are_gone_only_where_nobody_reads_them()
         map_outputs(chain.state, JOB, StageName("1-map"), 0)
 
 
-def test_a_restored_state_goes_on_in_the_middle_of_a_chain(chain: Chain) -> None:
-    """A master that takes over from a snapshot must know what was made of what."""
+def test_multi_step_job_continues_after_snapshot_restore(chain: Chain) -> None:
+    """A restored master must know the lineage of each output."""
     chain.end("1-map")
     chain.end("1-reduce")
     chain.state = decode_state(encode_state(chain.state))

@@ -1,4 +1,4 @@
-"""A backup is whole or refused, and what begins with it can hurt nobody who knew another course of events."""
+"""Backup integrity, and fencing of the old cluster's clients after a restore."""
 
 from random import Random
 
@@ -36,8 +36,8 @@ def apply(state: MasterState, command: object) -> object:
     return apply_entry(state, CommandEntry(1, NOW_MS, Epoch(2), command))  # type: ignore[arg-type]
 
 
-def test_a_backup_reads_back_and_any_damage_is_refused() -> None:
-    """A backup that lost a byte on a tape would come back as another state, with nobody to ask."""
+def test_backup_round_trips_and_corruption_is_rejected() -> None:
+    """An undetected corruption would restore a different state, with no replica to compare against."""
     backup = Backup(ABOUT, encode_state(MasterState()))
     data = encode_backup(backup)
     assert decode_backup(data, "f") == backup
@@ -51,15 +51,15 @@ def test_a_backup_reads_back_and_any_damage_is_refused() -> None:
             decode_backup(data[:cut], "f")
 
 
-def test_a_backup_of_a_newer_version_asks_for_an_upgrade() -> None:
-    """Called damaged it would be thrown away."""
+def test_backup_from_newer_version_requires_upgrade() -> None:
+    """If it were reported as corrupt, the operator might discard it."""
     data = encode_backup(Backup(ABOUT, b""))
     with pytest.raises(LogTooNew, match="version 2"):
         decode_backup(data[:8] + b"\x02" + data[9:], "f")
 
 
-def test_tokens_go_on_above_all_that_can_have_been_given_out() -> None:
-    """A holder of the old cluster, still writing, must not have a higher token than one of the new."""
+def test_restored_tokens_exceed_all_previously_issued_ones() -> None:
+    """A holder from the old cluster that is still writing must not outrank one from the new cluster."""
     state = MasterState()
     state.locks.last_token = 41
     reset_for_new_group(state, NOW_MS)
@@ -70,14 +70,14 @@ def test_tokens_go_on_above_all_that_can_have_been_given_out() -> None:
 
 
 @pytest.mark.parametrize("now_ms", [0, -1, 999, (1 << 53) * 1000])
-def test_a_clock_that_cannot_be_right_makes_no_tokens(now_ms: int) -> None:
-    """Tokens from the year 1970 are below those of yesterday; above 2^53 not every store can compare them."""
+def test_implausible_clock_is_rejected_as_token_source(now_ms: int) -> None:
+    """Tokens derived from 1970 would be too low, and not every store can compare tokens above 2^53."""
     with pytest.raises(Refused, match="clock"):
         reset_for_new_group(MasterState(), now_ms)
 
 
-def test_all_sessions_are_over_and_what_they_held_is_closed_or_gone() -> None:
-    """A client that released its lock after the backup was made would keep it for ever, by keepalives for another."""
+def test_restore_ends_all_sessions_and_releases_or_delays_their_holdings() -> None:
+    """A lock released after the backup would otherwise be kept alive forever by its client's keepalives."""
     state = MasterState()
     apply(state, RegisterSession("d", "p", 0, "a:1", 1, HOST, 2))
     one, two = (ClientId(apply(state, BeginClient(key, key, 1000))) for key in "ab")  # type: ignore[call-overload]
@@ -93,8 +93,8 @@ def test_all_sessions_are_over_and_what_they_held_is_closed_or_gone() -> None:
     check_state(state)
 
 
-def test_stories_say_when_the_masters_began_anew() -> None:
-    """Attempts and map output would have been lost in 1970, before the job was submitted."""
+def test_event_history_records_time_of_restore() -> None:
+    """Attempts and map output must not appear to have been lost in 1970."""
     cluster = FakeCluster()
     cluster.propose(RaiseLevel(2))
     start_job(cluster, maps=4)
@@ -107,8 +107,8 @@ def test_stories_say_when_the_masters_began_anew() -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_a_group_may_begin_at_any_moment_of_another(seed: int) -> None:
-    """An operator does not choose the moment of a disaster."""
+def test_group_can_be_restored_from_any_point_in_log(seed: int) -> None:
+    """A disaster can occur at any time."""
     rng = Random(seed)
     for entries in (entries_of_jobs(seed), entries_of_locks(seed)):
         state, done = MasterState(), 0

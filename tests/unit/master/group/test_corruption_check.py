@@ -1,4 +1,4 @@
-"""Masters compare their states in bounded parts; who differs from a majority stops."""
+"""The corruption check, which compares state hashes in bounded chunks and stops a diverged master."""
 
 from itertools import pairwise
 
@@ -39,8 +39,8 @@ def hashed(value: str, index: int = 7, version: str = "1") -> StateHash:
     return StateHash(index, version, value)
 
 
-def test_a_walk_comes_to_its_end_and_says_the_same_of_a_restored_state() -> None:
-    """A healthy master that was restored from a snapshot would be stopped."""
+def test_scan_terminates_and_matches_restored_state() -> None:
+    """A healthy master that was restored from a snapshot must not be stopped."""
     state = state_with_tasks(500)
     parts = walk(state, 64)
     assert len(parts) > 8
@@ -49,28 +49,28 @@ def test_a_walk_comes_to_its_end_and_says_the_same_of_a_restored_state() -> None
 
 
 @pytest.mark.parametrize("column", ["last_attempt", "last_token", "done_token", "owner", "digest", "bytes"])
-def test_any_row_of_any_column_shows(column: str) -> None:
-    """A part that is walked past without a look may differ for ever."""
+def test_change_in_any_row_or_column_is_detected(column: str) -> None:
+    """Data that the scan skips could stay diverged forever."""
     state = state_with_tasks(300)
     before = walk(state, 64)
     getattr(state.jobs[JobId("j-1")].stages[StageName("map")], column)[217] += 1
     assert walk(state, 64) != before
 
 
-def test_a_part_of_a_large_state_is_small() -> None:
-    """A look that encoded a million tasks would hold up every heartbeat."""
+def test_chunk_of_large_state_is_bounded() -> None:
+    """Encoding a million tasks at once would delay every heartbeat."""
     state = state_with_tasks(20_000)
     assert max(len(part) for part in walk(state, PART_ROWS)) < 400_000
 
 
-def test_a_walk_whose_job_is_forgotten_begins_again() -> None:
-    """The leader's place in the walk may name what is gone when the entry is applied."""
+def test_scan_restarts_when_its_job_is_dropped() -> None:
+    """The leader's cursor may refer to a job that is gone by the time the entry is applied."""
     data, cursor = encode_part(MasterState(), START._replace(source="j-gone", row=3), PART_ROWS)
     assert (data, cursor) == (b"", START)
 
 
-def test_a_majority_names_the_odd_one() -> None:
-    """Also the leader may be the odd one."""
+def test_majority_identifies_diverged_master() -> None:
+    """The leader itself may be the one that diverged."""
     assert compare_hashes(3, {A: hashed("x"), B: hashed("x"), C: hashed("x")}, hashed("x")) == HashComparison()
     assert compare_hashes(3, {A: hashed("x"), B: hashed("y"), C: hashed("y")}, hashed("x")) == HashComparison(
         differing=(A,)
@@ -80,16 +80,16 @@ def test_a_majority_names_the_odd_one() -> None:
     )
 
 
-def test_without_a_majority_nobody_is_stopped() -> None:
-    """With one master down, one of two is wrong, and nobody knows which."""
+def test_no_master_is_stopped_without_majority() -> None:
+    """With one master down, a mismatch between the other two does not show which is wrong."""
     assert compare_hashes(3, {A: hashed("x"), B: hashed("y")}, hashed("x")) == HashComparison(undecided=True)
     assert compare_hashes(4, {A: hashed("x"), B: hashed("x"), C: hashed("y")}, hashed("x")) == HashComparison(
         undecided=True
     )
 
 
-def test_answers_of_another_version_or_entry_say_nothing() -> None:
-    """An upgrade of one master after the other would stop the first."""
+def test_hashes_from_other_version_or_entry_are_ignored() -> None:
+    """A rolling upgrade would otherwise stop the first upgraded master."""
     assert (
         compare_hashes(3, {A: hashed("x"), B: hashed("x"), C: hashed("y", version="2")}, hashed("x"))
         == HashComparison()
@@ -97,8 +97,8 @@ def test_answers_of_another_version_or_entry_say_nothing() -> None:
     assert compare_hashes(3, {A: hashed("x"), B: hashed("x"), C: hashed("y", index=6)}, hashed("x")) == HashComparison()
 
 
-def test_the_one_that_is_named_stops_and_the_others_do_not() -> None:
-    """And again on the next start, when it reads the entry: with exit status 5."""
+def test_only_named_master_stops() -> None:
+    """It exits with status 5, and does so again when it replays the entry after a restart."""
     stop = StopMaster(A, 7, "its hash differs")
     with pytest.raises(CorruptData, match="state differs from the other masters' since entry 7") as raised:
         CorruptionCheck(A, version="1", check_s=1).applied(9, stop, MasterState())
@@ -106,8 +106,8 @@ def test_the_one_that_is_named_stops_and_the_others_do_not() -> None:
     CorruptionCheck(B, version="1", check_s=1).applied(9, stop, MasterState())
 
 
-def test_an_idle_cluster_is_walked_once_and_then_left_alone() -> None:
-    """Nobody wants an entry a second for ever where nothing happens."""
+def test_idle_cluster_is_scanned_only_once() -> None:
+    """An idle cluster should not append a log entry every second."""
     state, agreement = state_with_tasks(20_000), CorruptionCheck(A, version="1", check_s=1)
     now, looks = 0.0, 0
     while (command := agreement.due(state, now)) is not None:
@@ -121,8 +121,8 @@ def test_an_idle_cluster_is_walked_once_and_then_left_alone() -> None:
     assert CorruptionCheck(A, version="1", check_s=0).due(state, now + 1) is None
 
 
-def test_only_so_many_hashes_are_remembered() -> None:
-    """A master that runs for a year would remember each."""
+def test_retained_hashes_are_bounded() -> None:
+    """A long-running master must not accumulate them."""
     agreement = CorruptionCheck(A, version="1", check_s=1)
     for index in range(1, 100):
         agreement.applied(index, HashState("", 0, 10), MasterState())
@@ -132,8 +132,7 @@ def test_only_so_many_hashes_are_remembered() -> None:
     assert agreement.at(99) is None
 
 
-def test_the_new_commands_change_no_state_and_survive_the_log() -> None:
-    """They are a question and a verdict; the state is what it was."""
+def test_check_commands_round_trip_and_leave_state_unchanged() -> None:
     state = state_with_tasks(3)
     before = msgspec.msgpack.encode(encode_state(state))
     for command in (HashState("", 0, 10), StopMaster(A, 7, "differs")):
@@ -144,7 +143,7 @@ def test_the_new_commands_change_no_state_and_survive_the_log() -> None:
 
 
 def looks(agreement: CorruptionCheck, state: MasterState, until: int, *, settled: bool) -> list[int]:
-    """When, in tenths of a second, an idle state is looked at."""
+    """Return the times, in tenths of a second, at which an idle state is checked."""
     times = []
     for tenth in range(until):
         command = agreement.due(state, tenth / 10)
@@ -156,19 +155,19 @@ def looks(agreement: CorruptionCheck, state: MasterState, until: int, *, settled
     return times
 
 
-def test_an_idle_state_is_walked_again_until_all_have_answered() -> None:
-    """A master whose state differs, and that was slow to say so, would be found only when something changes."""
+def test_idle_state_is_rescanned_until_all_masters_respond() -> None:
+    """A diverged master that responds late would otherwise go undetected until the state changes."""
     state = MasterState()
     agreement = CorruptionCheck(A, version="1", check_s=0.1)
     times = looks(agreement, state, 300, settled=False)
     pauses = [after - before for before, after in pairwise(times)]
     assert pauses[:6] == sorted(pauses[:6]), pauses
     assert pauses[5] >= 16
-    assert 64 <= max(pauses) <= 66  # One tick more or less.
+    assert 64 <= max(pauses) <= 66  # Within one tick.
     assert len(looks(agreement, state, 1000, settled=True)) <= 1
 
 
-def test_an_idle_state_on_which_all_agree_is_looked_at_once() -> None:
-    """An idle cluster would write to its disks for ever."""
+def test_idle_state_is_checked_once_if_all_masters_agree() -> None:
+    """An idle cluster must not keep writing to its disks."""
     state = MasterState()
     assert looks(CorruptionCheck(A, version="1", check_s=0.1), state, 300, settled=True) == [0]

@@ -1,4 +1,4 @@
-"""Who the masters are and how the group is changed, with a driver that only says what it would: no process, no disk."""
+"""The master roster and membership changes, tested in process against a fake Raft driver."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -28,7 +28,7 @@ def member(id: MemberId, slot: int) -> Member:
 
 
 class FakeDriver:
-    """A leader of A, B, C; `silent` do not answer. Changes are agreed on at once."""
+    """The leader of A, B and C. Members in `silent` do not respond, and changes commit immediately."""
 
     def __init__(self) -> None:
         self.members = Members(1, True, (member(A, 0), member(B, 1), member(C, 2)))
@@ -91,16 +91,16 @@ def config() -> MasterConfig:
     ("address", "after_ms", "said"),
     [("a:1", 0, "when it has caught up"), ("b:1", 3000, "unreachable for 3 s"), ("b:1", 0, "masters add --replace 0")],
 )
-def test_a_master_says_when_it_takes_the_place_of_a_lost_one(address: str, after_ms: int, said: str) -> None:
-    """It asked for a command also where the leader does it by itself."""
+def test_joining_master_reports_how_it_will_replace_lost_one(address: str, after_ms: int, said: str) -> None:
+    """Regression test: the message asked for a command even when the leader replaces the master automatically."""
     config = MasterConfig(
         "c", "t", Path("/d/master-0"), 0, A, {A: (0, "a:1")}, Settings(raft=RaftSection(replace_after_ms=after_ms))
     )
     assert said in when_replaced(MasterMember(0, B, address, True), config)
 
 
-def test_a_change_asked_for_again_is_answered_as_the_first_time() -> None:
-    """The reply was lost, the operator runs the command again."""
+def test_membership_change_is_idempotent() -> None:
+    """The operator reruns the command after a lost response."""
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         wanted = AddMaster(3, D, "127.0.0.1:1003")
@@ -112,11 +112,11 @@ def test_a_change_asked_for_again_is_answered_as_the_first_time() -> None:
     play(scene)
 
 
-def test_a_slot_has_one_learner_and_an_address_one_slot() -> None:
-    """Two directories that both think they are the new master 1 would both be made to vote."""
+def test_master_id_has_one_learner_and_address_has_one_id() -> None:
+    """Two directories that both claim to be the new master 1 must not both become voters."""
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
-        await changes.add(AddMaster(1, D, "127.0.0.1:1001"))  # In the place of B, at its address.
+        await changes.add(AddMaster(1, D, "127.0.0.1:1001"))  # Replaces B at the same address.
         with pytest.raises(Refused, match="has a learner"):
             await changes.add(AddMaster(1, MemberId("e" * 32), "127.0.0.1:1005"))
         with pytest.raises(Refused, match="address of master 2"):
@@ -125,8 +125,8 @@ def test_a_slot_has_one_learner_and_an_address_one_slot() -> None:
     play(scene)
 
 
-def test_a_learner_that_is_behind_is_asked_for_again() -> None:
-    """Refused for good, a new master of a large group would never vote."""
+def test_promotion_of_lagging_learner_is_retryable() -> None:
+    """With a permanent rejection, a new master with a lot to catch up on would never become a voter."""
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         await changes.add(AddMaster(3, D, "127.0.0.1:1003"))
@@ -139,8 +139,8 @@ def test_a_learner_that_is_behind_is_asked_for_again() -> None:
     play(scene)
 
 
-def test_no_change_leaves_a_group_without_an_answering_majority() -> None:
-    """It could not be agreed on, and no later change could mend it."""
+def test_change_without_responsive_majority_is_rejected() -> None:
+    """It could never commit, and would block any later change that might repair the group."""
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         driver.silent.add(C)
@@ -151,8 +151,8 @@ def test_no_change_leaves_a_group_without_an_answering_majority() -> None:
     play(scene)
 
 
-def test_only_a_silent_voter_is_replaced_and_only_by_one_that_has_the_log() -> None:
-    """A master that sleeps for a second must find its place when it wakes."""
+def test_only_unresponsive_voter_is_replaced_and_only_by_caught_up_learner() -> None:
+    """A master that pauses for a second must not lose its membership."""
     driver = FakeDriver()
     driver.members = with_parts(driver.members, learners=(member(D, 2),))
 
@@ -165,7 +165,7 @@ def test_only_a_silent_voter_is_replaced_and_only_by_one_that_has_the_log() -> N
     driver.behind = {D}
     assert found() is None
     driver.behind, driver.silent = set(), {B}
-    assert found() is None  # D is of another slot.
+    assert found() is None  # D has a different master id.
 
 
 def with_parts(members: Members, **changes: Any) -> Members:
@@ -194,8 +194,8 @@ def roster() -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
     return made, links, told, removed
 
 
-def test_links_follow_the_log_and_whoever_dials() -> None:
-    """A master that joins is led by one that it has never heard of, and must be able to answer."""
+def test_peer_links_follow_log_and_incoming_connections() -> None:
+    """A joining master must be able to respond to a leader that it does not know yet."""
     made, links, told, _ = roster()
     made.link()
     assert set(links.members) == {A, B}
@@ -211,23 +211,23 @@ def test_links_follow_the_log_and_whoever_dials() -> None:
     assert [(one.member, one.votes) for one in told[0].masters] == [(A, True), (C, True), (D, False)]
 
 
-def test_address_of_a_leader_that_the_log_does_not_name() -> None:
-    """Clients are redirected to the address that was known when this master began to follow."""
+def test_address_of_leader_missing_from_log_is_known() -> None:
+    """Clients are redirected to the address that was known when this master started following."""
     made, *_ = roster()
     assert made.address_of(C) == ""
     made.opened(Peer("master", C, "master-2", "127.0.0.1:55555", "127.0.0.1:1002"))
     assert made.address_of(C) == "127.0.0.1:1002"
 
 
-def test_a_change_that_may_be_taken_back_is_told_to_nobody() -> None:
-    """Clients would forget addresses that count again a moment later."""
+def test_uncommitted_change_is_not_announced() -> None:
+    """If the change were rolled back, clients would have dropped addresses that are still valid."""
     made, _, told, _ = roster()
     made.on_members(Members(3, False, (member(A, 0),)))
     assert not told
 
 
-def test_a_master_ends_when_it_is_removed_but_not_while_it_joins() -> None:
-    """One that joins first reads of groups that it did not belong to yet."""
+def test_master_exits_when_removed_but_not_while_joining() -> None:
+    """A joining master first replays configurations that do not include it."""
     made, _, _, removed = roster()
     made.on_members(Members(1, True, (member(B, 1),)))
     assert not removed

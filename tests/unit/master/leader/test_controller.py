@@ -1,4 +1,4 @@
-"""The leader's tick: which worker gets what, how much ahead, and who is left alone."""
+"""The leader's tick: task placement, prefetching, reconciliation and job admission."""
 
 from typing import Any
 
@@ -29,14 +29,14 @@ from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, f
 
 
 def report(cluster: FakeCluster, session: SessionId, item: Any, run_us: int = 0) -> None:  # noqa: F811
-    """A worker's report, as a master takes it."""
+    """Deliver a worker's report as a master would."""
     cluster.held[session].pop(item.token, None)
     cluster.report(session, item)
     cluster.leader.reported(session, [item], run_us, cluster.now)
 
 
-def test_a_task_is_kept_from_the_worker_it_failed_on(cluster: FakeCluster) -> None:  # noqa: F811
-    """One full disk fails whatever it is given, fast: a task would use up all its tries there."""
+def test_failed_task_avoids_worker_it_failed_on(cluster: FakeCluster) -> None:  # noqa: F811
+    """A worker with a full disk fails quickly and would use up all of a task's retries."""
     sessions = start_job(cluster, maps=4, reduces=1)
     bad = sessions[0]
     for _ in range(6):
@@ -51,8 +51,8 @@ def test_a_task_is_kept_from_the_worker_it_failed_on(cluster: FakeCluster) -> No
     assert cluster.job == "committed"
 
 
-def test_a_task_that_waits_for_another_worker_holds_up_no_other_task(cluster: FakeCluster) -> None:  # noqa: F811
-    """The worker that it failed on would idle until the other one has a slot: with long maps, for hours."""
+def test_task_waiting_for_another_worker_does_not_block_others(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker that it failed on would otherwise idle until the other has a free slot, possibly for hours."""
     first, second = cluster.register(0, slots=1), cluster.register(1, slots=1)
     cluster.submit(maps=4, reduces=1)
     cluster.run_stage("setup")
@@ -65,8 +65,8 @@ def test_a_task_that_waits_for_another_worker_holds_up_no_other_task(cluster: Fa
     assert {session: start.attempt.partition for session, start in running} == {first: 2, second: 1}
 
 
-def test_a_task_that_failed_everywhere_is_tried_anywhere(cluster: FakeCluster) -> None:  # noqa: F811
-    """With one worker there is no other: the task would wait for ever."""
+def test_task_that_failed_on_all_workers_is_retried_on_any(cluster: FakeCluster) -> None:  # noqa: F811
+    """With a single worker, the task would otherwise wait forever."""
     (session,) = start_job(cluster, workers=1, maps=1, reduces=1)
     for _ in range(2):
         (_, start) = cluster.running("map")[0]
@@ -76,8 +76,8 @@ def test_a_task_that_failed_everywhere_is_tried_anywhere(cluster: FakeCluster) -
     assert cluster.running("map")
 
 
-def test_short_attempts_wait_at_their_worker_and_come_many_at_once(cluster: FakeCluster) -> None:  # noqa: F811
-    """A slot would wait for the masters after each of them, and each would cost an entry of the log."""
+def test_short_attempts_are_prefetched_in_batches(cluster: FakeCluster) -> None:  # noqa: F811
+    """Otherwise each attempt would cost a log entry and leave its slot waiting for the masters."""
     (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
     for _, start in cluster.running("map"):
         report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
@@ -93,8 +93,8 @@ def test_short_attempts_wait_at_their_worker_and_come_many_at_once(cluster: Fake
     assert entries == [0, 0, 0, 0, 1], "nothing while half of what waits is still there"
 
 
-def test_what_a_worker_missed_is_said_again_in_messages_that_can_be_sent(cluster: FakeCluster) -> None:  # noqa: F811
-    """One that fits no frame would end the leader that makes it, and then the next one, which has as much to say."""
+def test_missed_instructions_are_resent_in_bounded_messages(cluster: FakeCluster) -> None:  # noqa: F811
+    """A message larger than a frame would crash each leader in turn."""
     (session,) = start_job(cluster, workers=1, maps=20, reduces=1)
     for _, start in cluster.running("map"):
         report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
@@ -110,8 +110,8 @@ def test_what_a_worker_missed_is_said_again_in_messages_that_can_be_sent(cluster
     assert [item.token for one in instructs for item in one.items if not isinstance(item, Forget)] == [1, *assigned]
 
 
-def test_what_waits_at_a_large_worker_fits_its_beats(cluster: FakeCluster) -> None:  # noqa: F811
-    """Its agent would end of a beat that fits no frame, and so would the next one."""
+def test_prefetch_at_large_worker_fits_in_heartbeat(cluster: FakeCluster) -> None:  # noqa: F811
+    """A heartbeat larger than a frame would crash each agent in turn."""
     cluster.leader = Controller(Epoch(cluster.epoch), 0.0, LeaderLimits(5, 512, 3, placements_max=20_000))
     session = cluster.register(0, slots=96)
     cluster.submit(maps=20_000, reduces=1)
@@ -126,8 +126,8 @@ def test_what_waits_at_a_large_worker_fits_its_beats(cluster: FakeCluster) -> No
     assert len(msgspec.msgpack.encode(beat)) < LimitsSection().frame_bytes_max // 2
 
 
-def test_long_attempts_do_not_wait_at_a_worker(cluster: FakeCluster) -> None:  # noqa: F811
-    """Another worker that becomes free could have begun them."""
+def test_long_attempts_are_not_prefetched(cluster: FakeCluster) -> None:  # noqa: F811
+    """Another worker could become free and start them sooner."""
     (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
     for _, start in cluster.running("map"):
         report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=60_000)
@@ -140,8 +140,8 @@ def end_of(start: Any) -> MapDone:
     return MapDone(start.attempt, start.token, 0, 0, 0, {})
 
 
-def test_an_attempt_that_waits_behind_a_long_one_moves_to_a_free_worker(cluster: FakeCluster) -> None:  # noqa: F811
-    """It was handed out while attempts were short; the one before it may take ten hours."""
+def test_attempt_queued_behind_long_one_moves_to_free_worker(cluster: FakeCluster) -> None:  # noqa: F811
+    """It was prefetched while attempts were short, but the one ahead of it may take hours."""
     (busy,) = start_job(cluster, workers=1, maps=8, reduces=1)
     _, start = cluster.running("map")[0]
     report(cluster, busy, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
@@ -161,8 +161,8 @@ def test_an_attempt_that_waits_behind_a_long_one_moves_to_a_free_worker(cluster:
     assert cluster.state.jobs[JOB].stages[MAP].faults == {}, "nothing is charged to the tasks"
 
 
-def test_one_attempt_that_waited_for_a_processor_does_not_empty_its_worker(cluster: FakeCluster) -> None:  # noqa: F811
-    """It would get two attempts at a time from then on, each pair for a round of the log."""
+def test_one_cpu_starved_attempt_does_not_disable_prefetch(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker would otherwise get only two attempts per round of log replication."""
     (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
     (_, quick), (_, slow) = cluster.running("map")
     report(cluster, session, MapDone(quick.attempt, quick.token, 0, 0, 0, {}), run_us=1_000)
@@ -172,8 +172,8 @@ def test_one_attempt_that_waited_for_a_processor_does_not_empty_its_worker(clust
     assert len(cluster.running("map")) > 2
 
 
-def test_a_tick_looks_only_at_workers_that_something_has_changed_for(cluster: FakeCluster) -> None:  # noqa: F811
-    """Ten thousand workers, looked at in every tick, would be all that a leader does."""
+def test_tick_visits_only_changed_workers(cluster: FakeCluster) -> None:  # noqa: F811
+    """Visiting ten thousand workers in every tick would saturate the leader."""
     sessions = start_job(cluster, workers=3, maps=3)
     cluster.leader.tick(cluster.state, cluster.now)
     assert not cluster.state.assigned.changed
@@ -183,8 +183,8 @@ def test_a_tick_looks_only_at_workers_that_something_has_changed_for(cluster: Fa
     assert set(cluster.leader._changed) == {sessions[2]}
 
 
-def test_a_reduce_is_not_started_again_on_old_word_of_what_it_has_read(cluster: FakeCluster) -> None:  # noqa: F811
-    """It read the last of its input after its worker's last beat, just before another worker was lost."""
+def test_reduce_is_not_restarted_based_on_stale_heartbeat(cluster: FakeCluster) -> None:  # noqa: F811
+    """The reduce finished fetching after its worker's last heartbeat, just before another worker was lost."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     session, start = next((s, h) for s, h in cluster.running("reduce") if s == sessions[1])
@@ -200,13 +200,13 @@ def test_a_reduce_is_not_started_again_on_old_word_of_what_it_has_read(cluster: 
     assert cluster.finish(session, start) == Verdict.WON
 
 
-def test_a_worker_that_did_not_hear_the_question_is_asked_again(cluster: FakeCluster) -> None:  # noqa: F811
-    """Else a reduce that waits for lost maps keeps the slot that they wait for."""
+def test_lost_query_to_worker_is_resent(cluster: FakeCluster) -> None:  # noqa: F811
+    """Otherwise a reduce that waits for lost maps would keep the slot that they need."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     cluster.propose(EndSession(sessions[0], "gone"))
     asked = 0
-    for _ in range(4):  # Its instructions are lost, its beats arrive.
+    for _ in range(4):  # Its instructions are lost, but its heartbeats arrive.
         asked += sum(instruct.ask for instruct in cluster.leader.tick(cluster.state, cluster.now)[1])
         cluster.beat(sessions[1])
     assert asked == 2 and len(cluster.state.jobs[JOB].stages[REDUCE].running) == 1
@@ -216,8 +216,8 @@ def test_a_worker_that_did_not_hear_the_question_is_asked_again(cluster: FakeClu
     assert not cluster.state.jobs[JOB].stages[REDUCE].running
 
 
-def test_a_step_that_keeps_failing_is_tried_with_pauses() -> None:
-    """A retraction is tried for ever: without a pause it would fill the log."""
+def test_failing_commit_task_is_retried_with_backoff() -> None:
+    """A retraction is retried indefinitely, and would flood the log without backoff."""
     failures, attempt = FailureTracker(), AttemptId(JOB, StageName("retract"), 0, 0)
     pauses = []
     for _ in range(12):
@@ -230,8 +230,8 @@ def test_a_step_that_keeps_failing_is_tried_with_pauses() -> None:
     assert not failures.count_of(JOB)
 
 
-def test_open_tasks_come_in_order_without_a_walk_over_all() -> None:
-    """A worker that held a hundred thousand outputs is lost: each tick would sort them all."""
+def test_open_tasks_are_ordered_without_full_scan() -> None:
+    """After losing a worker with 100,000 outputs, each tick must not sort them all."""
     table = Stage(StageSpec(MAP, TaskKind.MAP, 50, final=False))
     for partition in range(20):
         table.assign(AttemptId(JOB, MAP, partition, 0), Token(partition + 1), SessionId(1))
@@ -243,8 +243,8 @@ def test_open_tasks_come_in_order_without_a_walk_over_all() -> None:
     assert table.next_open(6) == [3, 5, 11, 17, 20, 21]
 
 
-def test_many_workers_beat_less_often_and_have_longer_leases() -> None:
-    """Ten thousand beats a second would be most of what a leader can do; a lease must outlast several beats."""
+def test_heartbeat_interval_and_lease_grow_with_cluster_size() -> None:
+    """Ten thousand heartbeats per second would nearly saturate the leader, and a lease must span several of them."""
     times = SessionSection()
     assert (heartbeat_ms_of(times, 10), heartbeat_ms_of(times, 10_000)) == (1_000, 5_000)
     leases = Leases(5.0)
@@ -261,15 +261,15 @@ def queue_jobs(cluster: FakeCluster, count: int) -> list[JobId]:  # noqa: F811
     return jobs
 
 
-def test_the_only_job_waits_for_no_others(cluster: FakeCluster) -> None:  # noqa: F811
-    """A new cluster's first job was told that the workers had jobs before it."""
+def test_sole_job_is_not_reported_as_waiting_for_others(cluster: FakeCluster) -> None:  # noqa: F811
+    """Regression test: a new cluster's first job was reported as queued behind other jobs."""
     cluster.register(0)
     (job,) = queue_jobs(cluster, 1)
     assert waiting_for(cluster.state, cluster.state.jobs[job]) == "setup of the output's staging directory"
 
 
-def test_a_job_whose_workers_still_import_its_modules_waits_for_that(cluster: FakeCluster) -> None:  # noqa: F811
-    """To install what a job requires takes minutes, in which `status` said that a map was running."""
+def test_job_reports_waiting_for_module_imports(cluster: FakeCluster) -> None:  # noqa: F811
+    """Installing requirements can take minutes, during which `status` must not claim that a map is running."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     session, start = cluster.running("map")[0]
     job = cluster.state.jobs[JOB]
@@ -286,8 +286,8 @@ def test_a_job_whose_workers_still_import_its_modules_waits_for_that(cluster: Fa
     assert not waits(HeldAttempt(start.token, running=True))
 
 
-def test_of_a_queue_only_the_next_jobs_are_set_up_and_in_their_order(cluster: FakeCluster) -> None:  # noqa: F811
-    """Each job that is set up has processes at a worker: some hundred end it."""
+def test_only_next_queued_jobs_are_set_up_in_order(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each set-up job has processes on a worker, and a few hundred would crash it."""
     cluster.register(0, slots=1)
     jobs = queue_jobs(cluster, 3 * JOBS_AHEAD)
     for _ in range(3):
@@ -304,11 +304,11 @@ def test_of_a_queue_only_the_next_jobs_are_set_up_and_in_their_order(cluster: Fa
     assert all(cluster.state.jobs[job].state == "committed" for job in jobs[-3:])
 
 
-def test_a_set_up_that_fails_holds_up_no_other_job(cluster: FakeCluster) -> None:  # noqa: F811
-    """One output that nobody can write to would stop the whole queue."""
+def test_failing_setup_does_not_block_other_jobs(cluster: FakeCluster) -> None:  # noqa: F811
+    """One unwritable output must not stall the whole queue."""
     cluster.register(0)
     jobs = queue_jobs(cluster, 2 * JOBS_AHEAD)
-    for _ in range(2):  # The second failure in a row brings a pause.
+    for _ in range(2):  # The second consecutive failure starts the backoff.
         cluster.tick()
         cluster.tick()
         for session, start in cluster.running("setup"):
@@ -319,8 +319,8 @@ def test_a_set_up_that_fails_holds_up_no_other_job(cluster: FakeCluster) -> None
     assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[JOBS_AHEAD:]
 
 
-def test_two_jobs_whose_set_ups_end_in_one_report_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
-    """Both had the same number: the leader could not compare them, and refused the report for ever."""
+def test_jobs_set_up_in_same_report_both_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """Regression test: both jobs got the same number, so the leader could not order them and rejected the report."""
     session = cluster.register(1, slots=1)
     cluster.tick()
     queue_jobs(cluster, 3)
@@ -331,8 +331,8 @@ def test_two_jobs_whose_set_ups_end_in_one_report_get_slots(cluster: FakeCluster
     assert cluster.leader.follow_ups(cluster.state, EndAttempts(session, list(ends)), cluster.now)
 
 
-def test_the_end_of_a_step_of_a_commit_frees_no_slot(cluster: FakeCluster) -> None:  # noqa: F811
-    """A second job's map would take the place of the first one's reduce, and each have its process started twice."""
+def test_finished_commit_task_frees_no_slot(cluster: FakeCluster) -> None:  # noqa: F811
+    """Otherwise a second job's map would displace the first job's reduce, and both would start their process twice."""
     session = cluster.register(0, slots=1)
     queue_jobs(cluster, 2)
     cluster.tick()
@@ -346,14 +346,14 @@ def test_the_end_of_a_step_of_a_commit_frees_no_slot(cluster: FakeCluster) -> No
     assert cluster.leader.follow_ups(cluster.state, done, cluster.now) == []
 
 
-def test_a_new_job_is_not_put_behind_a_stranger_while_another_worker_is_idle(cluster: FakeCluster) -> None:  # noqa: F811
-    """What was assigned since the last tick was not counted: its first map waited ten hours, and was called running."""
+def test_new_job_is_not_queued_behind_other_job_while_worker_is_idle(cluster: FakeCluster) -> None:  # noqa: F811
+    """Regression test: assignments since the last tick were ignored, so the first map was queued for hours."""
     sessions = [cluster.register(number, slots=1) for number in range(2)]
     for number in range(2):
         cluster.submit(maps=1, reduces=5, job=job_id_from_number(number + 1), output=f"/out{number}")
         cluster.tick()
         cluster.tick(beats=False)
-    for session, start in cluster.running("setup"):  # Both reports come between two ticks.
+    for session, start in cluster.running("setup"):  # Both reports arrive between two ticks.
         report = EndAttempts(session, [CommitTaskDone(start.attempt, start.token, "done")])
         then = cluster.leader.follow_ups(cluster.state, report, cluster.now)
         cluster.propose(report)
@@ -363,8 +363,8 @@ def test_a_new_job_is_not_put_behind_a_stranger_while_another_worker_is_idle(clu
     assert [len(cluster.state.attempts[session]) for session in sessions] == [1, 1]
 
 
-def test_a_short_task_does_not_wait_behind_long_ones(cluster: FakeCluster) -> None:  # noqa: F811
-    """Its job would have no task left for its own slot, lose the slot, and wait until a long task ends."""
+def test_short_task_is_not_queued_behind_long_ones(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its job would have no task left for its own slot, lose that slot, and wait for a long task to finish."""
     for number in range(2):
         cluster.register(number, slots=1)
     for job, maps in ((job_id_from_number(2), 1), (JOB, 9)):
@@ -381,8 +381,8 @@ def test_a_short_task_does_not_wait_behind_long_ones(cluster: FakeCluster) -> No
     assert [one.session for one in cluster.state.jobs[JOB].stages[MAP].attempts()] == [session] * 5
 
 
-def test_attempts_that_fail_at_once_do_not_make_healthy_workers_look_slow(cluster: FakeCluster) -> None:  # noqa: F811
-    """A healthy worker was avoided, and then the broken one could not be: at most a third are."""
+def test_fast_failures_do_not_make_healthy_workers_look_slow(cluster: FakeCluster) -> None:  # noqa: F811
+    """Regression test: a healthy worker was avoided, which used up the quota needed to avoid the broken one."""
     broken, healthy, _ = (cluster.register(number) for number in range(3))
     cluster.tick()
     for task in range(500):

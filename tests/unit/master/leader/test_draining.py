@@ -1,4 +1,4 @@
-"""Workers that drain: nothing new is assigned to them, and they are known to be free when nobody needs them."""
+"""Draining workers get no new attempts, and are reported as idle once no job needs them."""
 
 from jobrunner.ids import SessionId
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
@@ -14,8 +14,8 @@ def drain(cluster: FakeCluster, session: SessionId, *, on: bool = True) -> None:
     cluster.propose(DrainWorkers([session], on, "new kernel"))
 
 
-def test_a_draining_worker_gets_nothing_new_and_ends_what_it_has() -> None:
-    """It would never be free; or what it runs would run again."""
+def test_draining_worker_finishes_its_attempts_and_gets_no_more() -> None:
+    """New attempts would keep it busy forever, and revoking running ones would waste work."""
     cluster = FakeCluster()
     first, second = start_job(cluster, maps=8, reduces=2)
     drain(cluster, first)
@@ -37,8 +37,8 @@ def test_a_draining_worker_gets_nothing_new_and_ends_what_it_has() -> None:
     assert second in cluster.state.sessions.live
 
 
-def test_a_draining_worker_is_not_chosen_for_steps_of_the_commit() -> None:
-    """A publication that begins on a machine about to stop delays the job by a lease."""
+def test_draining_worker_gets_no_commit_tasks() -> None:
+    """A publication on a machine that is about to stop would delay the job by a full lease."""
     cluster = FakeCluster()
     first, _ = start_job(cluster, maps=2, reduces=2)
     finish_maps(cluster)
@@ -49,8 +49,8 @@ def test_a_draining_worker_is_not_chosen_for_steps_of_the_commit() -> None:
     assert [session for session, _ in cluster.running("publish")] != [first]
 
 
-def test_an_assignment_proposed_before_the_drain_is_not_carried_out_after_it() -> None:
-    """The leader decides on what it knew: in the log the drain may come first."""
+def test_assignment_applied_after_drain_is_skipped() -> None:
+    """The drain may precede, in the log, an assignment that the leader chose earlier."""
     cluster = FakeCluster()
     only = start_job(cluster, workers=1, maps=4)[0]
     cluster.finish_all("map")
@@ -67,8 +67,8 @@ def test_an_assignment_proposed_before_the_drain_is_not_carried_out_after_it() -
     assert cluster.job == JobState.COMMITTED
 
 
-def test_a_drain_holds_for_the_next_process_of_the_directory() -> None:
-    """A supervisor that starts the agent again would undo what the operator asked for."""
+def test_drain_persists_across_worker_restart() -> None:
+    """A supervisor that restarts the agent must not undo the operator's request."""
     cluster = FakeCluster()
     first, _ = start_job(cluster, maps=8)
     drain(cluster, first)
@@ -80,8 +80,8 @@ def test_a_drain_holds_for_the_next_process_of_the_directory() -> None:
     assert not cluster.state.attempts[again]
 
 
-def test_a_drain_is_in_snapshots_and_in_what_masters_compare_and_goes_with_the_worker() -> None:
-    """A restored master would assign where the others do not; and the table would grow for ever."""
+def test_drain_is_snapshotted_hashed_and_dropped_with_worker() -> None:
+    """A restored master must make the same assignments as the others, and the table must stay bounded."""
     cluster = FakeCluster()
     first, _ = start_job(cluster)
     part, _ = encode_part(cluster.state, START, PART_ROWS)

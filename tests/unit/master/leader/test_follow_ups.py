@@ -1,4 +1,4 @@
-"""What a leader proposes right behind a command, so that both share a round of the log."""
+"""Follow-up commands, which the leader proposes in the same replication round as the command that enables them."""
 
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.master.state.commands import AnyCommand, Assign, CommitJob, EndAttempts, EndSession, Submit
@@ -10,7 +10,7 @@ from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # n
 
 
 def foreseen(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # noqa: F811
-    """Propose, as requests do, and apply all in that order."""
+    """Propose a command with its follow-ups, as the request handlers do, and apply them in order."""
     proposals = cluster.leader.follow_ups(cluster.state, command, cluster.now)
     assert not cluster.leader.follow_ups(cluster.state, command, cluster.now), "each is proposed once at a time"
     cluster.propose(command)
@@ -21,7 +21,7 @@ def foreseen(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # 
 
 
 def done(cluster: FakeCluster, stage: str) -> EndAttempts:  # noqa: F811
-    """A report that all that runs of a stage is done."""
+    """Return a report that finishes all running attempts of a stage."""
     running = cluster.running(stage)
     items: list[MapDone | OutputDone | CommitTaskDone] = []
     for session, start in running:
@@ -37,8 +37,8 @@ def done(cluster: FakeCluster, stage: str) -> EndAttempts:  # noqa: F811
     return EndAttempts(running[0][0], list(items))
 
 
-def test_each_step_of_a_small_job_brings_the_next_one_with_it(cluster: FakeCluster) -> None:  # noqa: F811
-    """Each would cost a small job another round of the log, and the time until a leader looks again."""
+def test_each_phase_of_small_job_proposes_next_as_follow_up(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each phase would otherwise cost another replication round plus the wait for the next tick."""
     cluster.register(1)
     cluster.tick()
     for data in (b"plan", b"code"):
@@ -65,8 +65,8 @@ def test_each_step_of_a_small_job_brings_the_next_one_with_it(cluster: FakeClust
     assert cluster.job == "committed"
 
 
-def test_nothing_is_foreseen_of_a_stage_that_is_not_done_yet(cluster: FakeCluster) -> None:  # noqa: F811
-    """A guess at each report would double the commands of a large job."""
+def test_incomplete_stage_has_no_follow_ups(cluster: FakeCluster) -> None:  # noqa: F811
+    """A follow-up for every report would double the commands of a large job."""
     start_job(cluster, maps=2, reduces=1)
     report = done(cluster, "map")
     assert len(report.items) == 2
@@ -76,8 +76,8 @@ def test_nothing_is_foreseen_of_a_stage_that_is_not_done_yet(cluster: FakeCluste
     assert foreseen(cluster, EndAttempts(report.session, [failed])) == []
 
 
-def test_a_wrong_guess_changes_nothing(cluster: FakeCluster) -> None:  # noqa: F811
-    """The report that it followed did not count: what was guessed must not either."""
+def test_mispredicted_follow_up_is_no_op(cluster: FakeCluster) -> None:  # noqa: F811
+    """If the report is rejected, its follow-ups must have no effect."""
     start_job(cluster, maps=2, reduces=1)
     report = done(cluster, "map")
     guess = cluster.leader.follow_ups(cluster.state, report, cluster.now)
@@ -90,14 +90,14 @@ def test_a_wrong_guess_changes_nothing(cluster: FakeCluster) -> None:  # noqa: F
     assert cluster.job == "committed"
 
 
-def test_nothing_is_foreseen_before_any_worker_was_heard(cluster: FakeCluster) -> None:  # noqa: F811
-    """There would be nobody to assign to."""
+def test_no_follow_ups_before_first_heartbeat(cluster: FakeCluster) -> None:  # noqa: F811
+    """There is no worker to assign to yet."""
     report = EndAttempts(SessionId(1), [])
     assert cluster.leader.follow_ups(cluster.state, report, cluster.now) == []
 
 
-def test_a_worker_that_was_lost_since_the_last_tick_is_not_counted_on(cluster: FakeCluster) -> None:  # noqa: F811
-    """The leader still has it in its lists: looking it up there would end the master."""
+def test_follow_ups_skip_worker_lost_since_last_tick(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker is still in the leader's caches, and looking it up in the state would crash the master."""
     sessions = start_job(cluster, workers=2, maps=2, reduces=2)
     gone, left = sessions
     cluster.propose(EndSession(gone, "gone"))

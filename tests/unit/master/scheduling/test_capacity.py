@@ -1,4 +1,4 @@
-"""Tasks that need more than one slot, memory or GPUs: who gets what, and that nobody waits for ever."""
+"""Placement of tasks that need several slots, extra memory or GPUs, without starvation."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -31,8 +31,8 @@ def running(cluster: FakeCluster, job: JobId = JOB) -> list[tuple[SessionId, Sta
     return [(id, one) for id, one in cluster.running("map") if one.attempt.job == job]
 
 
-def test_a_task_takes_as_many_slots_as_it_needs_shares() -> None:
-    """A slot is a share of its worker. Too few of them would let the worker run out of memory."""
+def test_slot_count_follows_resource_request() -> None:
+    """A slot is a share of its worker, so too few slots would let the worker run out of memory."""
     shape = 4, WORKER
     assert slots_for(ResourceRequest(), shape) == slots_for(ResourceRequest(1_000, 2 * GIB), shape) == 1
     assert (
@@ -46,8 +46,8 @@ def test_a_task_takes_as_many_slots_as_it_needs_shares() -> None:
     assert str(ResourceRequest(1_500, GIB // 2, 1)) == "1.5 cpus, 0.5 GiB and 1 gpu"
 
 
-def test_wide_tasks_fill_a_worker_and_no_more(cluster: FakeCluster) -> None:  # noqa: F811
-    """Two that need 3 of 4 slots must not meet."""
+def test_wide_tasks_do_not_oversubscribe_worker(cluster: FakeCluster) -> None:  # noqa: F811
+    """Two tasks that each need 3 of 4 slots must not share a worker."""
     workers = [cluster.register(number, slots=4, capacity=WORKER) for number in range(2)]
     start(cluster, maps=4, needs=ResourceRequest(memory_bytes=5 * GIB))
     assert sorted(id for id, _ in running(cluster)) == workers
@@ -58,8 +58,8 @@ def test_wide_tasks_fill_a_worker_and_no_more(cluster: FakeCluster) -> None:  # 
     assert cluster.job == JobState.COMMITTED
 
 
-def test_a_wide_task_is_not_starved_by_short_ones(cluster: FakeCluster) -> None:  # noqa: F811
-    """Each slot that becomes free would go to a short task, so that two are never free at once."""
+def test_wide_task_is_not_starved_by_short_ones(cluster: FakeCluster) -> None:  # noqa: F811
+    """Without a reservation, short tasks would take each freed slot and two would never be free at once."""
     cluster.register(0, slots=2, capacity=Capacity(2_000, 2 * GIB))
     start(cluster, maps=40, reduces=1)
     start(cluster, OTHER, maps=1, reduces=0, needs=ResourceRequest(milli_cpus=2_000))
@@ -72,8 +72,8 @@ def test_a_wide_task_is_not_starved_by_short_ones(cluster: FakeCluster) -> None:
     assert running(cluster, OTHER) and not running(cluster)
 
 
-def test_others_go_on_while_a_task_waits_for_a_gpu(cluster: FakeCluster) -> None:  # noqa: F811
-    """GPUs are few and their tasks long."""
+def test_other_tasks_run_while_one_waits_for_gpu(cluster: FakeCluster) -> None:  # noqa: F811
+    """GPUs are scarce and their tasks are long."""
     with_gpus = cluster.register(0, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
     cluster.register(1, slots=4, capacity=WORKER)
     start(cluster, maps=3, reduces=1, needs=ResourceRequest(gpus=1))
@@ -84,8 +84,8 @@ def test_others_go_on_while_a_task_waits_for_a_gpu(cluster: FakeCluster) -> None
     assert cluster.job == JobState.COMMITTED and cluster.state.jobs[OTHER].state == JobState.COMMITTED
 
 
-def test_a_task_that_ran_out_of_memory_gets_twice_as_much(cluster: FakeCluster) -> None:  # noqa: F811
-    """The size of a partition is often not known before it is read. Only what fails with a whole worker has failed."""
+def test_out_of_memory_task_is_retried_with_double_memory(cluster: FakeCluster) -> None:  # noqa: F811
+    """A partition's size is often unknown in advance, so only a failure with a whole worker is charged."""
     cluster.register(0, slots=4, capacity=WORKER)
     start(cluster, maps=1, reduces=1, faults_max=2)
     seen = []
@@ -99,8 +99,8 @@ def test_a_task_that_ran_out_of_memory_gets_twice_as_much(cluster: FakeCluster) 
     assert cluster.job == JobState.FAILED
 
 
-def test_a_job_that_fits_no_worker_says_so(cluster: FakeCluster) -> None:  # noqa: F811
-    """It would wait for ever, and look as if it were next."""
+def test_job_that_fits_no_worker_reports_it(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would otherwise wait forever while appearing to be next."""
     needs = ResourceRequest(memory_bytes=64 * GIB)
     assert explain_unsatisfiable(cluster.state, needs) == "", "no worker is known"
     cluster.register(0, slots=4, capacity=WORKER)
@@ -127,10 +127,10 @@ SHAPES = st.tuples(st.integers(1, 4), st.integers(0, 2))
 
 
 @given(st.lists(SHAPES, min_size=1, max_size=3), st.lists(st.tuples(NEEDS, st.integers(1, 5)), min_size=1, max_size=4))
-def test_no_worker_gives_more_than_it_has_and_every_job_ends(
+def test_no_worker_is_oversubscribed_and_every_job_finishes(
     shapes: list[tuple[int, int]], jobs: list[tuple[ResourceRequest, int]]
 ) -> None:
-    """Whatever jobs need, in any mixture. `propose` checks the slots after each entry."""
+    """This must hold for any mix of resource requests. `propose` checks the slots after each entry."""
     cluster = FakeCluster()  # noqa: F811
     cluster.register(99, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
     for number, (slots, gpus) in enumerate(shapes):

@@ -1,4 +1,4 @@
-"""Chains: all tasks of a tiny job are assigned at once, to one worker."""
+"""Chains, in which all tasks of a tiny job are assigned to one worker at once."""
 
 import pytest
 
@@ -24,7 +24,7 @@ from tests.support.master_invariants import check_state
 
 
 def begin(cluster: FakeCluster, slots: int = 1, reduces: int = 2) -> tuple[SessionId, list[Start]]:  # noqa: F811
-    """Submit a job with one map. Return its worker and what the worker got, by token."""
+    """Submit a job with one map. Return its worker and the Starts that the worker received, in token order."""
     session = cluster.register(1, slots=slots)
     cluster.tick()
     cluster.submit(maps=1, reduces=reduces)
@@ -33,10 +33,10 @@ def begin(cluster: FakeCluster, slots: int = 1, reduces: int = 2) -> tuple[Sessi
     return session, sorted(cluster.held[session].values(), key=lambda start: start.token)
 
 
-def test_a_worker_gets_a_tiny_job_whole_and_each_attempt_after_the_one_that_it_needs(
+def test_tiny_job_is_chained_on_one_worker_in_dependency_order(
     cluster: FakeCluster,  # noqa: F811
 ) -> None:
-    """Otherwise each step of the job costs a round of the log."""
+    """Each stage would otherwise cost a round of log replication."""
     _, starts = begin(cluster)
     set_up, map, *reduces = starts
     assert [start.attempt.stage for start in starts] == ["setup", "map", "reduce", "reduce"]
@@ -47,7 +47,7 @@ def test_a_worker_gets_a_tiny_job_whole_and_each_attempt_after_the_one_that_it_n
 @pytest.mark.parametrize(
     ("slots", "reduces", "is_whole"), [(1, 4, True), (2, 5, False), (8, 8, True), (16, 16, True), (32, 17, False)]
 )
-def test_a_job_with_a_reduce_for_each_slot_of_its_worker_is_still_tiny(
+def test_job_with_one_reduce_per_slot_is_tiny(
     cluster: FakeCluster,  # noqa: F811
     slots: int,
     reduces: int,
@@ -61,13 +61,13 @@ def test_a_job_with_a_reduce_for_each_slot_of_its_worker_is_still_tiny(
     assert not cluster.state.attempts[session]
 
 
-def test_masters_of_level_1_get_no_long_chain(cluster: FakeCluster) -> None:  # noqa: F811
-    """They find only three followers."""
+def test_level_1_masters_get_no_long_chains(cluster: FakeCluster) -> None:  # noqa: F811
+    """They support only three chained attempts."""
     assert len(begin(cluster, slots=4, reduces=4)[1]) == 1
 
 
-def test_one_report_may_hold_a_whole_job_and_brings_the_publication_with_it(cluster: FakeCluster) -> None:  # noqa: F811
-    """The worker has gathered the ends of the chain."""
+def test_single_report_completes_chain_and_triggers_publication(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker batches the results of the chain."""
     session, (set_up, map, *reduces) = begin(cluster)
     items: list[CommitTaskDone | MapDone | OutputDone] = [
         CommitTaskDone(set_up.attempt, set_up.token, "done"),
@@ -88,8 +88,8 @@ def test_one_report_may_hold_a_whole_job_and_brings_the_publication_with_it(clus
     assert cluster.job == "committing" and len(cluster.running("publish")) == 1
 
 
-def test_followers_of_a_failed_attempt_are_taken_back_and_not_charged(cluster: FakeCluster) -> None:  # noqa: F811
-    """The worker drops them, and nobody would run their tasks."""
+def test_attempts_chained_to_failed_one_are_revoked_without_charge(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker drops them, so their tasks must be reopened."""
     session, (set_up, *_) = begin(cluster)
     cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
     job = cluster.state.jobs[JOB]
@@ -101,8 +101,8 @@ def test_followers_of_a_failed_attempt_are_taken_back_and_not_charged(cluster: F
     assert cluster.job == "committed"
 
 
-def test_a_chain_ends_with_its_worker(cluster: FakeCluster) -> None:  # noqa: F811
-    """Each of its attempts is lost once, not a second time with the one before it."""
+def test_chain_ends_when_worker_is_lost(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each attempt is dropped exactly once, not again along with its predecessor."""
     session, _ = begin(cluster)
     cluster.propose(EndSession(session, "gone"))
     check_state(cluster.state)
@@ -113,8 +113,8 @@ def test_a_chain_ends_with_its_worker(cluster: FakeCluster) -> None:  # noqa: F8
     assert cluster.job == "committed"
 
 
-def test_followers_take_no_slot_until_they_may_begin(cluster: FakeCluster) -> None:  # noqa: F811
-    """A worker with three slots would look full while it runs one map."""
+def test_chained_attempts_take_no_slot_until_runnable(cluster: FakeCluster) -> None:  # noqa: F811
+    """A worker with three slots must not appear full while it runs one map."""
     session, (set_up, map, *_) = begin(cluster, slots=3)
     assigned = cluster.state.assigned
     assert assigned.tasks[session] == 0
@@ -127,8 +127,8 @@ def test_followers_take_no_slot_until_they_may_begin(cluster: FakeCluster) -> No
     assert decode_state(encode_state(cluster.state)).assigned.tasks == assigned.tasks
 
 
-def test_no_attempt_follows_one_that_takes_long(cluster: FakeCluster) -> None:  # noqa: F811
-    """After an hour of one map, the reduces should use the free slots of all workers."""
+def test_chain_is_revoked_behind_long_attempt(cluster: FakeCluster) -> None:  # noqa: F811
+    """After an hour-long map, the reduces should use the free slots of all workers."""
     session, (set_up, map, *reduces) = begin(cluster)
     cluster.finish(session, set_up)
     held = [HeldAttempt(map.token, True, run_ms=5_000), *(HeldAttempt(start.token, False) for start in reduces)]
@@ -140,8 +140,8 @@ def test_no_attempt_follows_one_that_takes_long(cluster: FakeCluster) -> None:  
     assert dropped == [[start.token for start in reduces]]
 
 
-def test_a_second_set_up_that_is_faster_takes_the_chain_with_it(cluster: FakeCluster) -> None:  # noqa: F811
-    """The worker of the first one is told to stop, so its followers would never begin."""
+def test_winning_speculative_setup_revokes_original_chain(cluster: FakeCluster) -> None:  # noqa: F811
+    """The original setup is stopped, so the attempts chained to it would never start."""
     session, _ = begin(cluster)
     other = cluster.register(2)
     job = cluster.state.jobs[JOB]
@@ -153,8 +153,8 @@ def test_a_second_set_up_that_is_faster_takes_the_chain_with_it(cluster: FakeClu
     assert cluster.job == JobState.RUNNING and not cluster.state.attempts[session]
 
 
-def test_two_jobs_whose_set_ups_end_in_one_report_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
-    """Both were given the same number: the leader could not compare them, and refused the report for ever."""
+def test_jobs_set_up_in_same_report_both_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """Regression test: both jobs got the same number, so the leader could not order them and rejected the report."""
     session = cluster.register(1, slots=1)
     cluster.tick()
     for number in range(3):
@@ -166,8 +166,8 @@ def test_two_jobs_whose_set_ups_end_in_one_report_get_slots(cluster: FakeCluster
     assert cluster.leader.follow_ups(cluster.state, EndAttempts(session, list(ends)), cluster.now)
 
 
-def test_a_chain_is_given_only_to_a_free_slot(cluster: FakeCluster) -> None:  # noqa: F811
-    """Its map would wait there behind another job, although it may be another job's turn."""
+def test_chain_requires_free_slot(cluster: FakeCluster) -> None:  # noqa: F811
+    """Its map would otherwise be queued behind another job, bypassing fair-share order."""
     begin(cluster)
     cluster.finish(*cluster.running("setup")[0])
     cluster.submit(maps=1, reduces=1, job=JobId("j-" + "1" * 26), output="/other")
@@ -176,16 +176,16 @@ def test_a_chain_is_given_only_to_a_free_slot(cluster: FakeCluster) -> None:  # 
     assert not stages[MAP].running and not stages[REDUCE].running
 
 
-def test_four_reduces_do_not_wait_for_one_slot_while_other_workers_are_idle(cluster: FakeCluster) -> None:  # noqa: F811
-    """They may be slow."""
+def test_four_reduces_are_not_chained_on_one_slot_while_workers_are_idle(cluster: FakeCluster) -> None:  # noqa: F811
+    """The reduces may be slow."""
     cluster.propose(RaiseLevel(LEVEL))
     cluster.register(2, slots=1)
     begin(cluster, slots=1, reduces=4)
     assert cluster.running("setup") and not cluster.running("reduce")
 
 
-def test_a_follower_that_its_worker_does_not_begin_is_taken_back(cluster: FakeCluster) -> None:  # noqa: F811
-    """A worker of an older version begins only three followers. The job would wait for ever."""
+def test_chained_attempt_that_never_starts_is_revoked(cluster: FakeCluster) -> None:  # noqa: F811
+    """Older workers start only three chained attempts, so the job would otherwise wait forever."""
     cluster.propose(RaiseLevel(LEVEL))
     session, (*others, last) = begin(cluster, slots=8, reduces=4)
     for start in others:

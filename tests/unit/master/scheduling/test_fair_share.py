@@ -1,4 +1,4 @@
-"""Who gets the next free slot: by queue, user and job, with caps and aging, whatever was assigned ahead."""
+"""Fair sharing of slots among queues, users and jobs, with limits, aging and prefetching."""
 
 import pytest
 from hypothesis import given, settings
@@ -23,8 +23,8 @@ JOBS = st.lists(
 
 @settings(max_examples=40, deadline=None)
 @given(JOBS, st.lists(st.integers(1, 4), min_size=1, max_size=3), st.randoms(use_true_random=False))
-def test_each_free_slot_goes_to_whoever_is_furthest_below_their_share(jobs: list, workers: list[int], rng) -> None:  # type: ignore[no-untyped-def,type-arg]
-    """This is what sharing promises; and every job ends."""
+def test_free_slot_goes_to_claimant_furthest_below_its_share(jobs: list, workers: list[int], rng) -> None:  # type: ignore[no-untyped-def,type-arg]
+    """This is the fairness guarantee. Every job must also finish."""
     cluster = SharedCluster()
     for name, slots in enumerate(workers):
         cluster.register(name, slots)
@@ -42,8 +42,8 @@ def test_each_free_slot_goes_to_whoever_is_furthest_below_their_share(jobs: list
     assert all(job.all_sealed() for job in cluster.state.jobs.values())
 
 
-def test_short_jobs_do_not_wait_for_a_long_one_of_the_same_user() -> None:
-    """Three jobs of a tenth of a second ended after the ten hours of the job before them."""
+def test_short_jobs_do_not_wait_for_long_job_of_same_user() -> None:
+    """Regression test: three 0.1 s jobs waited for a ten-hour job that was submitted earlier."""
     cluster = SharedCluster()
     cluster.register(0, slots=2)
     long = cluster.add(1, 100)
@@ -60,8 +60,8 @@ def test_short_jobs_do_not_wait_for_a_long_one_of_the_same_user() -> None:
     assert cluster.slots_of(long, *short) == [1, 0, 0, 1]
 
 
-def test_short_jobs_pass_a_long_one_even_on_a_single_slot() -> None:
-    """Each time that the slot is free, nobody has one: whoever has used the least comes first."""
+def test_short_jobs_overtake_long_one_on_single_slot() -> None:
+    """Whenever the slot is free, all jobs are tied at zero slots, so the lowest recent usage wins."""
     cluster = SharedCluster()
     cluster.register(0, slots=1)
     long = cluster.add(1, 100)
@@ -75,8 +75,8 @@ def test_short_jobs_pass_a_long_one_even_on_a_single_slot() -> None:
         cluster.end_one(short)
 
 
-def test_nobody_starves_beside_jobs_of_a_higher_priority() -> None:
-    """On one slot, a very low priority would never have its turn."""
+def test_low_priority_job_does_not_starve() -> None:
+    """Without aging, it would never get the only slot."""
     cluster = SharedCluster()
     cluster.register(0, slots=1)
     low = cluster.add(1, 3, priority=Priority.VERY_LOW)
@@ -94,8 +94,8 @@ def test_nobody_starves_beside_jobs_of_a_higher_priority() -> None:
     assert got.count(high) == 197
 
 
-def test_what_was_assigned_ahead_gives_way_to_a_job_whose_turn_it_is() -> None:
-    """Short attempts were refilled again and again: no slot was ever free for another job."""
+def test_prefetching_yields_to_job_next_in_order() -> None:
+    """Regression test: short attempts were continually refilled, so no slot ever became free for another job."""
     cluster = SharedCluster()
     cluster.register(0, slots=2)
     short = cluster.add(1, 1000)
@@ -115,8 +115,8 @@ def test_what_was_assigned_ahead_gives_way_to_a_job_whose_turn_it_is() -> None:
     assert ended < ahead and cluster.slots_of(short, other) == [1, 1]
 
 
-def test_what_waits_behind_a_long_attempt_is_withdrawn_for_a_job_whose_turn_it_is() -> None:
-    """Attempts were short, so many were assigned ahead. Then one took hours, and the other job's turn never came."""
+def test_attempts_queued_behind_long_one_are_revoked_for_next_job() -> None:
+    """Regression test: many attempts were prefetched, then one ran for hours and the other job never got a slot."""
     cluster = SharedCluster()
     session = cluster.register(0, slots=1)
     first = cluster.add(1, 1000)
@@ -136,8 +136,8 @@ def test_what_waits_behind_a_long_attempt_is_withdrawn_for_a_job_whose_turn_it_i
     assert cluster.state.jobs[first].stages[MAP].faults == {}, "nothing is charged to the tasks"
 
 
-def test_a_priority_can_change_while_a_job_waits_or_runs() -> None:
-    """Somebody needs a result today, and another job of theirs is in the way."""
+def test_priority_can_change_while_job_is_queued_or_running() -> None:
+    """A user may need to move an urgent job ahead of their other jobs."""
     cluster = SharedCluster()
     cluster.register(0, slots=4)
     jobs = [cluster.add(number, 1000) for number in (1, 2)]
@@ -157,8 +157,8 @@ def test_a_priority_can_change_while_a_job_waits_or_runs() -> None:
     assert cluster.state.jobs[late[-1]].submit.priority == Priority.HIGH, "it is too late for a job that has ended"
 
 
-def test_a_user_with_one_job_is_set_up_before_the_many_jobs_of_another() -> None:
-    """Jobs were set up in the order of submission: behind a thousand others, a job waited without a slot in sight."""
+def test_user_with_one_job_is_set_up_before_another_users_backlog() -> None:
+    """Regression test: jobs were set up in submission order, so one could wait behind a thousand others."""
     cluster = SharedCluster()
     cluster.register(0, slots=1)
     many = [cluster.add(number, 10, user="a") for number in range(1, 30)]
@@ -172,8 +172,8 @@ def test_a_user_with_one_job_is_set_up_before_the_many_jobs_of_another() -> None
     assert cluster.slots_of(one) == [1]
 
 
-def test_shares_come_from_the_settings() -> None:
-    """Queues without a share divide what the others leave."""
+def test_shares_are_read_from_settings() -> None:
+    """Queues without a share split the remainder."""
     queues = {"etl": QueueSection(0.5, 0.8), "web": QueueSection()}
     rules = sharing_rules(Settings(queues=queues))
     assert {name: (rule.weight, rule.share_max) for name, rule in rules.queues.items()} == {
@@ -184,8 +184,8 @@ def test_shares_come_from_the_settings() -> None:
     assert rules.of("gone").weight > 0
 
 
-def test_preemption_gives_a_queue_its_share_and_takes_the_youngest_attempts() -> None:
-    """With tasks of hours, a guaranteed share would come hours late."""
+def test_preemption_restores_queue_share_by_revoking_youngest_attempts() -> None:
+    """With hour-long tasks, a guaranteed share would otherwise take hours to arrive."""
     queues = {"etl": QueueRule(0.5), "web": QueueRule(0.5)}
     cluster = SharedCluster(SharingRules(queues, preempt_s=10.0))
     cluster.register(0, slots=8)
@@ -205,8 +205,8 @@ def test_preemption_gives_a_queue_its_share_and_takes_the_youngest_attempts() ->
     assert job.stages[MAP].faults == {} and job.stages[MAP].ends == {"preempted": 4}
 
 
-def test_nothing_that_runs_is_preempted_unless_the_settings_say_so() -> None:
-    """Its work would be lost."""
+def test_preemption_is_disabled_by_default() -> None:
+    """Preemption discards work."""
     cluster = SharedCluster()
     cluster.register(0, slots=8)
     web = cluster.add(1, 100, queue="web")
@@ -218,8 +218,8 @@ def test_nothing_that_runs_is_preempted_unless_the_settings_say_so() -> None:
     assert cluster.state.jobs[web].stages[MAP].ends == {}
 
 
-def test_a_job_keeps_its_slot_when_its_maps_are_done_and_its_reduces_begin() -> None:
-    """A short job would wait for a free slot twice: each time as long as the tasks of others take."""
+def test_job_keeps_its_slot_from_maps_to_reduces() -> None:
+    """A short job would otherwise wait twice for other jobs' tasks to finish."""
     cluster = SharedCluster()
     cluster.register(0, slots=1)
     cluster.submit(maps=1, reduces=1)
@@ -234,8 +234,8 @@ def test_a_job_keeps_its_slot_when_its_maps_are_done_and_its_reduces_begin() -> 
 
 
 @pytest.mark.parametrize(("maps", "counts"), [(100, [9, 9, 1, 1]), (21, [5, 5, 5, 5])])
-def test_a_full_entry_of_short_tasks_goes_to_few_workers(maps: int, counts: list[int]) -> None:
-    """Each worker of a large cluster got a message for each task. The last tasks of a stage are still spread evenly."""
+def test_full_entry_of_short_tasks_targets_few_workers(maps: int, counts: list[int]) -> None:
+    """This avoids one message per task in a large cluster. The last tasks of a stage are still spread evenly."""
     cluster = SharedCluster()
     limits = LeaderLimits(ttl_s=1e9, queue_max=8, jobs_kept_max=1, placements_max=17)
     cluster.leader = Controller(Epoch(cluster.epoch), cluster.now, limits)

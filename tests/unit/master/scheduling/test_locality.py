@@ -1,4 +1,4 @@
-"""Tasks go to the worker that has their input, if it has a free slot."""
+"""Tasks prefer the worker that stores their input, if it has a free slot."""
 
 from jobrunner.ids import StageName
 from jobrunner.master.state.commands import Assign, Placement
@@ -20,15 +20,15 @@ def finish_maps(cluster: FakeCluster, sizes: tuple[int, int]) -> None:  # noqa: 
     cluster.tick()
 
 
-def test_a_reduce_goes_to_the_worker_with_most_of_the_map_output(cluster: FakeCluster) -> None:  # noqa: F811
-    """It would fetch over the network what lies on a disk beside another free slot."""
+def test_reduce_prefers_worker_with_most_map_output(cluster: FakeCluster) -> None:  # noqa: F811
+    """This avoids fetching the data over the network."""
     finish_maps(cluster, (1, 100))
     ((session, _),) = cluster.running("reduce")
     assert session == cluster.state.jobs[JOB].stages[MAP].owner[1] == max(cluster.held)
 
 
-def test_a_map_of_a_later_step_goes_where_its_input_lies() -> None:
-    """All of its input is the output of one task."""
+def test_map_of_later_step_prefers_worker_with_its_input() -> None:
+    """Its entire input is the output of one task."""
     chain = Chain()
     chain.end("1-map")
     first, second = chain.sessions

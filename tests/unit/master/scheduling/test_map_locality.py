@@ -1,4 +1,4 @@
-"""Maps go first to the hosts of their input. No slot stays idle for that, and no job loses its share."""
+"""Maps prefer the hosts of their input, without leaving slots idle or changing any job's share."""
 
 from collections.abc import Sequence
 from random import Random
@@ -30,7 +30,7 @@ SIZES = pytest.mark.parametrize(
 
 
 class Hosts(FakeCluster):
-    """Worker N runs on host dN."""
+    """A cluster in which worker N runs on host dN."""
 
     def __init__(self, *slots: int) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Hosts(FakeCluster):
         self.propose(Submit(job_at_level(submit.located(blob_hash(blob)) if blob else submit, level)))
 
     def settle(self) -> dict[int, SessionId]:
-        """Return the worker of each running map, once all that can run do."""
+        """Start all runnable maps and return the worker of each."""
         for _ in range(4):
             self.tick()
             self.finish_all("setup")
@@ -72,7 +72,7 @@ class Hosts(FakeCluster):
     st.lists(st.lists(st.lists(st.sampled_from(HOSTS), max_size=3), min_size=2, max_size=8), min_size=1, max_size=3),
 )
 def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs: list[list[list[DataHost]]]) -> None:
-    """Each job has the slots that it would have without locations. No worker passes over a map of its own host."""
+    """Each job gets the same slots as without locations, and no worker skips a data-local map."""
     plain, located = Hosts(*slots), Hosts(*slots)
     splits_of = {job_id_from_number(number): splits for number, splits in enumerate(jobs)}
     for cluster, level in ((plain, 1), (located, LEVEL)):
@@ -87,10 +87,10 @@ def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs
 
 
 @SIZES
-def test_nearly_all_maps_are_local_through_many_windows_and_leaders(
+def test_nearly_all_maps_are_local_across_windows_and_leader_changes(
     needs: ResourceRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Slots become free one by one. In the order of the splits, a third of the maps would be local."""
+    """Slots become free one at a time. Assigning in split order would make only a third of the maps local."""
     monkeypatch.setattr(locality, "WINDOW", 32)
     cluster, rng = Hosts(*[2] * 6), Random(1)
     cluster.begin([rng.sample(HOSTS, 2) for _ in range(150)], needs=needs)
@@ -107,8 +107,8 @@ def test_nearly_all_maps_are_local_through_many_windows_and_leaders(
     assert not cluster.state.blobs.names()
 
 
-def test_a_single_map_goes_to_the_host_with_its_address_and_elsewhere_after_a_failure() -> None:
-    """A chain would run it where the job was set up. A broken host would use up all its tries."""
+def test_single_map_runs_on_its_host_and_elsewhere_after_failure() -> None:
+    """A chain would run it wherever the job was set up, and a broken host would use up all its retries."""
     cluster = Hosts(4, 1)
     cluster.begin([[DataHost("files", "10.0.0.1")]])
     assert cluster.settle() == {0: cluster.workers[1]}
@@ -121,10 +121,8 @@ def test_a_single_map_goes_to_the_host_with_its_address_and_elsewhere_after_a_fa
     [(PRIVATE, 0, 1), (HOSTS[0], 1, 1), (DataHost("laptop", is_private=True), 1, 1), (PRIVATE, 1, 2)],
     ids=["on its own host", "in a shared store", "no worker there", "its worker is too small"],
 )
-def test_missing_input_fails_the_job_below_level_3_if_no_other_host_can_help(
-    host: DataHost, worker: int, cpus: int
-) -> None:
-    """Old log entries must lead to the state that they led to."""
+def test_missing_input_fails_job_below_level_3_if_no_other_host_has_it(host: DataHost, worker: int, cpus: int) -> None:
+    """Old log entries must replay to the same state."""
     cluster = Hosts(1, 2)
     cluster.begin([[host]] * 3, needs=ResourceRequest(1_000 * cpus))
     cluster.settle()
@@ -132,14 +130,14 @@ def test_missing_input_fails_the_job_below_level_3_if_no_other_host_can_help(
     assert cluster.state.jobs[JOB].state is JobState.FAILED
 
 
-def test_a_log_of_level_1_never_names_locations() -> None:
-    """An older master refuses a field that it does not know."""
+def test_level_1_log_contains_no_locations() -> None:
+    """An older master rejects unknown fields."""
     cluster = Hosts(1)
     cluster.begin([[PRIVATE]], level=1)
     assert b"locations" not in msgspec.msgpack.encode(cluster.state.jobs[JOB].submit) + encode_state(cluster.state)
 
 
-def test_a_job_with_damaged_locations_is_refused() -> None:
-    """Every tick of every leader would raise."""
+def test_job_with_corrupt_locations_is_rejected() -> None:
+    """If it were accepted, every tick of every leader would raise."""
     with pytest.raises(Refused, match="locations"):
         Hosts(1).begin([[]], blob=b"nonsense")

@@ -1,4 +1,4 @@
-"""Preemption: everybody below their share gets slots, and no attempt ends in vain."""
+"""Preemption gives slots to every job below its share, without needlessly stopping attempts."""
 
 from typing import Any
 
@@ -12,8 +12,8 @@ from tests.support.fake_cluster import MAP
 from tests.support.shared_cluster import QUEUES, PreemptingCluster
 
 
-def test_all_who_wait_get_their_shares_at_the_same_time() -> None:
-    """The first one took half of all slots, and lost some again to each of the others, who waited one after another."""
+def test_all_waiting_jobs_get_their_shares_at_once() -> None:
+    """Regression test: the first job took half of all slots, then lost some to each of the others in turn."""
     cluster = PreemptingCluster(8)
     jobs = [cluster.begin(user) for user in "abcd"]
     cluster.wait(8)
@@ -22,8 +22,8 @@ def test_all_who_wait_get_their_shares_at_the_same_time() -> None:
     assert cluster.slots_of(*jobs) == [2, 2, 2, 2] and cluster.preempted(*jobs) == [6, 0, 0, 0]
 
 
-def test_a_user_gets_a_share_of_a_queue_while_it_is_the_turn_of_another_queue() -> None:
-    """Only the job whose turn it was could preempt, even if it had its share."""
+def test_user_gets_share_within_queue_while_another_queue_is_next() -> None:
+    """Regression test: only the job next in order could preempt, even if it already had its share."""
     cluster = PreemptingCluster(8)
     jobs = [cluster.begin("ann"), cluster.begin("bob", queue="etl")]
     cluster.wait(14)
@@ -32,8 +32,8 @@ def test_a_user_gets_a_share_of_a_queue_while_it_is_the_turn_of_another_queue() 
     assert cluster.slots_of(*jobs) == [2, 2, 2, 2]
 
 
-def test_a_queue_takes_no_more_than_its_highest_share() -> None:
-    """The other slots would go back to the tasks that have just lost their work."""
+def test_queue_does_not_preempt_beyond_share_max() -> None:
+    """The excess slots would go straight back to the preempted tasks."""
     cluster = PreemptingCluster(8)
     jobs = [cluster.begin("ann"), cluster.begin("bob", queue="web")]
     cluster.wait(30)
@@ -43,32 +43,32 @@ def test_a_queue_takes_no_more_than_its_highest_share() -> None:
     assert cluster.slots_of(*jobs) == [6, 1, 1] and cluster.preempted(*jobs) == [2, 1, 0]
 
 
-def test_a_job_takes_no_more_than_it_may_have() -> None:
-    """The slots that it had did not count."""
+def test_job_does_not_preempt_beyond_slots_max() -> None:
+    """Regression test: the slots that the job already held were not counted."""
     cluster = PreemptingCluster(8)
     jobs = [cluster.begin("ann", maps=7), cluster.begin("bob", slots_max=2)]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [6, 2] and cluster.preempted(*jobs) == [1, 0]
 
 
-def test_an_attempt_of_several_slots_gives_all_of_them() -> None:
-    """Each counted as one slot, so a job lost all its attempts."""
+def test_preempted_wide_attempt_frees_all_its_slots() -> None:
+    """Regression test: each attempt counted as one slot, so a job lost all its attempts."""
     cluster = PreemptingCluster(8)
     jobs = [cluster.begin("ann", needs=ResourceRequest(2_000)), cluster.begin("bob")]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [2, 0]
 
 
-def test_tasks_that_need_several_slots_get_their_share() -> None:
-    """They never preempted anything."""
+def test_wide_tasks_preempt_to_get_their_share() -> None:
+    """Regression test: wide tasks never triggered preemption."""
     cluster = PreemptingCluster(4, 4)
     jobs = [cluster.begin("ann"), cluster.begin("bob", needs=ResourceRequest(2_000))]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [4, 0]
 
 
-def test_a_task_that_needs_a_gpu_ends_only_an_attempt_that_has_one() -> None:
-    """Other attempts are not in its way."""
+def test_gpu_task_preempts_only_gpu_attempt() -> None:
+    """Other attempts do not block it."""
     cluster = PreemptingCluster(4, 4)
     gpu = ResourceRequest(gpus=1)
     jobs = [cluster.begin("ann", 2, needs=gpu), cluster.begin("cy", 6), cluster.begin("bob", 1, needs=gpu)]
@@ -76,8 +76,8 @@ def test_a_task_that_needs_a_gpu_ends_only_an_attempt_that_has_one() -> None:
     assert cluster.slots_of(*jobs) == [1, 6, 1] and cluster.preempted(*jobs) == [1, 0, 0]
 
 
-def test_short_tasks_get_their_share() -> None:
-    """They were assigned ahead, behind attempts of hours. So their job did not seem to wait."""
+def test_short_tasks_preempt_to_get_their_share() -> None:
+    """Regression test: they were prefetched behind hour-long attempts, so their job did not appear to be waiting."""
     cluster = PreemptingCluster(2, 2)
     jobs = [cluster.begin("ann", maps=3), cluster.begin("bob", maps=10)]
     cluster.end_one(jobs[1], run_us=10_000)
@@ -85,8 +85,8 @@ def test_short_tasks_get_their_share() -> None:
     assert cluster.slots_of(*jobs) == [2, 2] and cluster.preempted(jobs[0]) == [1]
 
 
-def test_what_was_assigned_ahead_does_not_get_the_slot() -> None:
-    """One attempt after another would begin, only to be preempted."""
+def test_prefetched_attempts_do_not_take_freed_slot() -> None:
+    """Each would otherwise start only to be preempted in turn."""
     cluster = PreemptingCluster(2)
     jobs = [cluster.begin("ann")]
     cluster.end_one(jobs[0], run_us=10_000)
@@ -96,8 +96,8 @@ def test_what_was_assigned_ahead_does_not_get_the_slot() -> None:
     assert cluster.slots_of(*jobs) == [1, 1]
 
 
-def test_attempts_of_a_draining_worker_may_finish() -> None:
-    """Nobody could get their slots."""
+def test_attempts_on_draining_worker_are_not_preempted() -> None:
+    """No other job could use their slots."""
     cluster = PreemptingCluster(2, 2)
     jobs = [cluster.begin("ann"), cluster.begin("bob")]
     cluster.propose(DrainWorkers([cluster.sessions[1]], True, ""))
@@ -105,8 +105,8 @@ def test_attempts_of_a_draining_worker_may_finish() -> None:
     assert len(cluster.held[cluster.sessions[1]]) == 2 and cluster.slots_of(*jobs) == [2, 2]
 
 
-def test_no_slot_is_taken_for_a_task_at_a_worker_where_it_has_failed() -> None:
-    """The task would not go there, so the same attempt would be preempted again and again."""
+def test_no_preemption_on_worker_where_task_has_failed() -> None:
+    """The task would not be placed there, so the same attempt would be preempted repeatedly."""
     cluster = PreemptingCluster(2, 2)
     jobs = [cluster.begin("ann"), cluster.begin("bob", maps=1)]
     cluster.wait(14)
@@ -119,8 +119,8 @@ def test_no_slot_is_taken_for_a_task_at_a_worker_where_it_has_failed() -> None:
     assert cluster.slots_of(*jobs) == [3, 1] and cluster.preempted(*jobs) == [2, 0]
 
 
-def test_a_job_keeps_the_slot_that_it_got_by_its_age() -> None:
-    """It would starve: each of its attempts was preempted before it could finish."""
+def test_slot_gained_through_aging_is_not_preempted() -> None:
+    """The job would starve if each of its attempts were preempted before finishing."""
     cluster = PreemptingCluster(2)
     high, low = cluster.begin("ann", priority=Priority.VERY_HIGH), cluster.begin("ann", priority=Priority.VERY_LOW)
     cluster.now += 301.0
@@ -139,8 +139,8 @@ JOBS = st.fixed_dictionaries({
 
 @settings(max_examples=20, deadline=None, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=5), st.lists(st.integers(1, 5), min_size=1, max_size=3))
-def test_preemption_comes_to_rest(jobs: list[dict[str, Any]], workers: list[int]) -> None:
-    """Jobs that take the same slots from each other again and again would never end."""
+def test_preemption_converges(jobs: list[dict[str, Any]], workers: list[int]) -> None:
+    """Jobs that keep preempting each other would never finish."""
     cluster = PreemptingCluster(*workers)
     ids = [cluster.begin(**job) for job in jobs]
     cluster.wait(60)
@@ -152,8 +152,8 @@ def test_preemption_comes_to_rest(jobs: list[dict[str, Any]], workers: list[int]
 @settings(max_examples=20, deadline=None, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=4), st.booleans())
 @example([{"user": "a", "priority": Priority.LOW, "needs": ResourceRequest(3_000)}, {"user": "a"}], True)
-def test_nothing_starves_beside_jobs_that_never_end(jobs: list[dict[str, Any]], preempts: bool) -> None:
-    """Each job finishes a task sooner or later, with and without preemption. Tasks take 100 s."""
+def test_no_job_starves_alongside_endless_jobs(jobs: list[dict[str, Any]], preempts: bool) -> None:
+    """Every job eventually finishes a task, with or without preemption. Tasks take 100 s."""
     cluster = PreemptingCluster(3, preempt_s=10.0 if preempts else 0.0)
     ids = [cluster.begin(**job | {"maps": 1_000}) for job in jobs]
     began: dict[int, float] = {}

@@ -1,4 +1,4 @@
-"""`share_max` and `slots_max` hold for tasks of several slots too. The queue web may have a quarter of all slots."""
+"""`share_max` and `slots_max` also apply to wide tasks. The queue `web` is limited to a quarter of all slots."""
 
 from random import Random
 
@@ -15,15 +15,15 @@ from tests.support.shared_cluster import PreemptingCluster
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3), (5, 5)])
-def test_only_a_task_that_is_wider_than_the_limit_passes_it(width: int, slots: int) -> None:
+def test_only_task_wider_than_limit_exceeds_it(width: int, slots: int) -> None:
     """Such a task would never run otherwise."""
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     assert cluster.slots_of(cluster.begin("ann", queue="web", needs=ResourceRequest(1_000 * width))) == [slots]
 
 
 @pytest.mark.parametrize("width", [3, 5])
-def test_narrow_tasks_of_its_queue_leave_room_for_a_wide_one(width: int) -> None:
-    """Narrow tasks would take each slot that the limit allows. Other queues need not wait meanwhile."""
+def test_narrow_tasks_leave_capacity_for_wide_task_in_same_queue(width: int) -> None:
+    """Narrow tasks would otherwise take every slot within the limit. Other queues must not be blocked meanwhile."""
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     narrow, wide = (
         cluster.begin("ann", queue="web"),
@@ -37,15 +37,15 @@ def test_narrow_tasks_of_its_queue_leave_room_for_a_wide_one(width: int) -> None
     assert cluster.slots_of(narrow, wide) == [max(0, 4 - width), width]
 
 
-def test_a_task_that_fits_no_worker_does_not_hold_up_its_queue() -> None:
+def test_task_that_fits_no_worker_does_not_block_its_queue() -> None:
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     cluster.begin("ann", queue="web", needs=ResourceRequest(9_000))
     assert cluster.slots_of(cluster.begin("bob", queue="web")) == [4]
 
 
 @pytest.mark.parametrize("limit", [{"queue": "web"}, {"slots_max": 4}])
-def test_a_task_at_a_held_worker_counts_at_once(limit: dict[str, object]) -> None:
-    """The job got more slots in the same tick, as if it had none."""
+def test_task_on_reserved_worker_counts_toward_limit_immediately(limit: dict[str, object]) -> None:
+    """Regression test: the job got more slots in the same tick, as if it had none."""
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     other = cluster.begin("ann", maps=15)
     wide = cluster.begin("bob", needs=ResourceRequest(3_000), **limit)  # type: ignore[arg-type]
@@ -54,8 +54,8 @@ def test_a_task_at_a_held_worker_counts_at_once(limit: dict[str, object]) -> Non
     assert cluster.slots_of(wide) == [3]
 
 
-def test_nothing_is_preempted_for_a_task_that_would_pass_the_limit() -> None:
-    """The attempts would end in vain, again and again."""
+def test_no_preemption_for_task_that_would_exceed_limit() -> None:
+    """Attempts would be preempted repeatedly for nothing."""
     cluster = PreemptingCluster(8, 8)
     jobs = [cluster.begin("ann"), cluster.begin("bob", queue="web", needs=ResourceRequest(3_000))]
     cluster.wait(60)
@@ -63,8 +63,8 @@ def test_nothing_is_preempted_for_a_task_that_would_pass_the_limit() -> None:
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3)])
-def test_a_second_attempt_does_not_pass_the_limit(width: int, slots: int) -> None:
-    """It counted as one slot."""
+def test_speculative_attempt_respects_limit(width: int, slots: int) -> None:
+    """Regression test: a wide speculative attempt counted as one slot."""
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     job = cluster.begin("ann", maps=2, queue="web", needs=ResourceRequest(1_000 * width), extras_max=4)
     cluster.end_one(job)
@@ -73,8 +73,8 @@ def test_a_second_attempt_does_not_pass_the_limit(width: int, slots: int) -> Non
     assert cluster.slots_of(job) == [slots]
 
 
-def test_nothing_is_preempted_for_slots_that_are_kept_for_a_wide_task() -> None:
-    """The narrow job could not use the slots, so the other queue got them back, and lost them again every second."""
+def test_no_preemption_for_slots_reserved_for_wide_task() -> None:
+    """Regression test: the narrow job could not use the slots, so the other queue kept regaining and losing them."""
     cluster = PreemptingCluster(8, 8)
     narrow, other = cluster.begin("ann", queue="web"), cluster.begin("cy")
     cluster.begin("bob", queue="web", needs=ResourceRequest(4_000))
@@ -84,7 +84,7 @@ def test_nothing_is_preempted_for_slots_that_are_kept_for_a_wide_task() -> None:
 
 
 def gets_a_slot(cluster: PreemptingCluster, job: JobId) -> bool:
-    """Return whether a job gets a slot within an hour, in which the oldest attempt ends every minute."""
+    """Return whether a job gets a slot within an hour, while the oldest attempt finishes every minute."""
     for _ in range(60):
         cluster.finish(*min(cluster.running("map"), key=lambda one: one[1].token))
         cluster.now += 60
@@ -94,8 +94,8 @@ def gets_a_slot(cluster: PreemptingCluster, job: JobId) -> bool:
     return False
 
 
-def test_a_wide_task_does_not_starve_while_other_jobs_always_hold_a_worker() -> None:
-    """A job that waits for GPUs stays below its share. So it was always the first to hold a worker."""
+def test_wide_task_does_not_starve_behind_other_reservations() -> None:
+    """Regression test: a job waiting for GPUs stayed below its share, so it always won the reservation."""
     cluster = PreemptingCluster(2, preempt_s=0)
     cluster.register(1, 8, capacity=Capacity(8_000))
     for _ in range(2):
@@ -104,16 +104,16 @@ def test_a_wide_task_does_not_starve_while_other_jobs_always_hold_a_worker() -> 
     assert gets_a_slot(cluster, cluster.begin("cy", needs=ResourceRequest(3_000)))
 
 
-def test_a_job_that_fits_no_worker_does_not_keep_others_from_aging() -> None:
-    """It had always waited longest, so nobody else ever came first by age."""
+def test_job_that_fits_no_worker_does_not_block_aging() -> None:
+    """Regression test: it was always the longest waiter, so aging never promoted another job."""
     cluster = PreemptingCluster(2, preempt_s=0)
     cluster.begin("ann", needs=ResourceRequest(9_000))
     cluster.begin("ann", priority=Priority.HIGH)
     assert gets_a_slot(cluster, cluster.begin("ann"))
 
 
-def test_a_narrow_job_behind_a_wide_task_takes_no_slots_from_its_own_queue() -> None:
-    """The slots went to another queue, from which the victim took them back, again and again."""
+def test_narrow_job_behind_wide_task_does_not_preempt_own_queue() -> None:
+    """Regression test: the slots went to another queue, and the victim repeatedly reclaimed them."""
     cluster = PreemptingCluster(8, 8, 4)
     jobs = [cluster.begin("ann", queue="web", needs=ResourceRequest(2_000)), cluster.begin("cy")]
     cluster.begin("bob", queue="web", needs=ResourceRequest(4_000))
@@ -122,8 +122,8 @@ def test_a_narrow_job_behind_a_wide_task_takes_no_slots_from_its_own_queue() -> 
     assert cluster.preempted(*jobs) == [0, 0]
 
 
-def test_a_wide_task_does_not_preempt_its_way_past_a_wider_one() -> None:
-    """It took what its queue kept for the wider one, lost it to a narrow job, and took it again."""
+def test_wide_task_does_not_overtake_wider_one_by_preemption() -> None:
+    """Regression test: it repeatedly took the slots reserved for the wider task and lost them to a narrow job."""
     cluster = PreemptingCluster(8, 8, 8)
     jobs = [cluster.begin("ann", queue="web", needs=ResourceRequest(2_000)), cluster.begin("cy")]
     cluster.begin("bob", queue="web", needs=ResourceRequest(4_000))
@@ -134,8 +134,8 @@ def test_a_wide_task_does_not_preempt_its_way_past_a_wider_one() -> None:
 
 
 @pytest.mark.parametrize("slots_max", [0, 4])
-def test_no_worker_is_held_for_gpus_that_the_same_job_uses(slots_max: int) -> None:
-    """Seven of eight slots stood idle. The attempt that ends frees all that the next one needs."""
+def test_no_worker_is_reserved_for_gpus_used_by_same_job(slots_max: int) -> None:
+    """Regression test: seven of eight slots sat idle, although each finishing attempt frees enough for the next."""
     cluster = PreemptingCluster(8, preempt_s=0)
     jobs = [cluster.begin("ann", needs=ResourceRequest(gpus=1), slots_max=slots_max), cluster.begin("bob")]
     for _ in range(2):
@@ -149,7 +149,7 @@ JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1,
 
 @settings(max_examples=30, deadline=None)
 @given(JOBS, st.randoms(use_true_random=False))
-def test_a_queue_keeps_its_limit_and_every_task_runs(jobs: list[tuple[str, int]], rng: Random) -> None:
+def test_queue_stays_within_limit_and_every_task_runs(jobs: list[tuple[str, int]], rng: Random) -> None:
     cluster = PreemptingCluster(6, 6, 2, 2, preempt_s=0)
     ids = [
         cluster.begin(rng.choice("ab"), 4, queue=queue, needs=ResourceRequest(1_000 * width)) for queue, width in jobs
@@ -163,8 +163,8 @@ def test_a_queue_keeps_its_limit_and_every_task_runs(jobs: list[tuple[str, int]]
     assert all(cluster.state.jobs[id].all_sealed() for id in ids)
 
 
-def test_a_wide_task_that_waits_beside_free_slots_names_its_queue() -> None:
-    """Workers have room, so the user would not know what is missing."""
+def test_wait_reason_of_wide_task_names_queue_limit() -> None:
+    """The workers have free slots, so the cause would otherwise be unclear."""
     cluster = PreemptingCluster(8, 8, preempt_s=0)
     cluster.begin("ann", queue="web")
     wide = cluster.state.jobs[cluster.begin("bob", queue="web", needs=ResourceRequest(2_000))]

@@ -1,4 +1,4 @@
-"""Second attempts of slow tasks: who gets one, whose result counts, and what the loss of one of the two means."""
+"""Speculative attempts: which tasks get one, which result wins, and what happens if either attempt is lost."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, beat, clus
 
 
 def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) -> Verdict:  # noqa: F811
-    """Finish a map as a worker and a master do."""
+    """Finish a map and deliver its report to the leader."""
     item = MapDone(start.attempt, start.token, start.attempt.partition + 10, 1, 1, {"m": 1})
     cluster.held[session].pop(start.token, None)
     verdict = cluster.report(session, item)
@@ -22,7 +22,7 @@ def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) 
 
 
 def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000) -> None:  # noqa: F811
-    """Finish every map that does not run at the slow worker."""
+    """Finish every map that is not on the slow worker."""
     for _ in range(50):
         for session, start in cluster.running("map"):
             if session != slow:
@@ -34,7 +34,7 @@ def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000) -
 
 @pytest.fixture
 def race(cluster: FakeCluster) -> tuple[FakeCluster, SessionId]:  # noqa: F811
-    """A job whose last map runs at a slow worker, and has a second attempt elsewhere."""
+    """Return a cluster whose last map runs on a slow worker and has a speculative attempt elsewhere."""
     for number in range(4):
         cluster.register(number, slots=1)
     slow = next(iter(cluster.held))
@@ -49,8 +49,8 @@ def attempts(cluster: FakeCluster) -> dict[SessionId, Start]:  # noqa: F811
     return dict(cluster.running("map"))
 
 
-def test_a_slow_task_gets_one_second_attempt_at_an_idle_worker(race: tuple[FakeCluster, SessionId]) -> None:
-    """One slow machine would hold the job for as long as it likes."""
+def test_straggler_gets_one_speculative_attempt_on_idle_worker(race: tuple[FakeCluster, SessionId]) -> None:
+    """One slow machine could otherwise delay the job indefinitely."""
     masters, slow = race
     running = attempts(masters)
     assert len(running) == 2 and slow in running
@@ -62,10 +62,8 @@ def test_a_slow_task_gets_one_second_attempt_at_an_idle_worker(race: tuple[FakeC
 
 
 @pytest.mark.parametrize("winner", ["first", "second"])
-def test_the_first_result_counts_and_the_other_attempt_is_stopped(
-    race: tuple[FakeCluster, SessionId], winner: str
-) -> None:
-    """Both would go on to use slots, and the task would be charged for the slower one."""
+def test_first_result_wins_and_other_attempt_is_stopped(race: tuple[FakeCluster, SessionId], winner: str) -> None:
+    """The losing attempt must release its slot without being charged to the task."""
     masters, slow = race
     running = attempts(masters)
     (other,) = running.keys() - {slow}
@@ -82,10 +80,8 @@ def test_the_first_result_counts_and_the_other_attempt_is_stopped(
 
 
 @pytest.mark.parametrize("lost", ["first", "second"])
-def test_the_loss_of_one_of_two_attempts_leaves_the_task_to_the_other(
-    race: tuple[FakeCluster, SessionId], lost: str
-) -> None:
-    """The task would be open beside an attempt that runs, and a third one would begin."""
+def test_losing_one_of_two_attempts_keeps_task_running(race: tuple[FakeCluster, SessionId], lost: str) -> None:
+    """Reopening the task while an attempt is still running would start a third."""
     masters, slow = race
     running = attempts(masters)
     (other,) = running.keys() - {slow}
@@ -96,10 +92,10 @@ def test_the_loss_of_one_of_two_attempts_leaves_the_task_to_the_other(
     assert report(masters, left, running[left], 9_000) == Verdict.ACCEPTED
 
 
-def test_a_failure_of_one_of_two_attempts_is_charged_and_the_other_goes_on(
+def test_failure_of_one_attempt_is_charged_and_other_continues(
     race: tuple[FakeCluster, SessionId],
 ) -> None:
-    """A bug fails both, and must use up the tries; a full disk fails one, and the other has the result."""
+    """A bug fails both attempts and must use up retries; a full disk fails one, and the other succeeds."""
     masters, slow = race
     running = attempts(masters)
     start = running[slow]
@@ -108,8 +104,8 @@ def test_a_failure_of_one_of_two_attempts_is_charged_and_the_other_goes_on(
     assert list(stage.faults.values()) == [1] and len(stage.running) == 1 and stage.open_count == 0
 
 
-def test_two_attempts_survive_a_snapshot(race: tuple[FakeCluster, SessionId]) -> None:
-    """A master that was restored would open the task again when one of them is lost."""
+def test_both_attempts_survive_snapshot(race: tuple[FakeCluster, SessionId]) -> None:
+    """A restored master would otherwise reopen the task when one of them is lost."""
     masters, _ = race
     state = decode_state(encode_state(masters.state))
     assert state.jobs[JOB].stages[MAP].extra == masters.state.jobs[JOB].stages[MAP].extra
@@ -117,8 +113,8 @@ def test_two_attempts_survive_a_snapshot(race: tuple[FakeCluster, SessionId]) ->
     assert encode_state(state) == encode_state(masters.state)
 
 
-def test_a_worker_that_was_overtaken_gets_nothing_new_for_a_while(race: tuple[FakeCluster, SessionId]) -> None:
-    """It would hold up the reduces as it held up the maps."""
+def test_overtaken_worker_is_temporarily_avoided(race: tuple[FakeCluster, SessionId]) -> None:
+    """It would delay the reduces just as it delayed the maps."""
     masters, slow = race
     (other,) = attempts(masters).keys() - {slow}
     report(masters, other, attempts(masters)[other], 2_000)
@@ -133,8 +129,8 @@ def test_a_worker_that_was_overtaken_gets_nothing_new_for_a_while(race: tuple[Fa
     assert not masters.leader.health.is_avoided(slow)
 
 
-def test_an_avoided_worker_gets_tasks_while_there_is_no_other(race: tuple[FakeCluster, SessionId]) -> None:
-    """The job would stand still while all others are being drained."""
+def test_avoided_worker_gets_tasks_if_no_other_is_available(race: tuple[FakeCluster, SessionId]) -> None:
+    """The job would otherwise stall while all other workers are draining."""
     masters, slow = race
     (other,) = attempts(masters).keys() - {slow}
     report(masters, other, attempts(masters)[other], 2_000)
@@ -145,13 +141,13 @@ def test_an_avoided_worker_gets_tasks_while_there_is_no_other(race: tuple[FakeCl
 
 
 @pytest.mark.parametrize(("done", "run_ms", "extras"), [(4, 8_000, 0), (5, 8_000, 5), (5, 3_000, 0), (5, 900, 0)])
-def test_an_attempt_is_slow_only_beside_enough_others(
+def test_straggler_detection_requires_enough_finished_tasks(
     cluster: FakeCluster,  # noqa: F811
     done: int,
     run_ms: int,
     extras: int,
 ) -> None:
-    """Before half of a small stage is done, or while the difference is small, a second attempt is work for nothing."""
+    """Speculation is wasted before half of a small stage is done, or while the slowdown is small."""
     slow, fast = (cluster.register(number, slots=5) for number in range(2))
     cluster.submit(maps=10, reduces=1)
     cluster.run_stage("setup")
@@ -163,8 +159,8 @@ def test_an_attempt_is_slow_only_beside_enough_others(
     assert cluster.state.jobs[JOB].stages[MAP].extras_started == extras
 
 
-def test_a_job_starts_no_more_second_attempts_than_it_may(cluster: FakeCluster) -> None:  # noqa: F811
-    """A whole slow rack would double the work of a cluster."""
+def test_speculative_attempts_are_limited_per_job(cluster: FakeCluster) -> None:  # noqa: F811
+    """A whole slow rack could otherwise double the cluster's load."""
     slow, fast = (cluster.register(number, slots=40) for number in range(2))
     cluster.submit(maps=80, reduces=1)
     cluster.run_stage("setup")
@@ -175,8 +171,8 @@ def test_a_job_starts_no_more_second_attempts_than_it_may(cluster: FakeCluster) 
     assert cluster.state.jobs[JOB].stages[MAP].extras_started == cluster.state.jobs[JOB].submit.extras_max == 10
 
 
-def test_a_large_partition_is_not_slow(cluster: FakeCluster) -> None:  # noqa: F811
-    """It would take as long anywhere."""
+def test_large_partition_is_not_straggler(cluster: FakeCluster) -> None:  # noqa: F811
+    """It would take just as long on any worker."""
     sessions = [cluster.register(number, slots=4) for number in range(2)]
     cluster.submit(maps=1, reduces=4)
     cluster.run_stage("setup")
@@ -197,8 +193,8 @@ def test_a_large_partition_is_not_slow(cluster: FakeCluster) -> None:  # noqa: F
     assert {session for session, _ in cluster.running("reduce")} == set(sessions)
 
 
-def test_a_late_or_wrong_placement_starts_nothing(cluster: FakeCluster) -> None:  # noqa: F811
-    """Two attempts at one worker would share its fate, and one of a task that is done would have nothing to do."""
+def test_stale_or_invalid_speculative_placement_is_skipped(cluster: FakeCluster) -> None:  # noqa: F811
+    """Two attempts on one worker would share its fate, and a finished task needs no attempt."""
     sessions = start_job(cluster, maps=4, reduces=1)
     here, start = cluster.running("map")[0]
     (there,) = set(sessions) - {here}

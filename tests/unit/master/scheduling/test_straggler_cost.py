@@ -1,4 +1,4 @@
-"""What a slow worker costs a job, in simulated time: with no process and no clock, so the result is always the same."""
+"""The cost of a slow worker to a job, measured deterministically in simulated time."""
 
 import pytest
 
@@ -9,11 +9,11 @@ from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, MapDone, Outp
 from tests.support.fake_cluster import JOB, FakeCluster
 
 STEP_S = 0.05
-SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}  # The others take one step.
+SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}  # Other kinds take one time step.
 
 
 class TimedCluster(FakeCluster):
-    """Workers of one slot whose attempts take time. Worker 0 may be slower than the others."""
+    """A cluster of single-slot workers whose attempts take simulated time. Worker 0 can be slower than the others."""
 
     def __init__(self, workers: int, *, pace: float = 1.0) -> None:
         super().__init__()
@@ -22,7 +22,7 @@ class TimedCluster(FakeCluster):
         self._ran_s: dict[int, float] = {}
 
     def run_for(self, maps: int, reduces: int) -> float:
-        """Run a job. Return its seconds."""
+        """Run a job and return its duration in seconds."""
         self.submit(maps=maps, reduces=reduces)
         begun = self.now
         while self.job != JobState.COMMITTED:
@@ -45,7 +45,7 @@ class TimedCluster(FakeCluster):
         self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
 
     def _go_on(self, session: SessionId, start: Start) -> None:
-        """Run an attempt for one step, and report it if it is done."""
+        """Advance an attempt by one time step, and report it if it finishes."""
         ran_s = self._ran_s[start.token] = self._ran_s.get(start.token, 0.0) + STEP_S
         if ran_s * self._speeds[session] < SECONDS.get(start.kind, 0.0):
             return
@@ -58,15 +58,15 @@ class TimedCluster(FakeCluster):
 
 @pytest.mark.parametrize("maps", [8, 15, 16, 17, 40])
 @pytest.mark.parametrize("reduces", [1, 4])
-def test_one_of_four_workers_that_is_ten_times_slower_costs_little(maps: int, reduces: int) -> None:
-    """It would hold the job for ten times as long as a task takes, twice."""
+def test_one_tenfold_slower_worker_of_four_adds_little_time(maps: int, reduces: int) -> None:
+    """Without speculation, it would delay both the map and the reduce stage by ten task durations."""
     without = TimedCluster(3).run_for(maps, reduces)
     with_slow = TimedCluster(4, pace=10).run_for(maps, reduces)
     assert with_slow < 1.15 * without, f"{with_slow:.1f} s, {without:.1f} s without it"
 
 
-def test_the_next_job_finds_the_slow_worker_avoided() -> None:
-    """Each job would learn it anew."""
+def test_slow_worker_stays_avoided_for_next_job() -> None:
+    """Each job would otherwise have to rediscover it."""
     cluster = TimedCluster(4, pace=10)
     cluster.run_for(16, 4)
     assert [info for info in cluster.leader.health.reasons(cluster.now).values() if "overtook" in info], JOB

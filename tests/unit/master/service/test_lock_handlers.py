@@ -1,4 +1,4 @@
-"""Locks in the masters: expiry by the leader's clock and the log's word, jobs' outputs, limits, requests that wait."""
+"""Lock handling on the masters: expiry, job output locks, limits and blocking requests."""
 
 import asyncio
 from typing import Any
@@ -54,11 +54,11 @@ def front(cluster: LockCluster) -> Front:
     return Front(cluster)
 
 
-# --- time ------------------------------------------------------------------------------------------------------------
+# --- expiry -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_silent_client_is_ended_after_its_own_ttl_and_its_lock_after_the_delay(cluster: LockCluster) -> None:
-    """Too early: two holders. Never: nobody gets the lock again."""
+def test_silent_client_expires_after_ttl_and_lock_frees_after_delay(cluster: LockCluster) -> None:
+    """Expiring too early would allow two holders; never expiring would block the lock forever."""
     a, b = cluster.open("a", 1000), cluster.open("b", 60_000)
     cluster.acquire(a, delay=500)
     cluster.acquire(b)
@@ -71,15 +71,15 @@ def test_a_silent_client_is_ended_after_its_own_ttl_and_its_lock_after_the_delay
     assert isinstance(cluster.state.service.names.outcome(b, "x", 1), Granted)
 
 
-def test_a_client_that_is_heard_lives_on(cluster: LockCluster) -> None:
-    """Keepalives are not in the log: only the leader's memory says it."""
+def test_keepalives_keep_session_alive(cluster: LockCluster) -> None:
+    """Keepalives are not logged; only the leader tracks them."""
     a = cluster.open("a", 1000)
     cluster.ticks(5, beat=a)
     assert cluster.lives(a)
 
 
-def test_a_new_leader_gives_sessions_and_delays_their_full_time(cluster: LockCluster) -> None:
-    """An earlier leader may have heard the client just before it died."""
+def test_new_leader_restarts_session_and_delay_timers(cluster: LockCluster) -> None:
+    """The previous leader may have received a keepalive just before it failed."""
     a = cluster.open("a", 1000)
     cluster.ticks(0.9)
     cluster.new_leader()
@@ -89,8 +89,8 @@ def test_a_new_leader_gives_sessions_and_delays_their_full_time(cluster: LockClu
     assert not cluster.lives(a)
 
 
-def test_time_in_which_the_leader_did_not_run_counts_for_nobody(cluster: LockCluster) -> None:
-    """A leader that was stopped would end everybody when it wakes."""
+def test_leader_pause_does_not_count_toward_expiry(cluster: LockCluster) -> None:
+    """A paused leader would otherwise expire every session when it resumes."""
     a = cluster.open("a", 1000)
     cluster.ticks(0.5)
     cluster.now += 100
@@ -100,8 +100,8 @@ def test_time_in_which_the_leader_did_not_run_counts_for_nobody(cluster: LockClu
     assert not cluster.lives(a)
 
 
-def test_the_verdict_of_a_deposed_leader_does_not_count(cluster: LockCluster) -> None:
-    """It has not heard the keepalives that the new leader has."""
+def test_expiry_from_deposed_leader_is_rejected(cluster: LockCluster) -> None:
+    """It has missed the keepalives that the new leader received."""
     a = cluster.open()
     cluster.new_leader()
     cluster.ticks(0.1)
@@ -111,8 +111,8 @@ def test_the_verdict_of_a_deposed_leader_does_not_count(cluster: LockCluster) ->
     assert cluster.lives(a)
 
 
-def test_limits_of_the_leaders_settings_become_those_of_the_state(cluster: LockCluster) -> None:
-    """Masters with different settings would refuse different requests, and part for ever."""
+def test_leaders_lock_limits_are_replicated(cluster: LockCluster) -> None:
+    """Masters with different settings would otherwise reject different requests and diverge."""
     cluster.leader = Controller(
         Epoch(cluster.epoch), 0.0, LeaderLimits(5, 4, 3, locks=limits_of(LocksSection(sessions_max=1)))
     )
@@ -124,11 +124,11 @@ def test_limits_of_the_leaders_settings_become_those_of_the_state(cluster: LockC
     assert not [p for p in cluster.leader.tick(cluster.state, cluster.now)[0] if p.key == "lock limits"]
 
 
-# --- outputs of jobs -------------------------------------------------------------------------------------------------
+# --- job outputs ------------------------------------------------------------------------------------------------------
 
 
-def test_a_program_that_holds_an_outputs_lock_keeps_jobs_out(cluster: LockCluster) -> None:
-    """Both would write one directory."""
+def test_client_holding_output_lock_excludes_jobs(cluster: LockCluster) -> None:
+    """Both would otherwise write to the same directory."""
     a = cluster.open()
     cluster.acquire(a, 1, "output:/out")
     with pytest.raises(OutputBusy, match="holds the lock"):
@@ -138,7 +138,7 @@ def test_a_program_that_holds_an_outputs_lock_keeps_jobs_out(cluster: LockCluste
     cluster.submit()
 
 
-def test_a_job_keeps_programs_out_of_its_output_until_it_is_tidy(cluster: LockCluster) -> None:
+def test_job_holds_output_lock_until_cleaned_up(cluster: LockCluster) -> None:
     """A job that has ended may still have files to delete there."""
     cluster.submit()
     worker = cluster.register(1)
@@ -161,8 +161,8 @@ def test_a_job_keeps_programs_out_of_its_output_until_it_is_tidy(cluster: LockCl
 # --- requests --------------------------------------------------------------------------------------------------------
 
 
-def test_a_keepalive_is_answered_after_the_barrier_and_names_what_is_gone(cluster: LockCluster, front: Front) -> None:
-    """A deposed leader would keep a lease alive that the new one has ended."""
+def test_keepalive_waits_for_barrier_and_reports_lost_locks(cluster: LockCluster, front: Front) -> None:
+    """A deposed leader must not renew a lease that the new leader has expired."""
     a = cluster.open()
     held = cluster.acquire(a)
     cluster.ticks(0.1)
@@ -175,8 +175,8 @@ def test_a_keepalive_is_answered_after_the_barrier_and_names_what_is_gone(cluste
         run(front.ask(KeepAlive(a, [])))
 
 
-def test_a_keepalive_is_not_confirmed_while_the_end_is_being_decided(cluster: LockCluster, front: Front) -> None:
-    """The client would go on for a ttl after the entry that ends it."""
+def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster, front: Front) -> None:
+    """The client would otherwise continue for a full TTL after its session ended."""
     a = cluster.open("a", 1000)
     cluster.ticks(0.1)
     cluster.now += 0.4
@@ -184,19 +184,19 @@ def test_a_keepalive_is_not_confirmed_while_the_end_is_being_decided(cluster: Lo
     cluster.now += 0.4
     cluster.leader.tick(cluster.state, cluster.now)
     cluster.now += 0.4
-    assert cluster.leader.tick(cluster.state, cluster.now)[0]  # Proposed, and not applied.
+    assert cluster.leader.tick(cluster.state, cluster.now)[0]  # Proposed but not applied.
     with pytest.raises(Unavailable, match="being decided"):
         run(front.ask(KeepAlive(a, [])))
 
 
-def test_who_opens_a_session_again_was_heard(cluster: LockCluster, front: Front, monkeypatch: Patch) -> None:
-    """The lease ran out between the entry and the answer, which said that the session lives."""
+def test_reopening_session_renews_its_lease(cluster: LockCluster, front: Front, monkeypatch: Patch) -> None:
+    """Regression test: the lease expired between applying the entry and responding that the session was alive."""
     monkeypatch.setattr(front, "now", lambda: cluster.now)
     apply = front.propose
 
     async def propose(command: Any) -> Any:
         result = await apply(command)
-        cluster.ticks(0.4)  # The answer waits for its turn of the event loop.
+        cluster.ticks(0.4)  # The response is delayed in the event loop.
         return result
 
     monkeypatch.setattr(front, "propose", propose)
@@ -206,8 +206,8 @@ def test_who_opens_a_session_again_was_heard(cluster: LockCluster, front: Front,
     assert cluster.lives(opened.client)
 
 
-def test_a_keepalive_that_saw_two_leaderships_is_not_confirmed(cluster: LockCluster, front: Front) -> None:
-    """The later leader does not know of the renewal."""
+def test_keepalive_spanning_leader_change_is_not_confirmed(cluster: LockCluster, front: Front) -> None:
+    """The new leader does not know about the renewal."""
     a = cluster.open()
 
     async def barrier() -> None:
@@ -218,8 +218,8 @@ def test_a_keepalive_that_saw_two_leaderships_is_not_confirmed(cluster: LockClus
         run(front.ask(KeepAlive(a, [])))
 
 
-def test_who_waits_is_told_at_once_when_granted(cluster: LockCluster, front: Front) -> None:
-    """Polling would cost every hand-over its interval."""
+def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Front) -> None:
+    """Polling would add its interval to every handover."""
     a, b = cluster.open("a"), cluster.open("b")
     cluster.acquire(a)
 
@@ -237,8 +237,8 @@ def test_who_waits_is_told_at_once_when_granted(cluster: LockCluster, front: Fro
     run(course())
 
 
-def test_who_waits_in_vain_is_told_so(cluster: LockCluster, front: Front) -> None:
-    """After the time, when the session ends, and when the leadership ends."""
+def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: Front) -> None:
+    """This covers a timeout, the end of the session and the loss of leadership."""
     a, b = cluster.open("a"), cluster.open("b")
     cluster.acquire(a)
     cluster.acquire(b)
@@ -261,8 +261,8 @@ def test_who_waits_in_vain_is_told_so(cluster: LockCluster, front: Front) -> Non
     run(course())
 
 
-def test_refusals_reach_whoever_asked_and_again_the_same(cluster: LockCluster, front: Front) -> None:
-    """A refusal that is retried and then carried out is neither."""
+def test_rejection_is_returned_and_repeated_on_retry(cluster: LockCluster, front: Front) -> None:
+    """A rejected operation must not succeed when the same request is retried."""
     a = cluster.open()
     message = Ask(a, 1, 1, Acquire("", False, True, 0))
     for _ in range(2):
@@ -270,8 +270,8 @@ def test_refusals_reach_whoever_asked_and_again_the_same(cluster: LockCluster, f
             run(front.ask(message))
 
 
-def test_locks_are_listed_and_taken_with_a_reason(cluster: LockCluster, front: Front) -> None:
-    """The operator must see who holds what, and later who took it and why."""
+def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, front: Front) -> None:
+    """The operator must see who holds each lock, and later who released it and why."""
     a, b = cluster.open("a"), cluster.open("b")
     held = cluster.acquire(a)
     cluster.acquire(b)
@@ -281,15 +281,15 @@ def test_locks_are_listed_and_taken_with_a_reason(cluster: LockCluster, front: F
     with pytest.raises(Refused, match="reason"):
         run(front.ask(ForceRelease("x", held.token, " ")))
     run(front.ask(ForceRelease("x", held.token, "stuck")))
-    run(front.ask(ForceRelease("x", held.token, "stuck")))  # Again, since the reply was lost.
+    run(front.ask(ForceRelease("x", held.token, "stuck")))  # A retry after a lost response.
     with pytest.raises(Refused, match="not held"):
         run(front.ask(ForceRelease("x", held.token, "somebody else")))
     after = run(front.ask(ListLocks("x")))
     assert after.forced[0].reason == "stuck" and after.locks[0].holders[0].owner == "b"
 
 
-def test_a_lock_that_very_many_share_is_listed(cluster: LockCluster, front: Front) -> None:
-    """The list fitted no message, so that no lock was shown, and this one could not be taken from anybody."""
+def test_lock_with_many_shared_holders_is_listed(cluster: LockCluster, front: Front) -> None:
+    """Regression test: the list exceeded a frame, so no lock was shown and this one could not be force-released."""
     service, a = cluster.state.service, cluster.open("somebody@somewhere.example:12345")
     for ticket in range(3 * OWNERS_SHOWN_MAX):
         request = Acquire("x", True, False, 0)
@@ -299,8 +299,8 @@ def test_a_lock_that_very_many_share_is_listed(cluster: LockCluster, front: Fron
     assert len(found.locks[0].holders) == OWNERS_SHOWN_MAX
 
 
-def test_a_watch_is_answered_by_the_next_change_of_its_prefix(cluster: LockCluster, front: Front) -> None:
-    """A change of other keys must not end it, nor one be missed between two watches."""
+def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front: Front) -> None:
+    """Changes to other keys must not end the watch, and no change may be missed between two watches."""
     opened = run(front.ask(OpenClient("a", "a", 1000)))
     a = opened.client
 
@@ -323,8 +323,8 @@ def test_a_watch_is_answered_by_the_next_change_of_its_prefix(cluster: LockClust
     run(course())
 
 
-def test_the_end_of_a_session_with_many_keys_reaches_who_watches(cluster: LockCluster, front: Front) -> None:
-    """Its deletions are one revision: as one answer it would be a message that cannot be sent, for ever."""
+def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster, front: Front) -> None:
+    """The deletions share one revision, which is too large for a single response."""
     front.settings = Settings(limits=LimitsSection(frame_bytes_max=65_536))
     a, keys = cluster.open(), [f"{number:0100}" for number in range(640)]
     for first in range(0, 640, 64):
@@ -342,8 +342,8 @@ def test_the_end_of_a_session_with_many_keys_reaches_who_watches(cluster: LockCl
     assert (seen, start) == (keys, 12)
 
 
-def test_only_a_leader_answers(cluster: LockCluster, front: Front) -> None:
-    """A follower's view of a lock is old."""
+def test_only_leader_serves_lock_requests(cluster: LockCluster, front: Front) -> None:
+    """A follower's view of a lock may be stale."""
     a = cluster.open()
     cluster.leads = False
     for message in (OpenClient("b", "b", 1000), KeepAlive(a, []), CloseClient(a), AwaitGrant(a, "x", 1, 1),
@@ -353,8 +353,8 @@ def test_only_a_leader_answers(cluster: LockCluster, front: Front) -> None:
             run(front.ask(message))
 
 
-def test_a_transaction_whose_answer_cannot_be_sent_is_refused_before_it_is_done(front: Front) -> None:
-    """Its client was told of a wrong request, and the keys were deleted."""
+def test_transaction_with_oversized_response_is_rejected_before_applying(front: Front) -> None:
+    """Regression test: the client got an error although the keys had been deleted."""
     client = front.cluster.open()
     keys = [f"k{number}" for number in range(20)]
 

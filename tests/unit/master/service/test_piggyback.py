@@ -1,4 +1,4 @@
-"""What a master sends along with an instruction: the answers it would give if it were asked, where they are small."""
+"""Small responses that a master piggybacks on an instruction, so that the worker need not request them."""
 
 from jobrunner.ids import Epoch, SessionId, Token
 from jobrunner.master.service.handlers import attach_small_data
@@ -17,14 +17,14 @@ def submit(cluster: FakeCluster, *, maps: int) -> None:  # noqa: F811
 
 
 def told(cluster: FakeCluster, stage: str, *, room: int = ROOM) -> tuple[Instruct, Token]:  # noqa: F811
-    """All that runs of a stage in one instruction, with what is enclosed; and the first token."""
+    """Return one instruction for a stage's running attempts, with its piggybacked data, and the first token."""
     starts = [start for _, start in cluster.running(stage)]
     instruct = Instruct(Epoch(1), SessionId(1), 1, list(starts))
     return attach_small_data(cluster.state, instruct, bytes_max=room), starts[0].token
 
 
-def test_every_answer_that_a_small_job_needs_comes_with_its_attempts(cluster: FakeCluster) -> None:  # noqa: F811
-    """A worker would ask four times, one after the other."""
+def test_small_job_gets_all_data_piggybacked(cluster: FakeCluster) -> None:  # noqa: F811
+    """The worker would otherwise make four sequential requests."""
     submit(cluster, maps=2)
     assert told(cluster, "setup")[0].blobs == (b"plan" + JOB.encode(), b"code")
     cluster.finish_all("setup")
@@ -37,14 +37,14 @@ def test_every_answer_that_a_small_job_needs_comes_with_its_attempts(cluster: Fa
     assert len(reduces.items) == 2
     assert reduces.answers == {first: map_outputs(cluster.state, JOB, MAP, 1)}, "once for both"
     cluster.finish_all("reduce")
-    for _ in range(3):  # The commit is decided, its step assigned, and told.
+    for _ in range(3):  # Commit, assign the publication, and send it.
         cluster.tick()
     publish, first = told(cluster, "publish")
     assert publish.answers == {first: winners(cluster.state, JOB)}
 
 
-def test_what_is_large_is_left_to_be_asked_for(cluster: FakeCluster) -> None:  # noqa: F811
-    """An instruction must fit a frame, whatever the job."""
+def test_large_data_is_not_piggybacked(cluster: FakeCluster) -> None:  # noqa: F811
+    """An instruction must always fit in a frame."""
     submit(cluster, maps=500)
     assert not told(cluster, "setup", room=10)[0].blobs
     cluster.finish_all("setup")

@@ -1,4 +1,4 @@
-"""The way of a client's operation through a master: no task on it, and answered by the cycle that applied it."""
+"""The fast path for client operations: no asyncio task, and a response in the same cycle that applies them."""
 
 from pathlib import Path
 from typing import Any
@@ -19,9 +19,10 @@ from tests.support.rpc_fakes import dial, run, until
 ME, ADDRESS, CLUSTER, TOKEN = MemberId("a" * 32), "127.0.0.1:1", "c" * 32, "the-token"
 
 
-def test_operations_of_clients_take_no_task_and_leave_when_they_are_applied(tmp_path: Path) -> None:
-    """A task for each costs a tenth of what a master can carry; an answer that waits for the end of the loop's turn
-    waits for the other members' acknowledgements too, which are read before."""
+def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) -> None:
+    """A task per operation costs a tenth of a master's throughput. A response deferred to the end of the loop iteration
+    would also wait behind the other members' acknowledgements.
+    """
     settings = Settings()
     directory = tmp_path / "master-0"
     init_store(str(directory), cluster_id=CLUSTER, member=ME, slot=0, members=(Member(ME, 0, ADDRESS),))
@@ -54,7 +55,7 @@ def _put(client: ClientId) -> Ask:
 
 
 def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
-    """What is answered by a task from now on, and how many connections had answers when the driver let them leave."""
+    """Record the requests that are handled by a task, and the number of connections with responses at each flush."""
     asked: list[msgspec.Struct] = []
     left: list[int] = []
     answer, outbox = server._requests.answer, server._server.outbox

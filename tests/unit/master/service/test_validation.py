@@ -1,4 +1,4 @@
-"""No value makes a master fail: a short run of the fuzzer, and what it has found."""
+"""No input value may crash a master: a short fuzzer run, plus regression tests for its findings."""
 
 import asyncio
 from types import SimpleNamespace
@@ -49,7 +49,7 @@ MAP, REDUCE, SETUP, CLEANUP = map(StageName, ("map", "reduce", "setup", "cleanup
 BLOB = blob_hash(b"blob")
 
 
-def test_fuzzed_requests_are_refused_or_carried_out() -> None:
+def test_fuzzed_requests_are_rejected_or_executed() -> None:
     campaign = Campaign(1, validated=True)
     campaign.run(200)
     assert campaign.asked == set(REQUESTS)
@@ -78,7 +78,7 @@ class Scene(FuzzedMaster):
         return through_wire(asyncio.run(self.requests.answer(message)), to_master=False)
 
     def submit(self, number: int = 1, *, tasks: int = 2, **fields: Any) -> JobId:
-        """Submit a job, by default of maps only. Nothing is assigned, because no worker has sent a heartbeat."""
+        """Submit a job, map-only by default. Nothing is assigned, because no worker has sent a heartbeat."""
         id, stages = job_id_from_number(number), [StageSpec(MAP, TaskKind.MAP, tasks, final=True)]
         job = replace(SubmitJob(id, "job", f"/out/{number}", BLOB, BLOB, stages, 1, 1), **fields)
         self.ask(SubmitWithBlobs(job, {BLOB: b"blob"}))
@@ -132,34 +132,34 @@ class Scene(FuzzedMaster):
         ({"stages": [StageSpec(MAP, TaskKind.MERGE, 1, True)]}, "found kind merge"),
     ],
 )
-def test_invalid_job_is_refused_by_field(fields: dict[str, Any], message: str) -> None:
+def test_invalid_job_is_rejected_naming_field(fields: dict[str, Any], message: str) -> None:
     scene = Scene()
     with pytest.raises(SpecError, match=message):
         scene.submit(**fields)
     assert not scene.state.jobs
 
 
-def test_invalid_output_fails_its_job_by_field() -> None:
+def test_invalid_output_fails_job_naming_field() -> None:
     scene = Scene()
     job = scene.start()
     scene.report(scene.output(job, schema="no JSON"))
     assert "schema: found 'no JSON'" in scene.ask(GetJob(job)).error.message
 
 
-def test_schemas_of_an_old_log_merge_without_an_exception() -> None:
+def test_schemas_from_old_log_merge_without_exception() -> None:
     short = [schema for schema in SCHEMAS if len(schema) < 100_000]
     merged = {merge_schemas(one, other) for one in short for other in short if one != other}
     assert '["float","str"]' in merged and all(schema.encode() for schema in merged if schema)
 
 
-def test_locations_that_would_take_gigabytes_are_refused() -> None:
+def test_locations_that_expand_to_gigabytes_are_rejected() -> None:
     hosts = [[DataHost(f"host{number}")] for number in range(1_000)]
     check_locations(encode_locations(hosts), splits=1_000)
     with pytest.raises(Refused, match="too large"):
         check_locations(encode_locations(hosts), splits=10)
 
 
-def test_too_many_counters_fail_the_job_and_leave_the_list_of_jobs_readable() -> None:
+def test_too_many_counters_fail_job_and_keep_job_list_readable() -> None:
     scene = Scene()
     job = scene.start(tasks=3, params={"large": "x" * 300_000})
     for partition, count in enumerate((2_000, 3_500)):
@@ -174,8 +174,8 @@ def wide_schema(letter: str, chars: int) -> str:
     return f'["str",{{"{letter * chars}":"int"}}]'
 
 
-def test_tasks_of_a_wide_table_start_in_messages_that_fit() -> None:
-    """Each Start has the schema, so 50 of these would not fit one frame."""
+def test_starts_with_wide_schema_fit_in_frames() -> None:
+    """Each Start carries the schema, so 50 of them would not fit in one frame."""
     scene = Scene(slots=50)
     job = scene.start(tasks=101)
     scene.report(scene.output(job, schema=wide_schema("a", 30_000)))
@@ -184,7 +184,7 @@ def test_tasks_of_a_wide_table_start_in_messages_that_fit() -> None:
     assert [len(held) for held in scene.held.values()] == [50, 50]
 
 
-def test_schema_beyond_a_frame_fails_its_job() -> None:
+def test_schema_larger_than_frame_fails_job() -> None:
     scene = Scene()
     job = scene.start(tasks=4)
     for partition, letter in enumerate("abc"):
@@ -194,11 +194,11 @@ def test_schema_beyond_a_frame_fails_its_job() -> None:
     assert "the schema of the output is too large" in scene.ask(GetJob(job)).error.message
 
 
-# --- orders of events that the fuzzer has found -----------------------------------------------------------------------
+# --- event orders found by the fuzzer ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("level", [2, LEVEL])
-def test_clean_up_given_up_beside_a_second_attempt_leaves_a_readable_snapshot(level: int) -> None:
+def test_abandoned_cleanup_with_speculative_attempt_leaves_readable_snapshot(level: int) -> None:
     scene = Scene(level)
     job = scene.start()
     scene.apply(Kill(job, ""))
@@ -212,7 +212,7 @@ def test_clean_up_given_up_beside_a_second_attempt_leaves_a_readable_snapshot(le
 
 
 @pytest.mark.parametrize("level", [2, LEVEL])
-def test_chain_whose_set_up_is_done_meanwhile_keeps_the_index_of_slots_right(level: int) -> None:
+def test_chain_with_already_finished_setup_keeps_slot_index_consistent(level: int) -> None:
     scene = Scene(level)
     stages = [StageSpec(MAP, TaskKind.MAP, 1, False), StageSpec(REDUCE, TaskKind.REDUCE, 1, True, MAP)]
     job, worker = scene.start(stages=stages), scene.workers[0]
@@ -222,7 +222,7 @@ def test_chain_whose_set_up_is_done_meanwhile_keeps_the_index_of_slots_right(lev
     scene.check()
 
 
-# --- bugs -------------------------------------------------------------------------------------------------------------
+# --- fault containment ------------------------------------------------------------------------------------------------
 
 
 def plant_bug(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
@@ -242,7 +242,7 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
     unlucky, other = scene.start(1, name="unlucky"), scene.start(2)
     items = [scene.output(other, 0), scene.output(unlucky, 0), scene.output(other, 1)]
     scene.assign(unlucky, MAP, 1)
-    scene.check()  # From now on the replica is one that has restored a snapshot.
+    scene.check()  # From here on, the replica is restored from a snapshot.
     plant_bug(monkeypatch, ZeroDivisionError())
     with pytest.raises(Unavailable):
         scene.report(*items)
@@ -260,7 +260,7 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("error", [MemoryError(), RecursionError()], ids=repr)
-def test_error_of_one_machine_is_not_contained(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+def test_machine_dependent_error_is_not_contained(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     scene = Scene()
     item = scene.output(scene.start(name="unlucky"))
     plant_bug(monkeypatch, error)
@@ -268,8 +268,8 @@ def test_error_of_one_machine_is_not_contained(monkeypatch: pytest.MonkeyPatch, 
         scene.report(item)
 
 
-def test_damaged_index_is_not_contained() -> None:
-    """Other masters, whose index is right, would not fail the job."""
+def test_corrupt_index_is_not_contained() -> None:
+    """Other masters, whose index is intact, would not fail the job."""
     scene = Scene()
     item = scene.output(scene.start())
     scene.state.assigned.slots = SlotCounts()
@@ -277,7 +277,7 @@ def test_damaged_index_is_not_contained() -> None:
         scene.report(item)
 
 
-def test_bug_after_the_commit_point_never_fails_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bug_after_commit_point_never_fails_job(monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Scene()
     job = scene.start(tasks=1)
     scene.report(scene.output(job))
@@ -289,7 +289,7 @@ def test_bug_after_the_commit_point_never_fails_the_job(monkeypatch: pytest.Monk
     assert scene.state.jobs[job].state == JobState.COMMITTING
 
 
-def test_leader_whose_ticks_fail_records_it_and_hands_over() -> None:
+def test_leader_with_failing_ticks_records_event_and_transfers_leadership() -> None:
     events: list[str] = []
     server: Any = MasterServer.__new__(MasterServer)
     vars(server).update(

@@ -1,4 +1,4 @@
-"""The table of a job's commit: every pair of state and event, legal or not."""
+"""The job transition table, checked for every pair of phase and event."""
 
 import pytest
 
@@ -23,8 +23,8 @@ ALL_PAIRS = [(state, event) for state in JobPhase for event in JobEvent]
 
 
 @pytest.mark.parametrize(("state", "event"), ALL_PAIRS)
-def test_every_pair_moves_is_ignored_is_refused_or_is_impossible(state: JobPhase, event: JobEvent) -> None:
-    """A pair in two tables, or one that silently moves, would let two masters' reading of one log differ from docs."""
+def test_every_pair_is_in_exactly_one_category(state: JobPhase, event: JobEvent) -> None:
+    """Each pair must be a transition, ignored, refused or impossible, so that behavior matches the documentation."""
     pair = (state, event)
     assert (pair in TRANSITIONS) + (pair in IGNORED) + (pair in REFUSED) <= 1
     if pair in TRANSITIONS:
@@ -39,8 +39,8 @@ def test_every_pair_moves_is_ignored_is_refused_or_is_impossible(state: JobPhase
             next_phase(state, event)
 
 
-def test_the_impossible_pairs_are_these() -> None:
-    """Listed one by one: an entry that becomes possible must be thought about, not swallowed."""
+def test_impossible_pairs_match_explicit_list() -> None:
+    """The explicit list forces a review whenever a pair becomes possible."""
     impossible = {pair for pair in ALL_PAIRS if pair not in TRANSITIONS and pair not in IGNORED and pair not in REFUSED}
     retracted = {JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLISHED_AFTER_ALL}
     late = {JobEvent.PUBLISHED, JobEvent.PUBLISH_REFUSED, *retracted}
@@ -52,8 +52,8 @@ def test_the_impossible_pairs_are_these() -> None:
     assert impossible == expected
 
 
-def test_nothing_is_published_unless_the_commit_is_decided() -> None:
-    """A publication reachable without CommitJob would show readers the output of a job that may still fail."""
+def test_publication_is_reachable_only_through_commit() -> None:
+    """Readers must never see the output of a job that may still fail."""
     for (state, _), following in TRANSITIONS.items():
         if following in (JobPhase.COMMITTED, JobPhase.RETRACTING):
             assert state in (JobPhase.COMMITTING, JobPhase.RETRACTING)
@@ -61,8 +61,8 @@ def test_nothing_is_published_unless_the_commit_is_decided() -> None:
             assert state is JobPhase.RUNNING
 
 
-def test_an_ended_job_keeps_its_end() -> None:
-    """A late event that turned COMMITTED into FAILED would contradict what clients were told."""
+def test_final_state_never_changes() -> None:
+    """A late event that turned COMMITTED into FAILED would contradict what clients have seen."""
     for state in filter(is_ended, JobPhase):
         for event in JobEvent:
             try:
@@ -73,15 +73,15 @@ def test_an_ended_job_keeps_its_end() -> None:
 
 
 @pytest.mark.parametrize("state", [JobPhase.COMMITTING, JobPhase.RETRACTING])
-def test_a_decided_job_cannot_be_killed(state: JobPhase) -> None:
+def test_committing_job_cannot_be_killed(state: JobPhase) -> None:
     """An abort after CommitJob would race with a publisher that is already renaming."""
     for event in (JobEvent.KILL, JobEvent.FAIL):
         with pytest.raises(Refused, match="too late"):
             next_phase(state, event)
 
 
-def test_every_state_that_is_not_an_end_has_a_step_due_or_runs() -> None:
-    """A state with no step due would wait for ever; a tidy state with one would be cleaned for ever."""
+def test_every_unfinished_phase_is_running_or_has_commit_task_due() -> None:
+    """A phase with nothing due would hang, and a clean phase with a task due would be cleaned up forever."""
     for state in JobPhase:
         if is_cleaned_up(state) or state is JobPhase.RUNNING:
             assert commit_task_due(state) is None
@@ -91,8 +91,8 @@ def test_every_state_that_is_not_an_end_has_a_step_due_or_runs() -> None:
     assert public_state(JobPhase.RETRACTING) is JobState.COMMITTING
 
 
-def test_every_state_is_reached_and_every_untidy_state_can_become_tidy() -> None:
-    """A dead end would hold the output's path lock for ever."""
+def test_every_phase_is_reachable_and_can_reach_clean_phase() -> None:
+    """A dead end would hold the output path lock forever."""
     reached = {JobPhase.QUEUED}
     while grown := {following for (state, _), following in TRANSITIONS.items() if state in reached} - reached:
         reached |= grown

@@ -1,4 +1,4 @@
-"""Partitions that are split: what is split, who reads what, and that a loss in the middle changes no result."""
+"""Splitting of skewed partitions: when it happens, what each task reads, and recovery from lost output."""
 
 import msgspec
 import pytest
@@ -32,11 +32,11 @@ MAPS, REDUCES = 4, 3
 
 
 class Splitting(FakeCluster):
-    """Two workers; each map gives partition HEAVY a hundred times what it gives the others."""
+    """A cluster of two workers in which each map writes a hundred times more to partition HEAVY than to the others."""
 
     def __init__(self, rule: SplitRule | None = RULE) -> None:
         super().__init__()
-        self.schemas: dict[int, str] = {}  # Of the tables that reduces write.
+        self.schemas: dict[int, str] = {}  # Schemas of the tables that reduces write.
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
@@ -53,7 +53,7 @@ class Splitting(FakeCluster):
         return (start.attempt.partition + 1) << (8 if start.kind is TaskKind.MERGE else 0)
 
     def input_digest(self, start: Start) -> int:
-        """What an attempt reads that follows its instruction now."""
+        """Return the digest of the input that an attempt would read now."""
         table = self.job.stages[start.reads]
         share = start.share or Share(0, 0, table.spec.tasks)
         return sum(table.digest[share.first : share.last]) & DIGEST_MASK
@@ -73,7 +73,7 @@ class Splitting(FakeCluster):
         return OutputDone(attempt, token, [file], input_digest, {"r": 1})
 
     def end(self, stage: str, count: int = 100) -> list[Verdict]:
-        """Attempts of a stage that run now end well."""
+        """Finish the running attempts of a stage successfully."""
         self.tick()
         self.tick()
         verdicts = []
@@ -93,8 +93,8 @@ def cluster() -> Splitting:
     return Splitting()
 
 
-def test_a_partition_far_above_the_median_is_reduced_in_parts(cluster: Splitting) -> None:
-    """It would be the last to end; the other reduces do not wait for its parts."""
+def test_partition_far_above_median_is_split(cluster: Splitting) -> None:
+    """It would otherwise finish last. The other reduces do not wait for its merges."""
     cluster.end("map")
     assert list(cluster.job.stages) == ["map", "reduce-parts", "reduce"]
     assert cluster.start_of("reduce-parts", 0)[1].share == Share(HEAVY, 0, 2)
@@ -108,8 +108,8 @@ def test_a_partition_far_above_the_median_is_reduced_in_parts(cluster: Splitting
     assert cluster.job.all_sealed()
 
 
-def test_without_a_rule_status_names_the_partition_and_nothing_is_split() -> None:
-    """A reducer of the user's may not be associative; its user must still see why one task takes so long."""
+def test_skew_is_reported_but_not_split_without_rule() -> None:
+    """A user-defined reducer may not be associative, but the user must still see why one task is slow."""
     cluster = Splitting(rule=None)
     cluster.end("map")
     assert list(cluster.job.stages) == ["map", "reduce"]
@@ -121,8 +121,8 @@ def test_without_a_rule_status_names_the_partition_and_nothing_is_split() -> Non
     assert job_list(cluster.state, ListJobs()).jobs[0].skew is None
 
 
-def test_the_heaviest_partition_is_reduced_first() -> None:
-    """Begun last, it would run alone while all other slots wait."""
+def test_largest_partition_is_reduced_first() -> None:
+    """If it started last, it would run alone while all other slots sat idle."""
     cluster = Splitting(rule=None)
     cluster.end("map")
     cluster.tick()
@@ -131,8 +131,8 @@ def test_the_heaviest_partition_is_reduced_first() -> None:
     assert [start.attempt.partition for _, start in started] == [HEAVY, 0, 2]
 
 
-def test_a_worker_lost_with_parts_costs_these_parts(cluster: Splitting) -> None:
-    """The reduce must wait for them, and its late result of the old ones counts as long as they are the same."""
+def test_worker_loss_reruns_its_merges(cluster: Splitting) -> None:
+    """The reduce waits for them, but a late result based on the old merges is accepted if they are identical."""
     cluster.end("map")
     cluster.end("reduce-parts")
     owner = SessionId(cluster.job.stages[PARTS].owner[0])
@@ -146,8 +146,8 @@ def test_a_worker_lost_with_parts_costs_these_parts(cluster: Splitting) -> None:
     assert cluster.job.all_sealed()
 
 
-def test_a_split_partition_that_is_written_again_gets_its_lost_parts_again(cluster: Splitting) -> None:
-    """They went with a worker when nobody needed them any more; then a later part of the table had wider types."""
+def test_rewritten_split_partition_recomputes_lost_merges(cluster: Splitting) -> None:
+    """The merges were lost while unneeded, and then a later part of the table widened the schema."""
     cluster.schemas = {0: '["str","float"]', HEAVY: '["str","int"]', 2: '["str","float"]'}
     cluster.end("map")
     cluster.end("reduce-parts")
@@ -166,8 +166,8 @@ def test_a_split_partition_that_is_written_again_gets_its_lost_parts_again(clust
     assert cluster.job.phase == JobPhase.COMMITTING
 
 
-def test_a_part_made_of_maps_that_changed_is_refused_and_made_again(cluster: Splitting) -> None:
-    """Its rows would be those of a map output that no other partition is made of."""
+def test_merge_of_changed_map_output_is_rejected_and_rerun(cluster: Splitting) -> None:
+    """Its rows would come from a map output that no other partition uses."""
     cluster.end("map")
     session, late = cluster.start_of("reduce-parts", 0)
     made = cluster.result(late)
@@ -190,8 +190,8 @@ def test_a_part_made_of_maps_that_changed_is_refused_and_made_again(cluster: Spl
     assert cluster.state.locks.winners[(JOB, REDUCE)][0].input_digest == 99 + 2 + 3 + 4
 
 
-def test_a_reduce_that_read_other_parts_loses(cluster: Splitting) -> None:
-    """A part that ran again and came out otherwise is in no output beside the one that it replaced."""
+def test_reduce_that_read_stale_merges_does_not_win(cluster: Splitting) -> None:
+    """The output must not mix a merge's old result with its differing rerun."""
     cluster.end("map")
     cluster.end("reduce-parts")
     session, reduce = cluster.start_of("reduce", HEAVY)
@@ -207,8 +207,8 @@ def test_a_reduce_that_read_other_parts_loses(cluster: Splitting) -> None:
     assert cluster.job.all_sealed()
 
 
-def test_a_part_offered_after_a_restart_counts_if_its_maps_are_those_recorded(cluster: Splitting) -> None:
-    """A process crash would cost what its merges did."""
+def test_offered_merge_is_accepted_if_its_map_output_is_current(cluster: Splitting) -> None:
+    """A process crash must not lose finished merges."""
     cluster.end("map")
     session, start = cluster.start_of("reduce-parts", 0)
     made = cluster.result(start)
@@ -226,8 +226,8 @@ def test_a_part_offered_after_a_restart_counts_if_its_maps_are_those_recorded(cl
     assert cluster.propose(Offer(again, [good])) == [True]
 
 
-def test_losing_maps_after_the_parts_are_read_ends_no_reduce_of_theirs(cluster: Splitting) -> None:
-    """It reads parts only: to end it would waste what it has done."""
+def test_map_loss_does_not_stop_reduce_of_split_partition(cluster: Splitting) -> None:
+    """That reduce reads only merge output, so stopping it would waste work."""
     cluster.end("map")
     cluster.end("reduce-parts")
     _, start = cluster.start_of("reduce", HEAVY)
@@ -240,8 +240,8 @@ def test_losing_maps_after_the_parts_are_read_ends_no_reduce_of_theirs(cluster: 
     assert cluster.job.stages[REDUCE].ends.get(EndCause.LOST_INPUT) == 2  # Partitions 0 and 2.
 
 
-def test_a_split_job_restored_in_the_middle_is_the_same(cluster: Splitting) -> None:
-    """A restored master would schedule, or accept, what the others do not."""
+def test_split_job_survives_snapshot_restore(cluster: Splitting) -> None:
+    """A restored master must schedule and accept the same things as the others."""
     cluster.end("map")
     cluster.end("reduce-parts", count=1)
     restored = decode_state(encode_state(cluster.state))
@@ -252,26 +252,26 @@ def test_a_split_job_restored_in_the_middle_is_the_same(cluster: Splitting) -> N
 @pytest.mark.parametrize(
     ("sizes", "maps", "found"),
     [
-        ([300, 10, 10, 10], 8, {0: (0, 3)}),  # As many parts as have bytes_min / factor.
+        ([300, 10, 10, 10], 8, {0: (0, 3)}),  # Parts of bytes_min / factor each.
         ([600, 150, 150, 150], 8, {0: (0, 4)}),  # Parts are as large as the median.
         ([4000, 10, 10, 10], 8, {0: (0, 4)}),  # parts_max.
         ([4000, 10, 10, 10], 3, {0: (0, 3)}),  # No more parts than maps.
         ([4000, 10, 10, 10], 1, {}),
         ([4000, 2000, 2000, 1000], 8, {}),  # Not far above the median.
-        ([290, 10, 10, 10], 8, {}),  # Too small to matter.
+        ([290, 10, 10, 10], 8, {}),  # Too small to split.
         ([4000, 3000, 10, 10, 10], 8, {0: (0, 4), 1: (4, 4)}),
-        ([4000], 8, {}),  # The only one is its own median.
+        ([4000], 8, {}),  # A sole partition is its own median.
     ],
 )
-def test_what_is_split_follows_from_sizes_alone(sizes: list[int], maps: int, found: dict[int, tuple[int, int]]) -> None:
-    """A part costs a task and a read: small ones do not pay."""
+def test_split_depends_only_on_sizes(sizes: list[int], maps: int, found: dict[int, tuple[int, int]]) -> None:
+    """Each part costs a task and an extra read, so small ones are not worthwhile."""
     sums = PartitionSizes()
     sums.add(Weights(tuple(PartitionWeight(p, size, 1) for p, size in enumerate(sizes))), sum(sizes))
     assert sums.splits(SplitRule(3, 300, 4), partitions=len(sizes), maps=maps) == found
 
 
-def test_sums_stay_bounded_and_keep_the_heaviest() -> None:
-    """A job of a million reducers and keys must not fill the masters' memory, nor hide its heaviest partition."""
+def test_size_statistics_are_bounded_and_keep_largest() -> None:
+    """A million partitions and keys must neither exhaust the masters' memory nor hide the largest partition."""
     sums = PartitionSizes()
     for number in range(200):
         sizes = tuple(PartitionWeight(number * 31 + p, 10 + p, 1) for p in range(31))

@@ -1,12 +1,12 @@
-"""The masters' state as bytes: taken from the state's own memory, which goes on changing."""
+"""Snapshots are encoded directly from the live state's memory, which keeps changing afterwards."""
 
 from jobrunner.ids import JobId, StageName
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
 from tests.support.fake_cluster import state_with_tasks
 
 
-def test_tables_change_and_grow_after_a_snapshot_and_the_snapshot_stays_as_it_was() -> None:
-    """A view of a column that outlives the encoding would stop every later assignment, or show in the bytes."""
+def test_snapshot_is_independent_of_later_state_changes() -> None:
+    """A column view that outlived the encoding would block later assignments or alter the snapshot's bytes."""
     state = state_with_tasks(5)
     encoder = SnapshotEncoder()
     data = encoder.encode(state)

@@ -1,4 +1,4 @@
-"""What followers of events are told."""
+"""The change feed for event subscribers."""
 
 import pytest
 
@@ -14,8 +14,8 @@ def cluster() -> FakeCluster:
     return cluster
 
 
-def test_a_follower_hears_of_each_change_once(cluster: FakeCluster) -> None:
-    """Else a page would load again and again, or stand still."""
+def test_subscriber_receives_each_change_once(cluster: FakeCluster) -> None:
+    """Duplicates would make the web UI reload constantly, and omissions would leave it stale."""
     log = ChangeLog()
     assert log.since(cluster.state, 10, after=-1).reset
     start_job(cluster, maps=2, reduces=1)
@@ -27,8 +27,8 @@ def test_a_follower_hears_of_each_change_once(cluster: FakeCluster) -> None:
     assert (job.stages[0].name, job.stages[0].done) == ("map", 2)
 
 
-def test_whoever_comes_from_another_master_goes_on_or_is_told_to_load_again(cluster: FakeCluster) -> None:
-    """Entries have the same index on all masters, but this one may not have watched since then."""
+def test_subscriber_from_another_master_resumes_or_must_reload(cluster: FakeCluster) -> None:
+    """Log indexes are the same on all masters, but this one may not have tracked changes that far back."""
     log = ChangeLog()
     start_job(cluster)
     log.since(cluster.state, 20, after=-1)

@@ -1,4 +1,4 @@
-"""What a job remembers of its own past, and how it is told."""
+"""A job's event history and its views."""
 
 import pytest
 
@@ -27,8 +27,8 @@ def whats(told: JobHistory) -> list[str]:
     return [event.what for event in told.events]
 
 
-def test_a_story_tells_every_transition_with_its_cause(cluster: FakeCluster) -> None:
-    """Otherwise people read three masters' and all workers' logs to learn why a job took an hour."""
+def test_history_lists_every_transition_with_cause(cluster: FakeCluster) -> None:
+    """Users should not need the logs of every master and worker to learn why a job was slow."""
     sessions = start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     cluster.propose(EndSession(sessions[0], "silent for 5.0 s"))
@@ -42,8 +42,7 @@ def test_a_story_tells_every_transition_with_its_cause(cluster: FakeCluster) -> 
     assert [event.number for event in told.events] == list(range(1, len(told.events) + 1))
 
 
-def test_a_story_of_a_task_leaves_other_tasks_out(cluster: FakeCluster) -> None:
-    """Of 10,000 tasks, one is asked about."""
+def test_task_history_omits_other_tasks(cluster: FakeCluster) -> None:
     start_job(cluster, maps=2, reduces=1)
     task = TaskId(JOB, MAP, 1)
     events = job_history(cluster.state, GetHistory(JOB, task)).events
@@ -51,8 +50,8 @@ def test_a_story_of_a_task_leaves_other_tasks_out(cluster: FakeCluster) -> None:
     assert any(event.what == "submitted" for event in events)
 
 
-def test_the_present_of_a_task_says_what_it_waits_for(cluster: FakeCluster) -> None:
-    """A task that does not run looks like a fault until it is known what it waits for."""
+def test_task_history_includes_current_wait_reason(cluster: FakeCluster) -> None:
+    """Without a reason, a waiting task looks like a fault."""
     start_job(cluster, maps=2, reduces=1)
     now = job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now
     assert now == "waits for all of map: 0 of 2 are done"
@@ -63,8 +62,8 @@ def test_the_present_of_a_task_says_what_it_waits_for(cluster: FakeCluster) -> N
     assert job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now == "done"
 
 
-def test_failures_stay_in_the_story_of_a_large_job() -> None:
-    """They are what is asked for, and ordinary events outnumber them by thousands."""
+def test_failures_are_retained_in_history_of_large_job() -> None:
+    """Failures are the most useful events, but ordinary events vastly outnumber them."""
     chronicle = JobEventLog()
     for number in range(100):
         attempt = AttemptId(JOB, MAP, number, 0)
@@ -76,8 +75,8 @@ def test_failures_stay_in_the_story_of_a_large_job() -> None:
     assert chronicle.dropped == 90 and len(chronicle.events()) == 14
 
 
-def test_a_story_comes_in_pages(cluster: FakeCluster) -> None:
-    """A thousand events are more than a frame."""
+def test_history_is_paginated(cluster: FakeCluster) -> None:
+    """A thousand events do not fit in one frame."""
     start_job(cluster, maps=4, reduces=1)
     whole = job_history(cluster.state, GetHistory(JOB))
     first = job_history(cluster.state, GetHistory(JOB), bytes_max=1)
@@ -86,8 +85,8 @@ def test_a_story_comes_in_pages(cluster: FakeCluster) -> None:
     assert [*first.events, *rest.events] == whole.events
 
 
-def test_an_attempt_is_told_with_its_own_end(cluster: FakeCluster) -> None:
-    """The task may be done by now, while this attempt failed."""
+def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
+    """The task may have finished even though this attempt failed."""
     sessions = start_job(cluster, maps=2, reduces=1)
     running = cluster.state.jobs[JOB].stages[MAP].running[0]
     failed = Failed(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
@@ -101,8 +100,8 @@ def test_an_attempt_is_told_with_its_own_end(cluster: FakeCluster) -> None:
     assert "nothing is known" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
 
 
-def test_a_lock_s_story_has_the_reason_of_a_forced_release() -> None:
-    """Whoever lost it must learn that it was an operator, and why."""
+def test_lock_history_includes_reason_for_forced_release() -> None:
+    """The former holder must be able to see that an operator released the lock, and why."""
     holder = LockOwner("me@here", ClientId(4), Token(9), False, 1000)
     found = LockList(
         [LockInfo("a/b", [holder], [], 0, [], "")], False, [Forced("a/b", "old@there", Token(7), "host is gone", 500)],

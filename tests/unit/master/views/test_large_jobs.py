@@ -1,4 +1,4 @@
-"""Questions about a job with very many tasks: the leader answers them between its heartbeats."""
+"""Queries on very large jobs must be cheap enough for the leader to serve between heartbeats."""
 
 import asyncio
 from array import array
@@ -36,7 +36,7 @@ from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, columns_of, large
 from tests.support.master_invariants import check_state
 
 TASKS = 40_000
-TOUCHED_MAX = 4 * LOOKED_MAX  # Rows of a stage's columns that one request may look at, one by one.
+TOUCHED_MAX = 4 * LOOKED_MAX  # Column rows that one request may access individually.
 
 
 class Touches:
@@ -44,7 +44,7 @@ class Touches:
 
 
 class CountedColumn(array):  # type: ignore[type-arg]
-    """A column that counts the rows that Python code looks at. Copies of a part in one piece do not count."""
+    """A column that counts row accesses from Python code. Slice copies are not counted."""
 
     def __getitem__(self, index: Any) -> Any:
         Touches.count += isinstance(index, int)
@@ -74,7 +74,7 @@ class CountedStates(bytearray):
 
 
 class LeadingMaster:
-    """A leader with a state and nothing else."""
+    """A minimal leader that has only a state."""
 
     settings = Settings()
 
@@ -129,8 +129,8 @@ def state() -> MasterState:
     ],
     ids=lambda request: f"{type(request).__name__}-{getattr(request, 'after', '')}",
 )
-def test_no_request_looks_at_all_tasks(state: MasterState, request_: msgspec.Struct) -> None:
-    """One `jobrunner logs` on a job with a million tasks stopped the leader for seconds: the others elect a new one."""
+def test_no_request_scans_all_tasks(state: MasterState, request_: msgspec.Struct) -> None:
+    """Regression test: `jobrunner logs` on a million-task job stalled the leader long enough to cause an election."""
     requests = Requests(cast("Master", LeadingMaster(state)))
     Touches.count = 0
     with suppress(Unavailable):  # The job has no winners to publish yet.
@@ -138,8 +138,8 @@ def test_no_request_looks_at_all_tasks(state: MasterState, request_: msgspec.Str
     assert Touches.count <= TOUCHED_MAX
 
 
-def test_the_state_of_a_cluster_is_told_without_a_look_at_all_tasks(state: MasterState) -> None:
-    """`cluster status` counted the outputs of each draining worker, task by task."""
+def test_cluster_status_does_not_scan_all_tasks(state: MasterState) -> None:
+    """Regression test: `cluster status` counted each draining worker's outputs task by task."""
     for session in state.sessions.live.values():
         state.sessions.drain(session, on=True, reason="")
     Touches.count = 0
@@ -150,7 +150,7 @@ def test_the_state_of_a_cluster_is_told_without_a_look_at_all_tasks(state: Maste
         state.sessions.drain(session, on=False, reason="")
 
 
-# --- answers are complete, though they come in pages ------------------------------------------------------------------
+# --- pagination -------------------------------------------------------------------------------------------------------
 
 
 def all_attempts(state: MasterState, request: GetAttempts) -> list[AttemptInfo]:
@@ -164,8 +164,8 @@ def all_attempts(state: MasterState, request: GetAttempts) -> list[AttemptInfo]:
     return found
 
 
-def test_pages_of_attempts_leave_none_out_and_repeat_none() -> None:
-    """A page that begins one task too late hides the attempt that somebody looks for."""
+def test_attempt_pages_have_no_gaps_or_duplicates() -> None:
+    """An off-by-one cursor would hide attempts."""
     state = large_state(3_000)
     check_state(state)
     found = [info.attempt for info in all_attempts(state, GetAttempts(LARGE_JOB))]
@@ -176,8 +176,8 @@ def test_pages_of_attempts_leave_none_out_and_repeat_none() -> None:
         attempt_list(state, GetAttempts(LARGE_JOB, after="nowhere/x"), bytes_max=1_000)
 
 
-def test_open_tasks_without_attempts_do_not_end_the_list() -> None:
-    """A page may be empty: thousands of reopened tasks in a row have nothing to show."""
+def test_open_tasks_without_attempts_do_not_end_pagination() -> None:
+    """A page can be empty if it covers only reopened tasks."""
     state = large_state(2 * LOOKED_MAX + 10)
     stage = state.jobs[LARGE_JOB].stages[MAPS]
     for partition in range(2 * LOOKED_MAX):
@@ -186,8 +186,8 @@ def test_open_tasks_without_attempts_do_not_end_the_list() -> None:
     assert (page.attempts, page.next) == ([], f"map/{LOOKED_MAX}")
 
 
-def test_columns_have_what_each_task_took_and_where(state: MasterState) -> None:
-    """The timeline is drawn from them alone."""
+def test_columns_include_duration_and_worker_of_each_task(state: MasterState) -> None:
+    """The timeline is drawn from these columns alone."""
     first = task_columns(state, GetColumns(LARGE_JOB, MAPS))
     rest = task_columns(state, GetColumns(LARGE_JOB, MAPS, COLUMN_ROWS_MAX))
     assert [len(page.state) for page in (first, rest)] == [COLUMN_ROWS_MAX, TASKS - COLUMN_ROWS_MAX]
@@ -204,8 +204,8 @@ def test_columns_have_what_each_task_took_and_where(state: MasterState) -> None:
 
 
 @pytest.mark.parametrize("known", [0, 1, 4, 7])
-def test_the_median_partition_is_known_without_a_list_of_all(known: int) -> None:
-    """A list of a million partitions was sorted for each status."""
+def test_median_partition_is_computed_without_listing_all(known: int) -> None:
+    """Regression test: each status request sorted a list of a million partitions."""
     sizes = PartitionSizes(bytes={number: 10 + number for number in range(known)})
     for partitions in range(max(1, known), 16):
         every = [*sizes.bytes.values(), *[0] * (partitions - known)]

@@ -1,4 +1,4 @@
-"""What the masters remember for people: when, where and how long tasks ran, what jobs wrote, who came and went."""
+"""Records kept for display: task timings, output totals, time estimates and cluster events."""
 
 from itertools import pairwise
 
@@ -24,8 +24,8 @@ def numbers(column: bytes, size: int = 4) -> list[int]:
     return [int.from_bytes(column[at : at + size], "little") for at in range(0, len(column), size)]
 
 
-def test_columns_tell_when_and_where_a_task_ran_and_how_much_it_read(cluster: FakeCluster) -> None:  # noqa: F811
-    """They are all that is left of it when its worker is gone."""
+def test_columns_record_task_timing_worker_and_bytes_read(cluster: FakeCluster) -> None:  # noqa: F811
+    """They are the only record of a task once its worker is gone."""
     start_job(cluster, workers=1, maps=2, reduces=1)
     (session, first), (_, second) = cluster.running("map")
     cluster.wall_ms = 6_000
@@ -43,8 +43,8 @@ def test_columns_tell_when_and_where_a_task_ran_and_how_much_it_read(cluster: Fa
     cluster.finish(session, second)
 
 
-def test_an_attempt_cannot_begin_before_it_was_assigned(cluster: FakeCluster) -> None:  # noqa: F811
-    """A report that waited for a leader comes late, and clocks jump."""
+def test_attempt_start_time_is_not_before_assignment(cluster: FakeCluster) -> None:  # noqa: F811
+    """Reports can be delayed by an election, and clocks can jump."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     ((session, start),) = cluster.running("map")
     cluster.report(session, MapDone(start.attempt, start.token, 10, 1, 1, {}, ran_ms=1 << 40))
@@ -52,8 +52,8 @@ def test_an_attempt_cannot_begin_before_it_was_assigned(cluster: FakeCluster) ->
     assert (numbers(columns.began_ms), numbers(columns.ran_ms)) == ([0], [(1 << 32) - 1])
 
 
-def test_a_failed_attempt_keeps_its_record_and_its_times(cluster: FakeCluster) -> None:  # noqa: F811
-    """The record is the first thing that its user looks for."""
+def test_failed_attempt_keeps_input_record_and_times(cluster: FakeCluster) -> None:  # noqa: F811
+    """The offending record is the first thing that a user looks for."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     ((session, start),) = cluster.running("map")
     cluster.wall_ms = 4_000
@@ -64,8 +64,8 @@ def test_a_failed_attempt_keeps_its_record_and_its_times(cluster: FakeCluster) -
     assert (info.record, info.began_ms, info.ended_ms, info.worker_id) == ("BAD row 501", 2_500, 4_000, 0)
 
 
-def test_a_job_counts_what_its_sealed_partitions_hold(cluster: FakeCluster) -> None:  # noqa: F811
-    """The list of jobs says how much each has written, without reading its output."""
+def test_job_totals_cover_sealed_partitions(cluster: FakeCluster) -> None:  # noqa: F811
+    """The job list shows how much each job wrote without reading its output."""
     start_job(cluster, maps=2, reduces=3)
     finish_maps(cluster)
     session, start = cluster.running("reduce")[0]
@@ -75,8 +75,8 @@ def test_a_job_counts_what_its_sealed_partitions_hold(cluster: FakeCluster) -> N
     assert cluster.state.jobs[JOB].written == OutputTotals(3, 3, 3)
 
 
-def test_the_jobs_ahead_are_those_with_the_most_slots(cluster: FakeCluster) -> None:  # noqa: F811
-    """Who waits asks behind whom."""
+def test_jobs_ahead_are_those_with_most_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """A waiting user wants to know which jobs occupy the cluster."""
     start_job(cluster, workers=1, maps=4, reduces=1)
     other = job_id_from_number(8)
     cluster.submit(job=other, output="/other")
@@ -91,8 +91,8 @@ def test_the_jobs_ahead_are_those_with_the_most_slots(cluster: FakeCluster) -> N
 # --- time left -------------------------------------------------------------------------------------------------------
 
 
-def test_the_time_left_is_a_range_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
-    """A number that is wrong by half is worse than none."""
+def test_time_left_is_range_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
+    """A point estimate that is off by half is worse than none."""
     start_job(cluster, workers=1, maps=40, reduces=0)
     job = cluster.state.jobs[JOB]
     stage = job.stages[MAP]
@@ -105,8 +105,8 @@ def test_the_time_left_is_a_range_once_enough_tasks_have_finished(cluster: FakeC
     assert 18_000 < low < 21_000 < high < 30_000
 
 
-def test_a_stage_that_has_not_begun_makes_the_end_unknown(cluster: FakeCluster) -> None:  # noqa: F811
-    """Nobody knows how long its tasks take."""
+def test_time_left_is_unknown_before_stage_starts(cluster: FakeCluster) -> None:  # noqa: F811
+    """There are no run times for that stage yet."""
     start_job(cluster, workers=1, maps=2, reduces=2)
     cluster.finish(*cluster.running("map")[0])
     assert time_left(cluster.state.jobs[JOB], 2) is None
@@ -116,15 +116,15 @@ def test_a_stage_that_has_not_begun_makes_the_end_unknown(cluster: FakeCluster) 
 
 
 def register(cluster: FakeCluster, directory: str, number: int, host: str) -> int:  # noqa: F811
-    """Return the number that the worker gets."""
+    """Register a worker and return its assigned number."""
     command = RegisterSession(directory, "p", number, f"{host}:1", 1, HostInfo(host, "b", "n"), 1)
     id = cluster.propose(command)
     assert isinstance(id, int)
     return cluster.state.sessions.live[SessionId(id)].name
 
 
-def test_workers_of_different_machines_have_different_numbers(cluster: FakeCluster) -> None:  # noqa: F811
-    """Each machine counts from 0. To drain worker 0 would drain one on each of them."""
+def test_workers_on_different_machines_get_different_numbers(cluster: FakeCluster) -> None:  # noqa: F811
+    """Each machine numbers its workers from 0, so draining worker 0 would otherwise drain one on every machine."""
     assert [register(cluster, "a", 0, "ha"), register(cluster, "b", 0, "hb"), register(cluster, "c", 0, "hc")] == [
         0,
         1,
@@ -132,12 +132,12 @@ def test_workers_of_different_machines_have_different_numbers(cluster: FakeClust
     ]
     (second,) = (one.id for one in cluster.state.sessions.live.values() if one.directory == "b")
     cluster.propose(EndSession(second, "silent"))
-    assert register(cluster, "b", 0, "hb") == 1  # As before.
+    assert register(cluster, "b", 0, "hb") == 1  # Unchanged.
     assert register(cluster, "new", 2, "hc") == 2  # The same machine with a new disk.
 
 
-def test_the_chronicle_tells_who_came_and_went_and_why(cluster: FakeCluster) -> None:  # noqa: F811
-    """`a worker was lost` without a reason sends people to the logs of all machines."""
+def test_event_log_records_worker_joins_and_losses_with_cause(cluster: FakeCluster) -> None:  # noqa: F811
+    """Without the cause, an operator would have to search the logs of every machine."""
     session = cluster.register(0)
     cluster.propose(DrainWorkers([session], True, "new kernel"))
     cluster.propose(DrainWorkers([session], True, "again"))
@@ -154,8 +154,8 @@ def test_the_chronicle_tells_who_came_and_went_and_why(cluster: FakeCluster) -> 
     assert [info.reason for info in worker_infos(cluster.state, set())] == ["no heartbeat for 5 s"]
 
 
-def test_a_leader_records_once_that_it_leads(cluster: FakeCluster) -> None:  # noqa: F811
-    """An election is the first suspicion when a cluster was slow for a second."""
+def test_leader_records_its_election_once(cluster: FakeCluster) -> None:  # noqa: F811
+    """An election is the first suspect after a brief slowdown."""
     limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, master="master 1 (h:1)")
     cluster.leader = Controller(cluster.leader.epoch, 0.0, limits)
     cluster.tick()
@@ -163,8 +163,8 @@ def test_a_leader_records_once_that_it_leads(cluster: FakeCluster) -> None:  # n
     assert [(event.who, event.what) for event in cluster.state.chronicle.events] == [("master 1 (h:1)", "leads")]
 
 
-def test_the_chronicle_names_changes_of_the_group_of_masters() -> None:
-    """A group that lost a member long ago has less room for the next loss."""
+def test_event_log_records_membership_changes() -> None:
+    """A group that has lost a member tolerates fewer further failures."""
     old, new = (MasterMember(1, member, f"{member}:1", votes=True) for member in ("a", "b"))
     learner = msgspec.structs.replace(new, votes=False)
     steps = [MasterList(0, [old]), MasterList(1, [old, learner]), MasterList(2, [old, new]), MasterList(3, [new])]
@@ -176,8 +176,8 @@ def test_the_chronicle_names_changes_of_the_group_of_masters() -> None:
     ]
 
 
-def test_a_quantile_of_durations_is_rounded_up() -> None:
-    """One slow sync in a hundred is what people feel."""
+def test_duration_quantile_is_rounded_up() -> None:
+    """Users notice even one slow sync in a hundred."""
     durations = DurationCounts()
     assert durations.quantile_ms(0.99) is None
     for seconds in [0.0007] * 99 + [9.0]:
@@ -185,16 +185,16 @@ def test_a_quantile_of_durations_is_rounded_up() -> None:
     assert (durations.quantile_ms(0.99), durations.quantile_ms(1.0)) == (1.0, None)
 
 
-def test_the_chronicle_forgets_the_oldest_events() -> None:
-    """A worker that comes and goes for a month must not fill the masters."""
+def test_event_log_evicts_oldest_events() -> None:
+    """A flapping worker must not exhaust the masters' memory."""
     log = EventLog()
     for number in range(KEPT_MAX + 5):
         log.add(number, "worker 0", "joined")
     assert (len(log.events), log.events[0].number, log.count) == (KEPT_MAX, 6, KEPT_MAX + 5)
 
 
-def test_the_leader_knows_the_load_of_each_worker_until_it_is_lost(cluster: FakeCluster) -> None:  # noqa: F811
-    """A full disk is seen before it fails tasks."""
+def test_leader_tracks_worker_load_until_worker_is_lost(cluster: FakeCluster) -> None:  # noqa: F811
+    """This reveals a full disk before tasks start failing."""
     session = cluster.register(0)
     load = WorkerLoad(1, 2, 3, 4, 0.5)
     beat = WorkerHeartbeat(session, cluster.leader.epoch, 0, [])

@@ -1,4 +1,4 @@
-"""What a job waits for: a reason for every state in which it can stand."""
+"""Wait reasons for every state in which a job can be blocked."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def reason(cluster: FakeCluster, job: JobId = JOB) -> WaitReason:  # noqa: F811
 
 
 def tick_twice(cluster: FakeCluster) -> None:  # noqa: F811
-    """Assign what is due, and tell the workers."""
+    """Assign the due tasks and instruct the workers."""
     cluster.tick()
     cluster.tick()
 
@@ -37,8 +37,8 @@ def fail_commit_task(cluster: FakeCluster, message: str) -> None:  # noqa: F811
     cluster.held[session].pop(start.token, None)
 
 
-def test_a_job_without_workers_says_so(cluster: FakeCluster) -> None:  # noqa: F811
-    """It would look as if the job were slow."""
+def test_reason_reports_missing_workers(cluster: FakeCluster) -> None:  # noqa: F811
+    """The job would otherwise just look slow."""
     cluster.submit()
     assert reason(cluster) == WaitReason("a worker: none is alive", 1000)
     session = cluster.register(0)
@@ -46,8 +46,8 @@ def test_a_job_without_workers_says_so(cluster: FakeCluster) -> None:  # noqa: F
     assert reason(cluster) == WaitReason("a worker: all are draining", 1000)
 
 
-def test_a_set_up_that_fails_says_why(cluster: FakeCluster) -> None:  # noqa: F811
-    """Between two tries nothing runs, for up to some seconds."""
+def test_reason_reports_setup_failure(cluster: FakeCluster) -> None:  # noqa: F811
+    """Nothing runs during the backoff between retries, which can last several seconds."""
     cluster.submit()
     cluster.register(0)
     assert reason(cluster).text == "setup of the output's staging directory"
@@ -55,8 +55,8 @@ def test_a_set_up_that_fails_says_why(cluster: FakeCluster) -> None:  # noqa: F8
     assert reason(cluster).text.endswith("directory, which has failed 1 time and is being retried: no space left")
 
 
-def test_a_job_behind_another_one_says_who_has_the_slots(cluster: FakeCluster) -> None:  # noqa: F811
-    """People ask each other, or raise a priority."""
+def test_reason_names_job_that_holds_slots(cluster: FakeCluster) -> None:  # noqa: F811
+    """The user can then contact that job's owner or raise a priority."""
     start_job(cluster, workers=1, maps=4, reduces=1)
     cluster.submit(job=OTHER, output="/other")
     tick_twice(cluster)
@@ -70,8 +70,8 @@ def test_a_job_behind_another_one_says_who_has_the_slots(cluster: FakeCluster) -
 
 
 @pytest.mark.parametrize("event", ["publish", "retract"])
-def test_a_publication_that_fails_says_why(cluster: FakeCluster, event: str) -> None:  # noqa: F811
-    """The output is complete, and does not appear."""
+def test_reason_reports_publication_failure(cluster: FakeCluster, event: str) -> None:  # noqa: F811
+    """The output is complete but does not appear."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     for stage in ("map", "reduce"):
         tick_twice(cluster)
@@ -89,8 +89,8 @@ def test_a_publication_that_fails_says_why(cluster: FakeCluster, event: str) -> 
     assert reason(cluster).text.endswith("which has failed 1 time and is being retried: denied")
 
 
-def test_a_job_waits_for_map_output_that_was_lost(cluster: FakeCluster) -> None:  # noqa: F811
-    """Its maps were done, and run again."""
+def test_reason_reports_lost_map_output(cluster: FakeCluster) -> None:  # noqa: F811
+    """Maps that had finished are running again."""
     sessions = start_job(cluster, workers=2, maps=2, reduces=1)
     cluster.finish_all("map")
     cluster.tick()
@@ -100,8 +100,8 @@ def test_a_job_waits_for_map_output_that_was_lost(cluster: FakeCluster) -> None:
     assert "reduce: waits for map" in reason(cluster).text
 
 
-def test_without_a_majority_a_job_waits_for_one(cluster: FakeCluster) -> None:  # noqa: F811
-    """With --stale any master answers, and what it knows may be old."""
+def test_reason_reports_missing_quorum(cluster: FakeCluster) -> None:  # noqa: F811
+    """With --stale any master responds, and its state may be out of date."""
     cluster.submit()
     status = job_status(cluster.state, cluster.state.jobs[JOB])
     assert without_majority(status).waiting_for == NO_MAJORITY
@@ -111,8 +111,8 @@ def test_without_a_majority_a_job_waits_for_one(cluster: FakeCluster) -> None:  
     assert without_majority(ended) == ended
 
 
-def test_a_job_of_a_full_queue_waits_behind_the_jobs_of_this_queue() -> None:
-    """The largest job of another queue was blamed, although slots were free."""
+def test_reason_for_full_queue_names_jobs_in_that_queue() -> None:
+    """Regression test: the largest job of another queue was blamed, although slots were free."""
     shared = SharedCluster(SharingRules({"web": QueueRule(0.1, share_max=0.25)}))
     shared.register(0, slots=4)
     shared.add(1, 2)
@@ -123,8 +123,8 @@ def test_a_job_of_a_full_queue_waits_behind_the_jobs_of_this_queue() -> None:
     )
 
 
-def test_tasks_that_wait_for_a_gpu_say_so() -> None:
-    """They were said to wait for a slot, although slots were free."""
+def test_reason_reports_waiting_for_gpu() -> None:
+    """Regression test: the tasks were reported as waiting for a slot, although slots were free."""
     shared = SharedCluster()
     shared.register(0, slots=4, capacity=Capacity(gpus=1))
     job = shared.add(1, 3, needs=ResourceRequest(gpus=1))
