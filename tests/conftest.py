@@ -1,4 +1,4 @@
-"""What all tests rely on, and what a failed one says: its daemons' logs, and at the very end once more its reason."""
+"""Global test configuration and failure reporting: daemon logs, and a final summary of failure reasons."""
 
 import os
 import signal
@@ -7,15 +7,16 @@ from typing import Any
 
 import pytest
 
-_SHARING = [("integration", name) for name in ("browser", "ray", "web")]  # Their tests share one cluster.
-_REASON_LINES, _REASON_CHARS = 15, 2_000  # Of one failure, where all are listed.
+# Tests in these directories share one cluster.
+_SHARING = [("integration", name) for name in ("browser", "ray", "web")]
+_REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 
 
 def pytest_configure() -> None:
-    """What every process that a test starts would inherit.
+    """Normalize the state that processes started by tests inherit.
 
-    Jobs that a shell runs in the background ignore SIGINT. Where Python is told to keep no compiled modules, as in many
-    containers, each of thousands of daemons would compile all of ours anew: half a second of processor time.
+    Shell background jobs ignore SIGINT. If bytecode caching is disabled, as in many containers, each of thousands of
+    daemons would recompile jobrunner, at half a second of CPU time each.
     """
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -23,7 +24,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """With `-n`: the tests of a file stay in one process, for what they share, and so do those of some directories."""
+    """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures."""
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
         item.add_marker(pytest.mark.xdist_group(str(group)))
@@ -31,25 +32,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
-    """The daemons' logs, of a test that failed on a cluster which outlives it."""
+    """Attach the daemon logs to a test that failed on a cluster that outlives it."""
     report = yield
     if report.failed:
         fixtures = getattr(item, "funcargs", {}).values()
         for logs in dict.fromkeys(logs for value in fixtures if callable(logs := _logs_of(value))):
             try:
                 report.sections.append(("logs of the daemons", logs()))
-            except OSError as error:  # Deleted meanwhile.
+            except OSError as error:  # The log has since been deleted.
                 report.sections.append(("logs of the daemons", str(error)))
     return report
 
 
 def _logs_of(value: object) -> Any:
-    """`logs` of a cluster, or of what has one as its `cluster`."""
+    """Return the `logs` attribute of a cluster, or of an object's `cluster` attribute."""
     return getattr(value, "logs", None) or getattr(getattr(value, "cluster", None), "logs", None)
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Why each failed, in few lines: whoever sees only the end of a long output sees this."""
+    """Summarize each failure in a few lines, for readers who see only the end of a long output."""
     failed = [each for kind in ("failed", "error") for each in terminalreporter.stats.get(kind, [])]
     if failed:
         terminalreporter.section("reasons")

@@ -1,4 +1,4 @@
-"""One real cluster loses its leader and a worker, and another worker wakes up after its work was given away."""
+"""A real cluster loses its leader and a worker, and another worker resumes after its tasks were reassigned."""
 
 import hashlib
 from pathlib import Path
@@ -14,8 +14,8 @@ def hashes(directory: Path) -> dict[str, str]:
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in directory.iterdir()}
 
 
-def test_a_job_survives_a_killed_worker_a_killed_leader_and_a_zombie(tmp_path: Path) -> None:
-    """The promise of the README: the output is complete, written once, and stays as it is."""
+def test_job_survives_killed_worker_killed_leader_and_zombie(tmp_path: Path) -> None:
+    """The README's guarantee: the output is complete, written once, and never modified."""
     text, gate = make_text(tmp_path / "in", lines=60), tmp_path / "gate"
     with cluster_for(tmp_path, workers=WORKERS, slots=SLOTS) as cluster:
         handle = cluster.client.submit(
@@ -40,7 +40,7 @@ def test_a_job_survives_a_killed_worker_a_killed_leader_and_a_zombie(tmp_path: P
         assert all(stage.attempts["failed"] == 0 for stage in status.stages)
 
         before = hashes(tmp_path / "out")
-        cluster.resume(paused)  # Its reduces go on, as if they were still wanted.
+        cluster.resume(paused)  # Its stale reduces continue to run.
         wait_until(
             lambda: [each for each in cluster.status().workers if each.pid == zombie.pid and each.state == "live"],
             what="the new session of the worker that woke",

@@ -1,4 +1,4 @@
-"""The examples as a user runs them: with a cluster of their own, and by the commands that their first lines give."""
+"""The examples, run as a user would: with an embedded cluster, and with the commands in their headers."""
 
 import ast
 import json
@@ -43,8 +43,8 @@ def read_output(output: Path) -> list[tuple[str, str]]:
     return [(key, value) for key, _, value in (line.partition("\t") for line in lines)]
 
 
-def test_wordcount_counts_what_split_finds(tmp_path: Path) -> None:
-    """The first thing a user tries; its JSON is what scripts read."""
+def test_wordcount_matches_str_split(tmp_path: Path) -> None:
+    """This is the first job that users try, and scripts depend on its JSON output."""
     directory = make_input(tmp_path)
     result = run("run", "examples/wordcount.py", str(directory), "--output", str(tmp_path / "out"), "--json")
     expected: Counter[str] = Counter()
@@ -58,7 +58,7 @@ def test_wordcount_counts_what_split_finds(tmp_path: Path) -> None:
 
 
 def test_top_words_are_found_in_two_steps(tmp_path: Path) -> None:
-    """What is between the steps is nowhere to be seen."""
+    """Intermediate data must not be visible in the output."""
     directory = make_input(tmp_path)
     (directory / "more.txt").write_text("import os os\n" * 3)
     run("run", "examples/top_words.py", str(directory), "--output", str(tmp_path / "out"), "--param", "words=2")
@@ -66,7 +66,7 @@ def test_top_words_are_found_in_two_steps(tmp_path: Path) -> None:
     assert {path.name[:5] for path in (tmp_path / "out").iterdir()} == {"part-", "_SUCC"}
 
 
-# What the commands in the first lines of each example print: how many lines, and some of them.
+# Expected output of the commands in each example's header: the line count and some sample lines.
 PRINTED = {
     "access_log.py": (4, ["200\t24520", "201\t64", "304\t0", "404\t300"]),
     "fails_on_purpose.py": (0, []),
@@ -89,10 +89,10 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda example: example.name)
-def test_the_first_lines_of_an_example_say_how_to_run_it(
+def test_commands_in_example_header_work(
     example: Path, cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a cluster that runs already, which is quicker, but has to be told where to write."""
+    """Uses a running cluster, which is faster but needs an explicit output path."""
     monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))
     monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(cluster.directory / "token"))
     docstring = ast.get_docstring(ast.parse(example.read_text())) or ""

@@ -1,4 +1,4 @@
-"""What depends on the operating system. tests/README.md runs these tests with the portable fallback too."""
+"""OS-dependent process behavior. tests/README.md also runs these tests with the portable fallback."""
 
 import os
 import signal
@@ -63,7 +63,7 @@ def test_stopped_child_dies_with_its_parent_after_exec(processes: list[psutil.Pr
 
 @pytest.mark.parametrize("victims", ["command", "command and its children"])
 def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Process], victims: str) -> None:
-    """The children of the command are the supervisor and the fork server, which otherwise end all other processes."""
+    """The command's children are the supervisor and the fork server, which normally terminate all other processes."""
     pids, text, job = tmp_path / "pids", tmp_path / "in.txt", tmp_path / "job.py"
     text.write_text("a\n")
     job.write_text(JOB)
@@ -76,7 +76,7 @@ def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Pro
             slot, helper = map(int, pids.read_text().split())
             assert {slot, helper} <= {process.pid for process in processes}
             killed = [command, *(command.children() if victims != "command" else [])]
-            for number in (signal.SIGSTOP, signal.SIGKILL):  # None of them may react to the death of another.
+            for number in (signal.SIGSTOP, signal.SIGKILL):  # Stop all first, so that none reacts to another's death.
                 for process in killed:
                     process.send_signal(number)
         finally:
@@ -85,7 +85,7 @@ def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Pro
     wait_until(lambda: all(is_gone(each) for each in processes if each.pid != spared), what="the end of all processes")
 
 
-def test_new_processes_hash_strings_alike() -> None:
+def test_new_processes_hash_strings_identically() -> None:
     """A task that is retried on another worker must iterate over a set in the same order."""
     code = (
         "import os; from functools import partial; from jobrunner import system\n"

@@ -1,4 +1,4 @@
-"""Tasks on real workers with made-up GPUs, and with more memory after they ran out of it."""
+"""Tasks on real workers with fake GPUs, and retries with more memory after running out."""
 
 import os
 import time
@@ -18,7 +18,7 @@ def use_gpu(line: str) -> list[tuple[str, str]]:
 
 
 def fill_memory(line: str) -> list[tuple[str, int]]:
-    """Need more memory than a slot has, for long enough to be seen."""
+    """Exceed a slot's memory limit for long enough to be detected."""
     hoard = bytearray(int(line) * MIB)
     hoard[::4096] = b"x" * len(hoard[::4096])
     for _ in range(30):
@@ -34,8 +34,8 @@ def write_lines(directory: Path, lines: list[str]) -> Path:
     return directory
 
 
-def test_tasks_get_gpus_of_their_own_and_more_memory_when_they_need_it(tmp_path: Path) -> None:
-    """Two tasks on one GPU, or one that fails each time for want of memory, are found out after hours."""
+def test_tasks_get_exclusive_gpus_and_more_memory_on_retry(tmp_path: Path) -> None:
+    """A shared GPU or a task that repeatedly runs out of memory could otherwise go unnoticed for hours."""
     settings = {"worker.gpus": "0,GPU-b", "worker.memory_bytes": 1200 * MIB, "input.split_files_max": 1}
     with LocalCluster(masters=1, workers=1, slots=4, settings=settings) as cluster:
         client = cluster.client

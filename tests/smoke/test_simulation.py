@@ -1,6 +1,6 @@
-"""Some hundred random lives of masters, workers and their jobs, and a day of a small team.
+"""A few hundred randomized simulations of masters, workers and jobs, and one day of a small team's workload.
 
-tests/simulation plays others, and plants bugs.
+tests/simulation runs other seeds and the mutation tests.
 """
 
 from collections.abc import Callable
@@ -11,17 +11,17 @@ from tests.simulation.cluster.team_day import TeamDay
 from tests.simulation.raft.world import RaftWorld
 from tests.simulation.traces import play_control, play_raft, play_seeds
 
-FIRST = 2001  # tests/simulation plays the seeds from 1 on.
+FIRST = 2001  # tests/simulation uses seeds starting at 1.
 
 
-@pytest.mark.timeout(1800)  # It computes all the time: half a minute, and many on a busy machine.
+@pytest.mark.timeout(1800)  # CPU-bound: 30 seconds, or many minutes on a busy machine.
 @pytest.mark.parametrize(("play", "seeds"), [(play_raft, 200), (play_control, 10)], ids=["raft", "control"])
-def test_random_faults_break_no_promise(play: Callable[[int], RaftWorld], seeds: int) -> None:
-    """Messages are lost, disks fail, processes die and clocks jump: the state stays right, and every job ends."""
+def test_invariants_hold_under_random_faults(play: Callable[[int], RaftWorld], seeds: int) -> None:
+    """Despite lost messages, disk failures, crashes and clock jumps, the state stays correct and every job finishes."""
     play_seeds(play, range(FIRST, FIRST + seeds))
 
 
-def test_a_small_team_shares_a_cluster_for_a_day() -> None:
-    """Every job ends, shares are kept and nobody waits without a reason, although workers and leaders are lost."""
+def test_small_team_shares_cluster_for_a_day() -> None:
+    """Despite lost workers and leaders, every job finishes, shares are respected, and no job waits without a reason."""
     marks = TeamDay(1, jobs=100, workers=1).run()
     assert marks["share checked"] > 100 and marks["leader"] > 10 and marks["worker lost"]

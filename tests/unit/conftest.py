@@ -1,4 +1,4 @@
-"""What unit tests of the worker share."""
+"""Shared fixtures for worker unit tests."""
 
 import gc
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_ser
 
 @pytest.fixture
 def template() -> Iterator[ForkServerHandle]:
-    """A base template of its own, ended with the test."""
+    """Start a base fork server for the duration of one test."""
     handle = start_fork_server()
     yield handle
     handle.close()

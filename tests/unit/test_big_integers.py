@@ -1,4 +1,4 @@
-"""Integers beyond 64 bits pass through msgpack exactly."""
+"""Integers beyond 64 bits round-trip through msgpack exactly."""
 
 import msgspec
 from hypothesis import example, given
@@ -23,12 +23,12 @@ def test_any_integer_round_trips(number: int) -> None:
     assert sums.by_name == {"n": number}
 
 
-def test_integers_of_64_bits_keep_their_encoding() -> None:
+def test_64_bit_integers_keep_native_encoding() -> None:
     sums = Sums({"high": 2**64 - 1, "low": -(2**63)})
     assert encode([sums, 2**64]) == msgspec.msgpack.encode([sums, str(2**64)])
 
 
-def test_append_keeps_the_start_of_the_buffer() -> None:
+def test_append_preserves_existing_buffer_contents() -> None:
     buffer = bytearray(b"head")
     BigIntegerEncoder().append(["x" * 100, 2**70], buffer)
     assert buffer == b"head" + encode(["x" * 100, 2**70])

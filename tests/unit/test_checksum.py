@@ -5,8 +5,8 @@ import zlib
 from jobrunner.checksum import crc32
 
 
-def test_it_is_the_crc32_of_zlib_whatever_computes_it() -> None:
-    """A worker with ISA-L and one without would find each other's blocks damaged, and manifests would not verify."""
+def test_crc32_matches_zlib() -> None:
+    """Workers with and without ISA-L must agree, or blocks would appear corrupt and manifests would not verify."""
     for data in (b"", b"a", bytes(range(256)) * 1000, bytearray(b"xyz"), memoryview(b"0123456789")[3:8]):
         assert crc32(data) == zlib.crc32(data)
         assert crc32(data, 77) == zlib.crc32(data, 77)

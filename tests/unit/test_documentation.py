@@ -1,6 +1,6 @@
-"""README and docs say what is true: links lead somewhere, and commands have the options and files that are shown.
+"""Static checks of the README and docs: links resolve, and commands have the options and files shown.
 
-The pages' commands and Python are run by tests/integration/e2e/test_first_docs.py and test_pages.py,
+The commands and Python code in the pages are executed by tests/integration/e2e/test_first_docs.py and test_pages.py,
 tests/integration/stores and tests/integration/ray.
 """
 
@@ -32,13 +32,13 @@ def test_links_resolve(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES[1:], ids=lambda page: page.name)
-def test_a_page_says_first_for_whom_it_is(page: Path) -> None:
+def test_page_starts_with_its_audience(page: Path) -> None:
     assert page.read_text().splitlines()[2].startswith("For ")
 
 
 @pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)
-def test_the_job_that_a_newcomer_reads_first_is_the_example(page: Path) -> None:
-    """But for types, which would only distract."""
+def test_introductory_job_matches_example_file(page: Path) -> None:
+    """Type annotations are omitted from the pages, where they would only distract."""
     shown = next(text for language, text in blocks(page) if language == "python")
     example = (ROOT / "examples/wordcount.py").read_text().splitlines()
     assert [line for line in shown.splitlines() if line not in example and not line.startswith(("def ", '"""'))] == []
@@ -55,7 +55,7 @@ def shell_lines() -> list[tuple[Path, str]]:
 
 
 def own_commands() -> list[Any]:
-    """Every command line of jobrunner: in a block for the shell, and in the text, as `jobrunner wait JOB`."""
+    """Return every jobrunner command in shell blocks and in inline code, such as `jobrunner wait JOB`."""
     lines = shell_lines()
     for page in ALL_PAGES:
         text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
@@ -67,20 +67,20 @@ def own_commands() -> list[Any]:
         for _, some in groupby(lexer, lambda word: set(word) <= set(";&|)")):
             words = list(some)
             at = next((at for at, word in enumerate(words) if os.path.basename(word) == "jobrunner"), None)
-            if at is not None and words[0] not in ("sudo", "tar"):  # These name the user or the directory.
-                own = words[at + 1 : words.index("--") if "--" in words else None]  # Behind -- is another's.
+            if at is not None and words[0] not in ("sudo", "tar"):  # Here "jobrunner" is a user or directory name.
+                own = words[at + 1 : words.index("--") if "--" in words else None]  # Ignore arguments after --.
                 found[f"{page.name}: {' '.join(own)}"] = own
     return [pytest.param(own, id=name) for name, own in found.items()]
 
 
 @pytest.mark.parametrize("words", own_commands())
-def test_a_command_has_the_options_that_a_page_shows(words: list[str]) -> None:
-    """An option that was renamed stays in the documentation for years."""
-    result = CliRunner().invoke(make_app(), [*words, "--help"])  # Wrong options come before help, all else after it.
+def test_documented_options_exist(words: list[str]) -> None:
+    """Otherwise a renamed option could stay in the documentation for years."""
+    result = CliRunner().invoke(make_app(), [*words, "--help"])  # Only unknown options are checked before --help.
     assert result.exit_code == 0, result.output
 
 
-def test_commands_that_no_test_runs_name_files_and_extras_that_there_are() -> None:
+def test_unexecuted_commands_name_existing_files_and_extras() -> None:
     lines = [line for page, line in shell_lines() if page in PAGES and not is_run(line)]
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     for line in lines:

@@ -18,8 +18,8 @@ def _disarm() -> Iterator[None]:
     arm("")
 
 
-def test_a_list_of_failpoints_is_parsed() -> None:
-    """Tests arm several at once, in one variable."""
+def test_failpoint_list_is_parsed() -> None:
+    """Tests arm several failpoints with one variable."""
     armed = parse(" map.start=kill , reduce.start=error:3,commit.move.one=pause:12,")
     assert {name: (point.action, point.nth) for name, point in armed.items()} == {
         "map.start": ("kill", 1),
@@ -34,21 +34,21 @@ def test_a_list_of_failpoints_is_parsed() -> None:
     ["map.start", "map.start=", "map.start=explode", "map.start=kill:", "map.start=kill:0", "map.start=kill:x",
      "map.start=kill:-1", "map.start=kill:1:2", "map.start=kill:²"],
 )  # fmt: skip
-def test_a_wrong_action_or_count_is_refused_by_name(text: str) -> None:
+def test_error_names_invalid_action_or_count(text: str) -> None:
     """A failpoint that never fires would let a crash test pass without a crash."""
     with pytest.raises(SpecError, match=r"name=kill\|pause\|error") as caught:
         parse(text)
     assert text in str(caught.value)
 
 
-def test_a_misspelt_name_is_refused() -> None:
-    """Same: a failpoint that does not exist never fires."""
+def test_misspelled_name_is_rejected() -> None:
+    """A nonexistent failpoint would never fire."""
     with pytest.raises(SpecError, match=r"no failpoint 'map\.begin'"):
         parse("map.begin=kill")
 
 
-def test_error_raises_on_the_nth_pass_only() -> None:
-    """A step that is repeated after its failure must get through."""
+def test_error_action_raises_only_on_nth_hit() -> None:
+    """A step that is retried after the failure must succeed."""
     arm("map.start=error:2")
     failpoint("map.start")
     failpoint("reduce.start")
@@ -58,22 +58,22 @@ def test_error_raises_on_the_nth_pass_only() -> None:
     failpoint("map.start")
 
 
-def test_a_name_that_is_not_declared_is_a_bug_even_unarmed() -> None:
-    """`jobrunner --failpoints` lists the declared ones; an undeclared one could never be armed."""
+def test_undeclared_name_asserts_even_when_unarmed() -> None:
+    """`jobrunner --failpoints` lists only declared names, and an undeclared one could never be armed."""
     with pytest.raises(AssertionError):
         failpoint("map.begin")
 
 
-def test_the_environment_arms_at_the_first_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Processes are armed from outside, by their environment alone."""
+def test_environment_is_read_on_first_hit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Processes are armed externally, through their environment."""
     monkeypatch.setenv("JOBRUNNER_FAILPOINTS", "map.start=error")
     monkeypatch.setattr(failpoints, "_armed", None)
     with pytest.raises(StorageFailed):
         failpoint("map.start")
 
 
-def test_a_file_arms_the_first_process_that_passes_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step that kills each process which tries it would never be done; and a running process cannot be armed else."""
+def test_file_triggers_once_in_first_process_to_hit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A step that killed every process would never complete. Files are also the only way to arm a running process."""
     monkeypatch.setenv("JOBRUNNER_FAILPOINTS_DIR", str(tmp_path))
     monkeypatch.setattr(failpoints, "_armed", None)
     failpoint("map.start")
@@ -88,8 +88,8 @@ def test_a_file_arms_the_first_process_that_passes_once(tmp_path: Path, monkeypa
         failpoint("map.start")
 
 
-def test_a_file_with_a_pid_arms_that_process_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A test of what the leader does would strike a follower whenever that passes first."""
+def test_file_with_pid_arms_only_that_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a test that targets the leader could hit a follower that reaches the failpoint first."""
     monkeypatch.setenv("JOBRUNNER_FAILPOINTS_DIR", str(tmp_path))
     monkeypatch.setattr(failpoints, "_armed", None)
     (tmp_path / f"map.start@{os.getpid() + 1}").write_text("error")
@@ -103,8 +103,8 @@ def test_a_file_with_a_pid_arms_that_process_alone(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize(("action", "number"), [("kill", signal.SIGKILL), ("pause", signal.SIGSTOP)])
-def test_kill_and_pause_hit_the_process_that_passes(action: str, number: signal.Signals) -> None:
-    """An exit with clean-up, or a sleep, would not be what a crash or a stopped machine is."""
+def test_kill_and_pause_signal_current_process(action: str, number: signal.Signals) -> None:
+    """A clean exit or a sleep would not simulate a crash or a frozen machine."""
     child = os.fork()
     if child == 0:
         arm(f"map.start={action}")
@@ -120,7 +120,7 @@ def test_kill_and_pause_hit_the_process_that_passes(action: str, number: signal.
         assert os.WIFSIGNALED(status) and os.WTERMSIG(status) == number
 
 
-def test_every_name_has_its_process_and_place() -> None:
-    """The list is what people read to choose one."""
+def test_every_description_names_process_and_location() -> None:
+    """Users choose failpoints from this list."""
     for name, where in NAMES.items():
         assert name == name.strip().lower() and where.split(": ")[0] in ("client", "master", "worker", "slot")

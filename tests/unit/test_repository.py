@@ -1,4 +1,4 @@
-"""The repository keeps its own rules: sizes, words, light imports. import-linter checks the layers."""
+"""Repository rules: function length, portability and lightweight imports. import-linter checks the layers."""
 
 import ast
 import os
@@ -21,7 +21,7 @@ LINUX_NAMES = re.compile(
     r"SOCK_(SEQPACKET|CLOEXEC|NONBLOCK)|SO_PEERCRED|TCP_(USER_TIMEOUT|KEEPIDLE|CORK|QUICKACK)|F_[GS]ETPIPE_SZ|"
     r"CLOCK_BOOTTIME|E(REMOTEIO|UCLEAN|NOMEDIUM|NOKEY|BADFD)|linux|psutil|ctypes|fork"
 )
-LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last one is the name of an abstract socket.
+LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last alternative matches abstract socket names.
 LINUX_ALLOWED = {
     "cluster/embedded.py": {"fork"},  # These two fork only in processes that `system.start_process` has started.
     "worker/process/forkserver.py": {"fork"},
@@ -44,9 +44,11 @@ def test_module_has_docstring_and_short_functions(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_plain_value_is_a_struct(path: Path) -> None:
-    """A frozen dataclass takes a millisecond to define, a msgspec.Struct a thirtieth: with a hundred of them that was a
-    sixth of a cold start. Left are those that users copy with dataclasses.replace, and those that hide a field."""
+def test_plain_values_are_structs(path: Path) -> None:
+    """Defining a frozen dataclass takes 1 ms, 30 times as long as a msgspec.Struct, so 100 add a sixth to a cold start.
+
+    The exceptions are classes that users copy with dataclasses.replace, and classes that hide a field.
+    """
     if path.name in ("job.py", "handle.py") and path.parent.name == "api":
         return
     for node in ast.walk(ast.parse(path.read_text())):
@@ -65,7 +67,7 @@ def linux_uses(source: str) -> set[str]:
     return found
 
 
-def test_only_the_system_module_needs_linux() -> None:
+def test_only_system_module_needs_linux() -> None:
     uses = {str(path.relative_to(ROOT / "jobrunner")): linux_uses(path.read_text()) for path in SOURCES}
     assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system.py")
     assert {name: words for name, words in uses.items() if words} == LINUX_ALLOWED
@@ -76,7 +78,7 @@ def test_only_the_system_module_needs_linux() -> None:
     ["open('/proc/self/stat')", "os.listdir('/sys')", "os.readlink('/proc/self/ns/pid')", "os.waitid", "os.fork()",
      "ctypes.CDLL(None).prctl", "socket.SOCK_SEQPACKET"],
 )  # fmt: skip
-def test_the_run_without_linux_lacks_its_interfaces(use: str) -> None:
+def test_portable_run_has_no_linux_interfaces(use: str) -> None:
     """Otherwise the smoke tests of the portable fallback would prove nothing."""
     env = {**os.environ, "PYTHONPATH": str(ROOT / "tests/support/without_linux")}
     command = [sys.executable, "-c", f"import ctypes, os, socket; print('ready'); {use}"]
@@ -85,15 +87,15 @@ def test_the_run_without_linux_lacks_its_interfaces(use: str) -> None:
 
 
 def test_importing_jobrunner_is_cheap() -> None:
-    """A user's module that only names Job would cost half a second in every process."""
+    """Otherwise a user module that only imports Job would cost half a second in every process."""
     heavy = ["pyarrow", "numpy", "pydantic", "aiohttp", "typer", "rich", "cloudpickle", "asyncio"]
     code = f"import jobrunner, sys; print([m for m in {heavy!r} if m in sys.modules])"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert result.stdout.strip() == "[]"
 
 
-def test_who_submits_a_job_imports_neither_arrow_nor_pydantic() -> None:
-    """Each is a tenth of a tiny job's time; its worker's template imports Arrow anyway."""
+def test_submitter_imports_neither_arrow_nor_pydantic() -> None:
+    """Each import takes a tenth of a tiny job's run time, and the worker's fork server imports Arrow anyway."""
     code = (
         "import jobrunner.cli.run, jobrunner.api.run, jobrunner.planner.build, sys; "
         "print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])"
@@ -102,8 +104,8 @@ def test_who_submits_a_job_imports_neither_arrow_nor_pydantic() -> None:
     assert result.stdout.strip() == "[]"
 
 
-def test_the_template_of_one_job_imports_no_more_than_most_jobs_need() -> None:
-    """On the way to the first map each costs 10 to 70 ms: pyarrow imports the first two in passing (arrow.py)."""
+def test_single_job_fork_server_imports_only_common_modules() -> None:
+    """Each module delays the first map by 10 to 70 ms. pyarrow imports the first two implicitly (see arrow.py)."""
     some = ["numpy.ma", "pyarrow.dataset", "http.client", "fsspec", "asyncio"]
     if version("numpy").startswith("1."):  # It always imports numpy.ma.
         some.remove("numpy.ma")
@@ -115,9 +117,8 @@ def test_the_template_of_one_job_imports_no_more_than_most_jobs_need() -> None:
     assert result.stdout.strip() == "[]"
 
 
-def test_a_reduce_function_runs_without_an_import_of_pandas() -> None:
-    """Where pandas is installed, pyarrow imports it to convert some arguments. On a busy machine the first reduce of
-    each process then took seconds, and was killed by its timeout."""
+def test_reduce_does_not_import_pandas() -> None:
+    """pyarrow imports pandas, if installed, to convert some arguments. On a busy machine this can time out a reduce."""
     code = (
         "import sys; from jobrunner import Job; from jobrunner.testing import run_inline; "
         "job = Job(map=lambda line: [(line, 1)], reduce=lambda key, values: [(key, sum(values))]); "
@@ -127,8 +128,8 @@ def test_a_reduce_function_runs_without_an_import_of_pandas() -> None:
     assert result.stdout.strip() == "False"
 
 
-def test_a_master_imports_neither_arrow_nor_pydantic() -> None:
-    """Three masters on a laptop must stay small."""
+def test_master_imports_neither_arrow_nor_pydantic() -> None:
+    """Three masters must fit comfortably on a laptop."""
     code = (
         "import jobrunner.master.service.server, sys; "
         "print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])"

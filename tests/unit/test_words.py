@@ -1,4 +1,4 @@
-"""count_words() and split_words(): the words of str.split(), in columns."""
+"""count_words() and split_words() find the same words as str.split()."""
 
 from collections import Counter
 from unittest.mock import patch
@@ -21,16 +21,16 @@ lines = st.lists(
 
 @settings(max_examples=100, deadline=None)
 @given(lines)
-def test_counts_are_those_of_split(given_lines: list[str]) -> None:
-    """A white space that only str.split() knows would glue two words together."""
+def test_counts_match_str_split(given_lines: list[str]) -> None:
+    """Missing a whitespace character that str.split() recognizes would merge two words."""
     expected = Counter(word for line in given_lines for word in line.split())
     assert dict(run_inline(Job(map=count_words(), reduce=Sum()), given_lines)) == expected
 
 
 @settings(max_examples=25, deadline=None)
 @given(lines)
-def test_counts_are_the_same_however_often_they_are_folded(given_lines: list[str]) -> None:
-    """Memory is bounded by giving counts out in parts: a part lost or doubled would be silent."""
+def test_counts_do_not_depend_on_flush_frequency(given_lines: list[str]) -> None:
+    """Counts are emitted in parts to bound memory, and a lost or duplicated part would go unnoticed."""
     counter = words.WordCounter()
     found: Counter[str] = Counter()
     with patch.multiple(words, _CHUNK_BYTES=3, _SHORT_MAX=4), patch.object(key_counts, "_LONG_BYTES_MAX", 32):
@@ -40,8 +40,8 @@ def test_counts_are_the_same_however_often_they_are_folded(given_lines: list[str
     assert found == Counter(word for line in given_lines for word in line.split())
 
 
-def test_words_around_the_size_of_an_integer_are_told_apart() -> None:
-    """Up to 8 bytes a word is an integer: one cut off there, or padded with a zero it does not have, is another."""
+def test_words_around_8_bytes_are_distinguished() -> None:
+    """Words of up to 8 bytes are packed into integers, so truncation or zero padding could merge distinct words."""
     given_lines = ["abcdefg abcdefgh abcdefghi abcdefghij", "abcdefgh a\x00 a \x00a", "日本é  日本éa abcdefgh"]
     expected = Counter(word for line in given_lines for word in line.split())
     assert dict(run_inline(Job(map=count_words(), reduce=Sum()), given_lines)) == expected
@@ -52,8 +52,8 @@ def test_words_around_the_size_of_an_integer_are_told_apart() -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.none() | lines.map("\n".join)), st.sampled_from([pa.string(), pa.large_string(), pa.string_view()]))
-def test_split_words_gives_what_split_gives(texts: list[str | None], kind: pa.DataType) -> None:
-    """It finds words in all texts at once: two of them must not grow together, nor a piece end within one."""
+def test_split_words_matches_str_split(texts: list[str | None], kind: pa.DataType) -> None:
+    """All strings are split at once, so words must not merge across strings or break at chunk boundaries."""
     column = pa.array(["of another batch", *texts], kind).slice(1)
     expected = [word for text in texts if text is not None for word in text.split()]
     with patch.object(words, "_CHUNK_BYTES", 3):
@@ -71,7 +71,7 @@ def _add(found: Counter[str], table: object) -> None:
 
 
 @pytest.mark.parametrize("reduce", [None, Count()])
-def test_counts_that_nobody_adds_are_refused(reduce: object) -> None:
-    """count_words() gives a word more than once: Count() would count the parts."""
+def test_count_words_requires_summing_reducer(reduce: object) -> None:
+    """count_words() emits partial counts for a word, and Count() would count those instead of adding them."""
     with pytest.raises(SpecError, match="reduce: found"):
         Job(map=count_words(), reduce=reduce)

@@ -1,4 +1,4 @@
-"""`counter()`, `param()` and `task().split` give the right answer, or say why there is none."""
+"""`counter()`, `param()` and `task().split` return the correct value or raise a clear error."""
 
 from collections.abc import Iterator
 from datetime import date
@@ -26,36 +26,36 @@ ATTEMPT = AttemptId(job_id_from_number(0), StageName("map"), 0, 0)
 
 
 def counted(name: Any, amount: Any) -> dict[str, int]:
-    """Count in a job that skips bad records, which must not hide a wrong use of the counter."""
+    """Count in a job that skips bad records, which must not hide misuse of the counter."""
     counters: dict[str, int] = {}
     run_inline(Job(map=lambda line: counter(name).add(amount), on_error="skip"), ["a", "b"], counters=counters)
     return counters
 
 
 @pytest.mark.parametrize("amount", [0.5, -1.5, np.float32(0.5), np.array(0.5), Decimal("1.000000000000000000001")])
-def test_counter_refuses_fraction(amount: Any) -> None:
+def test_counter_rejects_fraction(amount: Any) -> None:
     with pytest.raises(Fatal, match=r"counter 'waited': .* whole numbers; count in a smaller unit"):
         counted("waited", amount)
 
 
 @pytest.mark.parametrize("amount", [1, 1.0, True, np.True_, np.uint8(1), Decimal("1.0"), "1"])
-def test_counter_takes_whole_number_of_any_type(amount: Any) -> None:
+def test_counter_accepts_integer_of_any_type(amount: Any) -> None:
     assert counted("seen", amount) == {"seen": 2}
 
 
-def test_counter_refuses_fraction_assigned_to_its_value() -> None:
+def test_counter_rejects_fraction_assigned_to_its_value() -> None:
     with pytest.raises(Fatal, match="counter 'waited'"):
         run_inline(Job(map=lambda line: setattr(counter("waited"), "value", 0.5)), ["a"])
 
 
 @pytest.mark.parametrize("name", [404, None, b"a", ["a"], "K\udcf6ln", "input.records", "input.bad_records: a.txt"])
-def test_counter_refuses_name_that_is_no_text_or_reserved(name: Any) -> None:
+def test_counter_rejects_non_string_or_reserved_name(name: Any) -> None:
     with pytest.raises(SpecError, match=r"^counter "):
         counted(name, 1)
 
 
 @pytest.mark.parametrize("name", [np.str_("input.tea"), StrEnum("Drink", {"TEA": "input.tea"})("input.tea")])
-def test_counter_name_of_str_subclass_fits_in_a_message(name: str) -> None:
+def test_counter_name_of_str_subclass_is_serializable(name: str) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(counted(name, 1))) == {"input.tea": 2}
 
 
@@ -80,8 +80,8 @@ def test_counter_name_of_str_subclass_fits_in_a_message(name: str) -> None:
         ("false", np.True_, False),
     ],
 )
-def test_param_takes_type_of_default(given: Any, default: Any, expected: Any) -> None:
-    values: list[Any] = []  # No output format holds a set.
+def test_param_is_converted_to_type_of_default(given: Any, default: Any, expected: Any) -> None:
+    values: list[Any] = []  # No output format supports sets.
     job = Job(map=lambda line: values.append(param("wanted", default)))
     run_inline(job, ["a", "b"], params={"wanted": given}, mappers=1)
     assert [(type(value), value) for value in values] == [(type(expected), expected)] * 2
@@ -94,7 +94,7 @@ def test_param_takes_type_of_default(given: Any, default: Any, expected: Any) ->
         (np.arange(3), [1]), (range(3), ["a"]), ("1,2", np.zeros(2)), ("x", Decimal(1)),
     ],
 )  # fmt: skip
-def test_param_that_does_not_fit_default_is_refused(given: Any, default: Any) -> None:
+def test_param_incompatible_with_default_is_rejected(given: Any, default: Any) -> None:
     job = Job(map=lambda line: [(line, param("wanted", default))], on_error="skip")
     with pytest.raises(SpecError, match="param 'wanted' is"):
         run_inline(job, ["a"], params={"wanted": given})
@@ -106,7 +106,7 @@ def test_param_follows_each_default_within_one_task() -> None:
 
 
 def test_unread_param_is_reported_with_similar_name(caplog: pytest.LogCaptureFixture) -> None:
-    """A parameter counts as read if any one task of any step reads it."""
+    """A parameter counts as read if any task of any step reads it."""
     first = Step(map=lambda line: [(line, param("length", 5) + (param("rare", 0) if line == "a" else 0))])
     job = Job(steps=[first, Step(map=lambda pair: [pair], reduce=lambda key, values: [(key, param("late"))])])
     counters: dict[str, int] = {}
@@ -196,22 +196,22 @@ def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -
 
 
 @pytest.mark.parametrize("function", ONCE_A_TASK)
-def test_file_name_of_shared_task_is_refused_with_a_fix_that_works(tmp_path: Path, function: Any) -> None:
+def test_file_name_in_multi_file_task_raises_with_working_fix(tmp_path: Path, function: Any) -> None:
     with pytest.raises(Fatal, match=r"reads 3 files.*input\.split_files_max=1"):
         lines_by_file(tmp_path, function, {})
     assert lines_by_file(tmp_path, function, {"input.split_files_max": 1}) == LINES_BY_FILE
 
 
 @pytest.mark.parametrize("function", [with_records, lambda line: [(file_name(), 1)]])
-def test_file_name_of_each_record_is_known_in_shared_task(tmp_path: Path, function: Any) -> None:
+def test_file_name_of_each_record_is_available_in_multi_file_task(tmp_path: Path, function: Any) -> None:
     assert lines_by_file(tmp_path, function, {}) == LINES_BY_FILE
 
 
-def test_sample_for_total_order_knows_file_names(tmp_path: Path) -> None:
+def test_total_order_sampling_provides_file_names(tmp_path: Path) -> None:
     job = Job(map=with_records, reduce=Each(), partition=TotalOrder())
     assert [cut[1:] for cut in planned(tmp_path, job, {}).shuffle.cuts] == [b"b.txt", b"c.txt"]
 
 
-def test_inline_run_has_a_split_in_first_map_only() -> None:
+def test_inline_run_has_split_in_first_map_only() -> None:
     job = Job(steps=[Step(map=InSetup, reduce=Sum()), Step(map=lambda pair: [(pair, task().split)])])
     assert run_inline(job, ["a", "b"]) == [(("<records>", 2), None)]

@@ -1,4 +1,4 @@
-"""The canonical key encoding: order, round trip, and lists against single keys."""
+"""The canonical key encoding: ordering, round trips, and consistency of list and single-key encoding."""
 
 import enum
 import math
@@ -31,7 +31,7 @@ KINDS = [type(None), bool, int, float, Decimal, str, bytes, date, datetime, tupl
 
 
 def order(key: Any) -> tuple[Any, ...]:
-    """What the encoding's order is meant to be, in Python's terms."""
+    """Return a Python sort key that models the intended order."""
     kind = KINDS.index(type(key))
     if isinstance(key, tuple):
         return (kind, tuple(map(order, key)))
@@ -45,34 +45,34 @@ def order(key: Any) -> tuple[Any, ...]:
 
 
 @given(keys, keys)
-def test_bytes_order_as_keys_do(left: Any, right: Any) -> None:
-    """Merging compares bytes: another order than the documented one would split groups."""
+def test_byte_order_matches_key_order(left: Any, right: Any) -> None:
+    """Merging compares bytes, so any deviation from the documented order would split groups."""
     assert (encode_key(left) < encode_key(right)) == (order(left) < order(right))
     assert (encode_key(left) == encode_key(right)) == (order(left) == order(right))
 
 
 @given(keys)
-def test_a_key_comes_back_as_it_was(key: Any) -> None:
-    """The reducer would see another key than the mapper gave."""
+def test_key_round_trips(key: Any) -> None:
+    """The reducer must see the key that the mapper emitted."""
     back = decode_key(encode_key(key))
     assert order(back) == order(key)
     assert encode_key(back) == encode_key(key)
 
 
 @given(st.lists(keys, max_size=5) | st.lists(texts) | st.lists(integers) | st.lists(st.floats()))
-def test_a_list_is_encoded_as_its_keys_are(some: list[Any]) -> None:
-    """The fast path would put a key elsewhere than the slow one."""
+def test_list_encoding_matches_single_key_encoding(some: list[Any]) -> None:
+    """The fast and slow paths must send a key to the same place."""
     column = encode_keys(some)
     assert column.to_pylist() == [encode_key(key) for key in some]
     assert repr(decode_keys(column)) == repr([decode_key(encode_key(key)) for key in some])
 
 
-def test_equal_in_python_is_not_the_same_key() -> None:
+def test_equal_values_of_different_types_are_distinct_keys() -> None:
     """A dict merges 1, 1.0 and True; a group-by must not."""
     assert len({encode_key(key) for key in (True, 1, 1.0, "1", b"1", Decimal(1), (1,))}) == 7
 
 
-def test_zeros_are_one_float_and_nans_are_one_float() -> None:
+def test_float_zeros_and_nans_are_canonicalized() -> None:
     assert encode_key(-0.0) == encode_key(0.0)
     assert encode_key(float("nan")) == encode_key(-float("nan")) > encode_key(math.inf)
     assert math.isnan(decode_key(encode_key(float("nan"))))
@@ -86,7 +86,7 @@ def test_aware_datetimes_order_by_instant_then_offset() -> None:
     assert decode_key(encode_key(east)).utcoffset() == timedelta(hours=2)
 
 
-def test_subclasses_of_str_int_and_float_are_their_values() -> None:
+def test_subclasses_of_str_int_and_float_encode_as_plain_values() -> None:
     colour = enum.IntEnum("Colour", ["RED"])
     word = enum.StrEnum("Word", {"A": "a"})
     assert encode_key(colour.RED) == encode_key(1)
@@ -95,8 +95,8 @@ def test_subclasses_of_str_int_and_float_are_their_values() -> None:
 
 
 @pytest.mark.parametrize("key", [[1], {1}, {}, 1j, np.ones(1), object(), (1, [2]), Decimal("sNaN"), bytearray(b"")])
-def test_another_type_is_refused_by_name(key: Any) -> None:
-    """What came back would not be what was given, or could not be ordered."""
+def test_error_names_unsupported_key_type(key: Any) -> None:
+    """Such keys would not round-trip or could not be ordered."""
     with pytest.raises(UnsupportedKey, match="of type"):
         encode_key(key)
     with pytest.raises(UnsupportedKey):

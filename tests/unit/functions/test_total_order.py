@@ -1,4 +1,4 @@
-"""TotalOrder(): ranges of keys, cut where a sample says, the same for every attempt."""
+"""TotalOrder(): key ranges derived from a sample, identical for every attempt."""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -43,14 +43,14 @@ def by_line(lines: pa.RecordBatch) -> pa.RecordBatch:
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.text("ab", max_size=3), max_size=30))
 def test_all_lines_come_out_in_order(lines: list[str]) -> None:
-    """Equal lines are all kept: nothing is reduced."""
+    """Duplicate lines are kept, since nothing is reduced."""
     for function in (by_line, lambda line: [(line, None)]):
         job = Job(map=function, reduce=Each(), partition=TotalOrder())
         assert [key for key, _ in run_inline(job, lines, reducers=3)] == sorted(lines)
 
 
-def test_the_plan_holds_the_same_cuts_every_time() -> None:
-    """Two attempts of a map that cut at different keys would lose rows and double others."""
+def test_cut_points_are_deterministic() -> None:
+    """Two attempts of a map with different cut points would lose some rows and duplicate others."""
     with TemporaryDirectory() as name:
         for number in range(3):
             Path(name, f"{number}").write_text("".join(f"{i * 7919 % 50_000:05}\n" for i in range(number, 50_000, 3)))
@@ -66,7 +66,7 @@ def test_the_plan_holds_the_same_cuts_every_time() -> None:
 
 @batch
 class Lengths:
-    """Gives its table when all lines are read."""
+    """A batch function that returns its table after reading all lines."""
 
     def setup(self) -> None:
         self.lines: list[str] = []
@@ -88,8 +88,8 @@ class Lengths:
     ],
     ids=["bare keys", "bare keys of a split", "blocks", "a table at the end"],
 )
-def test_the_sample_takes_what_the_job_takes(tmp_path: Path, job: Job) -> None:
-    """A job that runs well without TotalOrder() would be refused with it."""
+def test_sampling_accepts_every_valid_map_function(tmp_path: Path, job: Job) -> None:
+    """A job that works without TotalOrder() must not be rejected with it."""
     lines = [f"{i:03}" for i in range(300)]
     (tmp_path / "in").write_text("".join(f"{line}\n" for line in lines))
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
@@ -98,8 +98,8 @@ def test_the_sample_takes_what_the_job_takes(tmp_path: Path, job: Job) -> None:
     assert run_inline(job, lines, reducers=3) == [(line, 1) for line in lines]
 
 
-def test_a_map_that_fails_on_the_sample_is_named(tmp_path: Path) -> None:
-    """The job is not submitted yet: nobody else would say what went wrong."""
+def test_sampling_error_names_map_function(tmp_path: Path) -> None:
+    """The job has not been submitted yet, so only the client can report the error."""
     (tmp_path / "in").write_text("a\n")
     job = Job(map=lambda line: 1 // 0, reduce=Each(), partition=TotalOrder())
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=2)
@@ -107,8 +107,8 @@ def test_a_map_that_fails_on_the_sample_is_named(tmp_path: Path) -> None:
         prepare(job, request, resolve_settings(None), slots=lambda: 2)
 
 
-def test_places_are_spread_over_all_files() -> None:
-    """A sample of the first file alone knows nothing of sorted input."""
+def test_sample_positions_cover_all_files() -> None:
+    """A sample of only the first file would misrepresent sorted input."""
     places = plan_samples([10 << 20, 0, 30 << 20], whole_files=False)
     assert len(places) == SAMPLES and {place.file for place in places} == {0, 2}
     assert sum(place.file == 2 for place in places) == SAMPLES * 3 // 4

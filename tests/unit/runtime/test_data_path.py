@@ -1,7 +1,7 @@
-"""Whole jobs through the code of map, merge and reduce tasks, whatever their shape, against plain Python.
+"""Randomized jobs run through the map, merge and reduce code and compared with plain Python.
 
-Buffers are so small that everything spills, is merged in several passes and is cut in the middle of a key. A case
-follows from its number alone: `play(17)` is the one that failed as 17.
+Buffers are so small that everything spills, is merged in several passes, and is split in the middle of a key. Each case
+is determined by its seed, so `play(17)` reproduces case 17.
 """
 
 import io
@@ -47,7 +47,7 @@ Pairs = list[tuple[Any, Any]]
 
 
 class Case:
-    """One job: its pairs by map and line, and how they are given, cut and reduced."""
+    """One job: its pairs by map and line, and how they are emitted, partitioned and reduced."""
 
     def __init__(self, seed: int, home: Path) -> None:
         self.chance = chance = random.Random(seed)
@@ -57,7 +57,7 @@ class Case:
         self.form = chance.choice([self.yields, self.lists, self.splits, self.tables])
         keys, values = chance.choice(KEYS[:4] if self.form == self.tables else KEYS), chance.choice(NUMBERS)
         if self.reduce == Count() and self.form != self.tables:
-            values = [1]  # A pair of anything else might be a key of two fields, and is refused.
+            values = [1]  # Any other pair could be a two-field key and is rejected.
         self.lines: list[list[Pairs]] = [
             [[(chance.choice(keys), chance.choice(values)) for _ in range(chance.choice([0, 1, 9]))]
              for _ in range(chance.randint(0, 9))]
@@ -91,7 +91,7 @@ class Case:
         return batch(function)
 
     def plan(self) -> Any:
-        """Of the files it writes, one a map, each in two pieces."""
+        """Write one input file per map, each in two chunks, and return the plan."""
         inputs, splits = [], []
         for number, lines in enumerate(self.lines):
             path = self.home / f"in-{number}"
@@ -112,7 +112,7 @@ class Case:
         )  # fmt: skip
 
     def run(self) -> None:
-        """All tasks; some partitions of a built-in reducer in parts."""
+        """Run all tasks, splitting some partitions of built-in reducers."""
         plan, code = self.plan(), StepCode(self.form(), self.reduce)
 
         def attempt(function: Any, kind: TaskKind, number: int, reads: str = "", **how: Any) -> Any:
@@ -146,7 +146,7 @@ class Case:
             attempt(run_reduce, TaskKind.REDUCE, reducer, reads, share=share, outputs=outputs)
 
     def expected(self) -> list[bytes]:
-        """Lines of output in the order of their keys."""
+        """Return the expected output lines in key order."""
         groups: dict[bytes, list[Any]] = {}
         for key, value in self.pairs:
             groups.setdefault(encode_key(key), []).append(value)
@@ -160,7 +160,7 @@ class Case:
 
 
 class Output(io.BytesIO):
-    """A staged partition and its one file, in memory."""
+    """An in-memory staged partition with a single file."""
 
     records = 0
 
@@ -182,7 +182,7 @@ def play(seed: int, home: Path) -> None:
     case = Case(seed, home)
     with ExitStack() as stack:
         small = {"map_side.buffer.ROWS_MAX": 7, "map_side.combiner.ROWS_MAX": 7, "map_side.buffer.CHUNK": 3}
-        if seed % 3:  # The others take the ways for few rows.
+        if seed % 3:  # Other seeds use the code paths for small inputs.
             small |= {"kernels.key_counts._FEW_ROWS": 0, "kernels.sorting._FEW_ROWS": 0}
         for name, value in small.items():
             stack.enter_context(patch(f"jobrunner.shuffle.{name}", value))
@@ -192,14 +192,14 @@ def play(seed: int, home: Path) -> None:
     parts = [part.written.splitlines(keepends=True) for _, part in sorted(case.parts.items())]
     found = [line for part in parts for line in part]
     assert found == expected if case.cuts is not None else sorted(found) == sorted(expected)
-    for part in parts:  # In the order of keys, also where they are spread by their hash.
+    for part in parts:  # Each part is sorted by key, even with hash partitioning.
         left = iter(expected)
         assert all(line in left for line in part)
 
 
 @pytest.mark.parametrize("seed", range(0, 40, 10))
-def test_a_job_gives_what_plain_python_gives(seed: int, tmp_path: Path) -> None:
-    """A pair lost, doubled or changed on one of the quick ways would be silent."""
+def test_job_output_matches_plain_python(seed: int, tmp_path: Path) -> None:
+    """A pair lost, duplicated or changed on a fast path would otherwise go unnoticed."""
     for number in range(seed, seed + 10):
         home = tmp_path / str(number)
         home.mkdir()

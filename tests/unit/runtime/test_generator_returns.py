@@ -1,4 +1,4 @@
-"""A generator that also returns pairs: they count, wherever the generator runs."""
+"""Pairs in a generator's return value are included in the output, wherever the generator runs."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -48,7 +48,7 @@ def test_returned_pairs_follow_yielded_ones(place: str) -> None:
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("returned", [("b", 2), 7])
-def test_returned_value_that_is_no_list_of_pairs_is_refused(place: str, returned: Any) -> None:
+def test_invalid_return_value_is_rejected(place: str, returned: Any) -> None:
     with pytest.raises(TaskError, match=r"function .*Giver.* from a return statement of .*`yield key, value`"):
         run_inline(job_of(place, lambda: giving(returned)), ["line"], mappers=1, reducers=1)
 
@@ -67,7 +67,7 @@ def test_empty_result_or_status_adds_nothing(returned: Any) -> None:
 
 
 def test_generator_that_only_yields_is_not_wrapped() -> None:
-    """A wrapper would cost time for each pair of word count."""
+    """A wrapper would add overhead to every pair."""
 
     def plain(line: str) -> Iterator[tuple[str, int]]:
         if not line:

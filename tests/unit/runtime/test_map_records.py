@@ -1,4 +1,4 @@
-"""A map function of one record: what it gives, how many, and which record it failed on."""
+"""Per-record map functions: results, counts and error positions."""
 
 import time
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def listed(line: str) -> list[tuple[str, int]] | None:
 
 
 def add(source: Any, directory: Path, progress: Any = lambda: None) -> int:
-    """What map gives into a writer, as an attempt does it."""
+    """Write map results to a writer, as an attempt does."""
     attempt = AttemptId(JobId("j-x"), StageName("map"), 0, 0)
     plan = plan_shuffle(Settings(), reducers=1, hash_version=1)
     writer = MapOutputWriter(directory / "scratch", directory / "block", attempt, Token(1), 1, plan, Sum())
@@ -37,8 +37,8 @@ def add(source: Any, directory: Path, progress: Any = lambda: None) -> int:
 
 @pytest.mark.parametrize("function", [numbers, listed])
 @pytest.mark.parametrize("at", [0, 1, 700, 4_999, 9_999])
-def test_the_record_that_a_function_failed_on_is_named(tmp_path: Path, function: Any, at: int) -> None:
-    """Its pairs are taken by thousands: the record they stopped at would be any of them."""
+def test_error_names_failing_record(tmp_path: Path, function: Any, at: int) -> None:
+    """Pairs are consumed in chunks of thousands, but the position must be exact."""
     lines = ["1\n"] * 10_000
     lines[at] = "x\n"
     (tmp_path / "in").write_text("".join(lines))
@@ -48,16 +48,16 @@ def test_the_record_that_a_function_failed_on_is_named(tmp_path: Path, function:
 
 
 @pytest.mark.parametrize("function", [numbers, listed])
-def test_pairs_are_counted_however_they_are_taken(tmp_path: Path, function: Any) -> None:
-    """The counter of a job is what its reducers get."""
+def test_pair_count_is_exact_for_any_consumer(tmp_path: Path, function: Any) -> None:
+    """The job's counter must match what its reducers receive."""
     (tmp_path / "in").write_text("1\n" * 3_000)
     assert add(mapped(tmp_path / "in", function), tmp_path) == 6_000
     source = mapped(tmp_path / "in", function)
     assert len(list(source.pairs())) == 6_000 == source.counters()["map.output_records"]
 
 
-def test_each_pair_of_a_record_that_takes_long_is_a_sign_of_life(tmp_path: Path) -> None:
-    """A chunk of 2,000 pairs, one a second, would be taken for a hang."""
+def test_pairs_of_slow_record_report_progress(tmp_path: Path) -> None:
+    """A chunk of 2,000 pairs at one per second would be mistaken for a hang."""
     told: list[int] = []
     seen: list[int] = []
 
@@ -70,4 +70,4 @@ def test_each_pair_of_a_record_that_takes_long_is_a_sign_of_life(tmp_path: Path)
     (tmp_path / "in").write_text("1\n")
     task: Any = SimpleNamespace(clock=lambda: 0.0, progress=lambda: told.append(1), split=None, counted=dict)
     assert len(list(mapped(tmp_path / "in", slow, task).results())) == 40
-    assert seen[-1] >= 4  # Steps grow while they are quick: 1, 2, 4, 8, 16 pairs.
+    assert seen[-1] >= 4  # Fast steps double in size: 1, 2, 4, 8, 16 pairs.

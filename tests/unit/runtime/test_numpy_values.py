@@ -1,4 +1,4 @@
-"""numpy scalars and arrays as keys and in every output format: the equal Python value, or an error."""
+"""numpy scalars and arrays, as keys and in every output format, become the equal Python value or raise."""
 
 import io
 import json
@@ -53,7 +53,7 @@ INEXACT = [np.datetime64(1, "ns"), np.datetime64("20000-01-01"), np.timedelta64(
 
 
 def written(name: Any, pairs: Any) -> tuple[bytes, list[Any]]:
-    """Return the bytes of a part, and the types that its writer has noted."""
+    """Return the bytes of a part and the types that its writer recorded."""
     file = io.BytesIO()
     with writing(OutputPlan("out", "error", output_format(name), ""), file) as writer:
         writer.write_pairs(pairs)
@@ -71,7 +71,7 @@ def test_scalar_is_same_key_as_python_value(scalar: Any, plain: Any) -> None:
 
 
 @pytest.mark.parametrize("scalar", [*INEXACT, np.complex64(1)])
-def test_scalar_without_equal_key_is_refused(scalar: Any) -> None:
+def test_scalar_without_equal_key_is_rejected(scalar: Any) -> None:
     with pytest.raises(UnsupportedKey):
         encode_key(scalar)
 
@@ -83,7 +83,7 @@ def test_scalars_work_as_keys_and_sorted_values_of_a_job() -> None:
     assert run_inline(Job(map=lambda row: [("n", np.max(row))], reduce=Distinct()), rows) == [("n", 2)]
 
 
-def test_sum_of_timedeltas_is_no_integer() -> None:
+def test_sum_of_timedeltas_is_not_an_integer() -> None:
     job = Job(map=lambda n: [("t", np.timedelta64(n, "ns"))], reduce=Sum(), output_format="arrow")
     ((_, total),) = run_inline(job, [1000, 2000])
     assert read_back("arrow", [("t", total)]) == [("t", timedelta(microseconds=3))]
@@ -116,7 +116,7 @@ def test_reused_vector_is_written_as_it_was_yielded(name: str) -> None:
 
 
 class Labelled:
-    """Like a pandas.Series, which the quick tests do not have."""
+    """A stand-in for pandas.Series, which is not available in the quick tests."""
 
     def tolist(self) -> list[int]:
         return [1]
@@ -125,13 +125,13 @@ class Labelled:
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_value_that_would_change_is_refused(name: str) -> None:
+def test_lossy_value_is_rejected(name: str) -> None:
     for value in [*INEXACT, *(np.array([one]) for one in INEXACT), {"a": INEXACT[0]}, Labelled()]:
         with pytest.raises(BadOutput):
             written(name, [("k", value)])
 
 
-def test_large_vectors_make_smaller_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_vectors_produce_smaller_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """A row group of the usual number of embeddings would take gigabytes."""
     monkeypatch.setattr(table_writers, "_HELD_BYTES", 1 << 16)
     data, _ = written("parquet", [("k", np.ones(8, "float32"))] * 5_000)
@@ -139,7 +139,7 @@ def test_large_vectors_make_smaller_row_groups(monkeypatch: pytest.MonkeyPatch) 
     assert (file.metadata.num_rows, file.num_row_groups) == (5_000, 2)
 
 
-def test_named_tuple_comes_back_from_csv_with_all_fields() -> None:
+def test_named_tuple_round_trips_through_csv() -> None:
     class Point(NamedTuple):
         x: int
         y: str

@@ -1,4 +1,4 @@
-"""Random numbers of an attempt follow from its task."""
+"""An attempt's random numbers are determined by its task."""
 
 import subprocess
 import sys
@@ -21,8 +21,8 @@ def _drawn_in_a_fresh_process(program: str) -> str:
     return subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, text=True, check=True).stdout
 
 
-def test_numpy_draws_the_same_whether_it_was_loaded_before_the_attempt_or_by_it() -> None:
-    """Without it, the first attempt of a slot that uses numpy.random would draw what no re-run draws again."""
+def test_numpy_numbers_do_not_depend_on_import_time() -> None:
+    """Otherwise a slot's first attempt to use numpy.random would not be reproducible."""
     draw = "import numpy; print(numpy.random.random(3))"
     during = _drawn_in_a_fresh_process(f"seed_task({_TASK.format(3)}); {draw}")
     before = _drawn_in_a_fresh_process(f"import numpy.random; seed_task({_TASK.format(3)}); {draw}")
@@ -32,7 +32,7 @@ def test_numpy_draws_the_same_whether_it_was_loaded_before_the_attempt_or_by_it(
 
 @pytest.mark.skipif(np.__version__.startswith("1."), reason="numpy 1 always imports numpy.random")
 def test_seeding_does_not_load_numpy_random() -> None:
-    """Without it, each slot would spend 30 ms on its first attempt for what most jobs never use."""
+    """The import would cost each slot 30 ms for a module that most jobs never use."""
     program = f"import sys, numpy; seed_task({_TASK.format(3)}); print('numpy.random' in sys.modules)"
     assert _drawn_in_a_fresh_process(program).strip() == "False"
 

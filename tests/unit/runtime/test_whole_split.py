@@ -1,4 +1,4 @@
-"""`@whole_split`: a map function that is called once a task, with an iterator of its records."""
+"""`@whole_split`: map functions that are called once per task with an iterator over its records."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -37,22 +37,22 @@ class Adding:
         yield "lines", self.count
 
 
-def test_it_gives_what_the_same_function_of_one_record_gives() -> None:
-    """The mark would change results, not only their price."""
+def test_whole_split_matches_per_record_function() -> None:
+    """The decorator must affect only performance, not results."""
     lines = ["ab", "ba", "ac", "c", ""]
     assert run_inline(Job(map=by_split, reduce=Sum()), lines) == run_inline(Job(map=by_line, reduce=Sum()), lines)
 
 
-def test_all_pieces_of_a_split_are_one_stream(tmp_path: Path) -> None:
-    """Called once a piece, a class would set its totals back in the middle of a task."""
+def test_all_chunks_of_split_form_one_stream(tmp_path: Path) -> None:
+    """If called once per chunk, a class would reset its totals in the middle of a task."""
     (tmp_path / "in").write_text("".join(f"{number}\n" for number in range(10_000)))
     source = mapped(tmp_path / "in", Adding)
     assert list(source.pairs()) == [("setup", 1), ("lines", 10_000)]
     assert source.counters()["input.records"] == 10_000
 
 
-def test_an_error_has_the_place_of_the_record_that_was_taken_last(tmp_path: Path) -> None:
-    """Nobody else knows which of a million lines it was."""
+def test_error_has_position_of_last_consumed_record(tmp_path: Path) -> None:
+    """The user has no other way to find one line among a million."""
     (tmp_path / "in").write_text("1\n2\n3\nx\n5\n")
 
     @whole_split
@@ -66,8 +66,8 @@ def test_an_error_has_the_place_of_the_record_that_was_taken_last(tmp_path: Path
     assert caught.value.position.offset == 6
 
 
-def test_a_total_order_samples_it(tmp_path: Path) -> None:
-    """The sample goes through the map, which here wants an iterator."""
+def test_total_order_samples_whole_split_function(tmp_path: Path) -> None:
+    """The sample passes through the map function, which here expects an iterator."""
     (tmp_path / "in").write_text("".join(f"{number:03}\n" for number in range(300)))
 
     @whole_split
@@ -80,8 +80,8 @@ def test_a_total_order_samples_it(tmp_path: Path) -> None:
     assert cuts is not None and [cut[1:] for cut in cuts] == [b"100", b"200"]
 
 
-def test_a_batch_function_cannot_be_one() -> None:
-    """One of the two marks would be without effect."""
+def test_batch_and_whole_split_cannot_be_combined() -> None:
+    """One of the two decorators would have no effect."""
 
     @batch
     @whole_split

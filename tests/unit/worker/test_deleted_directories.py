@@ -1,4 +1,4 @@
-"""A worker's processes go on for a moment after `rm -rf` of the cluster. None of them may make the directory again."""
+"""A worker's processes run briefly after `rm -rf` of the cluster directory, and must not recreate it."""
 
 import shutil
 from collections.abc import Callable
@@ -38,13 +38,13 @@ WRITERS: dict[str, Callable[[str], object]] = {
 
 
 @pytest.mark.parametrize("name", WRITERS)
-def test_no_writer_makes_the_clusters_directory_again(tmp_path: Path, name: str) -> None:
+def test_writers_do_not_recreate_cluster_directory(tmp_path: Path, name: str) -> None:
     with pytest.raises(FileNotFoundError):
         WRITERS[name](str(tmp_path / "cluster"))
     assert not list(tmp_path.iterdir())
 
 
-def test_a_slot_that_warms_up_does_not_make_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warm_up_does_not_recreate_cluster_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trash, finish = tmp_path / "cluster" / "worker-0" / "trash", MapOutputWriter.finish
     trash.mkdir(parents=True)
 
@@ -57,7 +57,7 @@ def test_a_slot_that_warms_up_does_not_make_it_again(tmp_path: Path, monkeypatch
     assert not list(tmp_path.iterdir())
 
 
-def test_only_the_last_levels_are_made_and_all_of_them_are_private(tmp_path: Path) -> None:
+def test_only_trailing_levels_are_created_and_are_private(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         make_directories(tmp_path / "a/b/c", levels=2)
     assert not list(tmp_path.iterdir())

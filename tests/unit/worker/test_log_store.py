@@ -1,4 +1,4 @@
-"""Logs that outlive the worker's disk."""
+"""The log store, which keeps logs beyond the lifetime of a worker's disk."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ FAILED = Failed(ATTEMPT, Token(1), EndCause.EXCEPTION, "boom")
 
 
 def make_store(tmp_path: Path, url: str, kept: str = "failed") -> LogStore:
-    """Return the store of a worker on whose disk the attempt has printed something."""
+    """Return the store of a worker that has a local log for the attempt."""
     directory = Path(log_directory(str(tmp_path), ATTEMPT))
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "stderr").write_bytes(b"0123456789")
@@ -29,8 +29,8 @@ def finish(store: LogStore) -> None:
 
 
 @pytest.mark.parametrize("url", ["{tmp}/store", "memory://log-store/logs/"])
-def test_another_worker_reads_what_one_has_copied(tmp_path: Path, url: str) -> None:
-    """The host that ran the attempt is gone, and with it the only log of the failure."""
+def test_uploaded_log_is_readable_by_another_worker(tmp_path: Path, url: str) -> None:
+    """Losing the host that ran an attempt must not lose the only log of its failure."""
     url = url.format(tmp=tmp_path)
     store = make_store(tmp_path, url)
     store.keep(FAILED)
@@ -41,8 +41,8 @@ def test_another_worker_reads_what_one_has_copied(tmp_path: Path, url: str) -> N
     assert other.read(ATTEMPT, stream="stdout", offset=0, bytes_max=100) is None
 
 
-def test_only_the_wanted_attempts_are_copied(tmp_path: Path) -> None:
-    """Millions of good attempts would fill a bucket."""
+def test_only_selected_attempts_are_uploaded(tmp_path: Path) -> None:
+    """Millions of successful attempts would fill a bucket."""
     done = MapDone(ATTEMPT, Token(1), 1, 1, 1, {})
     for url, kept, copies in (("", "all", False), (f"{tmp_path}/a", "failed", False), (f"{tmp_path}/b", "all", True)):
         store = make_store(tmp_path, url, kept)
@@ -51,15 +51,15 @@ def test_only_the_wanted_attempts_are_copied(tmp_path: Path) -> None:
         store.close()
 
 
-def test_a_store_that_does_not_answer_fills_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Logs are left out sooner than tasks wait."""
+def test_upload_queue_is_bounded_when_store_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skipping logs is better than delaying tasks."""
     monkeypatch.setattr("jobrunner.worker.logs._WAITING_MAX", 0)
     store = make_store(tmp_path, f"{tmp_path}/store")
     store.keep(FAILED)
     assert store._threads is None
 
 
-def test_a_password_in_the_url_is_refused(tmp_path: Path) -> None:
-    """It would be in the configuration of every worker, and in its logs."""
+def test_password_in_url_is_rejected(tmp_path: Path) -> None:
+    """It would appear in every worker's configuration and logs."""
     with pytest.raises(SpecError, match="contains a password"):
         make_store(tmp_path, "sftp://me:secret@host/logs")

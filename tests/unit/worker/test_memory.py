@@ -1,4 +1,4 @@
-"""Attempts that take more memory than they may have: warned, then killed, and told where they were."""
+"""Memory limits: attempts are warned, then killed, and the failure names the record or key."""
 
 import asyncio
 import os
@@ -23,14 +23,14 @@ from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.resources import GRACE_S, MemoryWatch, Watched
 from tests.support.worker_fakes import Cluster, FakeJob, failed
 
-# What a slot shares with the process that it was forked from, this one, counts too: hundreds of tests have grown it.
+# Memory shared with the parent (this process) counts too, and hundreds of earlier tests have grown it.
 LIMIT = 256 << 20
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
 def hoards(line: str) -> Any:
-    """Takes more and more, until it is told. There is a little that can be given back, less than it takes in a tick."""
+    """Allocate until interrupted. The releasable memory is less than one tick's allocation."""
     held = [b"x" * 500_000 for _ in range(40)][::2]
     while line == "bad":
         held.append(b"x" * (1 << 20))
@@ -39,7 +39,7 @@ def hoards(line: str) -> Any:
 
 
 def hoards_stubbornly(line: str) -> Any:
-    """The same, and will not hear of it."""
+    """Allocate without limit, ignoring MemoryError."""
     held: list[bytes] = []
     while line:
         try:
@@ -51,7 +51,7 @@ def hoards_stubbornly(line: str) -> Any:
 
 
 def hoards_in_a_child(line: str) -> Any:
-    """The child has the memory: as much as it may, beside what the slot has."""
+    """Allocate the whole limit in a child process, on top of the slot's own memory."""
     code = f"import time; held = b'x' * {int(param('limit')) + (100 << 20)}; time.sleep(60)"
     subprocess.run([sys.executable, "-c", code], check=True)
     yield line, 1
@@ -68,9 +68,9 @@ def hoards_values(key: str, values: Any) -> Any:
 
 
 def frees(line: str) -> Any:
-    """Never has more than 160 MiB at once; malloc keeps 150 more of what was freed."""
+    """Use at most 160 MiB at a time, while malloc retains another 150 MiB of freed memory."""
     pieces = [b"x" * (1 << 20) for _ in range(150)]
-    kept = pieces[::20]  # What is between them is too small for what follows.
+    kept = pieces[::20]  # The resulting gaps are too small for the next allocations.
     del pieces
     large = [b"x" * (38 << 20) for _ in range(4)]
     time.sleep(0.5)
@@ -82,10 +82,10 @@ async def _end(cluster: Cluster, job: FakeJob, kind: TaskKind = TaskKind.MAP) ->
 
 
 @linux
-def test_too_much_memory_ends_the_attempt_at_its_record_and_the_worker_goes_on(
+def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
     tmp_path: Path, template: ForkServerHandle
 ) -> None:
-    """The kernel's killer would take any process of the machine, and tell nobody why."""
+    """The kernel's OOM killer could pick any process and would give no explanation."""
 
     limit = LIMIT + resources.private_bytes(template.pid)
 
@@ -111,8 +111,8 @@ def test_too_much_memory_ends_the_attempt_at_its_record_and_the_worker_goes_on(
 
 
 @linux
-def test_freed_memory_costs_no_attempt(tmp_path: Path, template: ForkServerHandle) -> None:
-    """malloc keeps it for what comes next; a map failed for what it no longer had."""
+def test_freed_memory_does_not_count_toward_limit(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Memory that malloc retains for reuse must not fail a map."""
     limit = LIMIT + resources.private_bytes(template.pid)
 
     async def main() -> None:
@@ -124,8 +124,8 @@ def test_freed_memory_costs_no_attempt(tmp_path: Path, template: ForkServerHandl
 
 
 @linux
-def test_too_much_memory_in_a_reduce_names_the_key(tmp_path: Path, template: ForkServerHandle) -> None:
-    """The one key that has all the values is what a user must find."""
+def test_memory_error_in_reduce_names_key(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The user needs to identify the hot key."""
 
     limit = LIMIT + resources.private_bytes(template.pid)
 
@@ -146,14 +146,14 @@ def watched(limit: int = 100, token: int = 7) -> Watched:
 
 @pytest.fixture
 def size(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """What every process has."""
+    """Fake the memory size of every process."""
     sizes = [0]
     monkeypatch.setattr(resources, "tree_bytes", lambda pid: sizes[0])
     return sizes
 
 
-def test_warnings_come_first_and_a_kill_after_their_grace(size: list[int]) -> None:
-    """Code that catches MemoryError would go on for ever; one that ends at once would be killed in its last words."""
+def test_kill_follows_warning_after_grace_period(size: list[int]) -> None:
+    """Code that catches MemoryError must be killed eventually, but other code needs time to report the error."""
     watch = MemoryWatch()
     size[0] = 100
     assert list(watch.check([watched()], 0.0)) == []
@@ -161,11 +161,12 @@ def test_warnings_come_first_and_a_kill_after_their_grace(size: list[int]) -> No
     assert list(watch.check([watched()], 1.0)) == [(watched(), None)]
     assert list(watch.check([watched()], 1.0 + GRACE_S / 2)) == [(watched(), None)]
     assert list(watch.check([watched()], 1.0 + GRACE_S)) == [(watched(), 101)]
-    assert list(watch.check([watched(token=8)], 3.0)) == [(watched(token=8), None)]  # The next attempt is another.
+    # Each attempt has its own grace period.
+    assert list(watch.check([watched(token=8)], 3.0)) == [(watched(token=8), None)]
 
 
-def test_who_gives_back_what_is_too_much_is_warned_anew(size: list[int]) -> None:
-    """One that had kept freed memory, and gave it back, was killed when it next did."""
+def test_grace_period_resets_when_usage_drops(size: list[int]) -> None:
+    """An attempt that released retained memory must not be killed immediately the next time."""
     watch = MemoryWatch()
     for now in (0.0, 10.0):
         size[0] = 101
@@ -174,27 +175,27 @@ def test_who_gives_back_what_is_too_much_is_warned_anew(size: list[int]) -> None
         assert list(watch.check([watched()], now + 1)) == []
 
 
-def test_twice_the_limit_is_not_waited_for(size: list[int]) -> None:
+def test_twice_the_limit_is_killed_immediately(size: list[int]) -> None:
     """A second is enough to fill a small machine."""
     size[0] = 200
     assert list(MemoryWatch().check([watched()], 0.0)) == [(watched(), 200)]
 
 
-def test_without_a_limit_or_a_pid_nobody_is_judged(size: list[int]) -> None:
-    """0 means: not known."""
+def test_attempt_without_limit_or_pid_is_ignored(size: list[int]) -> None:
+    """0 means unknown."""
     size[0] = 1 << 40
     assert list(MemoryWatch().check([watched(limit=0), Watched(1, Token(7), 0, 100)], 0.0)) == []
 
 
-def test_slots_share_the_workers_memory_or_the_machines() -> None:
-    """Without a word in the settings a job must not take the machine down."""
+def test_slots_divide_worker_or_machine_memory() -> None:
+    """With default settings, a job must not exhaust the machine's memory."""
     assert resources.memory_share(1_000, slots=4) == 250
     assert 0 < resources.memory_share(0, slots=4) * 4 <= machine_bytes() * 3 // 4
 
 
 @linux
-def test_memory_of_children_counts() -> None:
-    """User code that starts a process has not made its memory vanish."""
+def test_child_process_memory_is_counted() -> None:
+    """User code must not evade the limit by starting a subprocess."""
     code = "held = b'x' * (64 << 20); print('.', flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None and child.stdin is not None

@@ -1,4 +1,4 @@
-"""The small parts of a worker: logs, files, frames, the task context, the border to user code."""
+"""Small worker components: logs, files, frames, the task context and the interface to user code."""
 
 import errno
 import io
@@ -37,8 +37,8 @@ def a_task(**params: str) -> Task:
     return Task(ATTEMPT, params, "/nowhere")
 
 
-def test_a_slot_rehearses_where_what_is_left_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Slots that were killed while they waited left a directory each in /tmp."""
+def test_warm_up_writes_to_directory_that_is_cleaned_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare slots that are killed must not leak directories in /tmp."""
     plain_columns = slot.plain_columns
     left = []
 
@@ -54,8 +54,8 @@ def test_a_slot_rehearses_where_what_is_left_is_deleted(tmp_path: Path, monkeypa
 # --- logs ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_log_keeps_its_first_bytes_and_counts_the_rest(tmp_path: Path) -> None:
-    """The cause of a failure is often at the start, the size of the flood is worth knowing."""
+def test_log_keeps_first_bytes_and_counts_dropped_ones(tmp_path: Path) -> None:
+    """The cause of a failure is often at the start, and the amount dropped is useful to know."""
     log = AttemptLog(str(tmp_path), str(tmp_path / "log"), bytes_max=10, tail_bytes_max=8)
     log.stdout.write(b"0123456")
     log.stdout.write(b"789abc")
@@ -66,14 +66,14 @@ def test_a_log_keeps_its_first_bytes_and_counts_the_rest(tmp_path: Path) -> None
     assert log.tail.text() == "789abcXY"
 
 
-def test_an_attempt_that_writes_nothing_leaves_no_file(tmp_path: Path) -> None:
+def test_attempt_without_output_creates_no_file(tmp_path: Path) -> None:
     """A million tasks would leave two million empty files."""
     AttemptLog(str(tmp_path), str(tmp_path / "log"), bytes_max=10, tail_bytes_max=8).close()
     assert not (tmp_path / "log").exists()
 
 
-def test_a_log_is_read_in_pieces(tmp_path: Path) -> None:
-    """Following a log asks again from where it was."""
+def test_log_is_read_in_chunks(tmp_path: Path) -> None:
+    """Following a log resumes from the last offset."""
     log = AttemptLog(str(tmp_path), log_directory(str(tmp_path), ATTEMPT), bytes_max=100, tail_bytes_max=8)
     log.stdout.write(b"abcdef")
     assert read_log(str(tmp_path), ATTEMPT, stream="stdout", offset=2, bytes_max=3) == (b"cde", 2, 6)
@@ -85,9 +85,9 @@ def test_a_log_is_read_in_pieces(tmp_path: Path) -> None:
 # --- files -----------------------------------------------------------------------------------------------------------
 
 
-def test_logs_of_the_oldest_jobs_go_first(tmp_path: Path) -> None:
-    """They would fill the disk: nobody else ever deletes them."""
-    prune_logs(str(tmp_path), 2)  # No job has written any.
+def test_oldest_job_logs_are_pruned_first(tmp_path: Path) -> None:
+    """Nothing else deletes them, so they would fill the disk."""
+    prune_logs(str(tmp_path), 2)  # No job has written logs yet.
     for name in ("j-1", "j-2", "j-3"):
         (tmp_path / "jobs" / name / "logs" / "map" / "0" / "0").mkdir(parents=True)
         (tmp_path / "jobs" / name / "logs" / "map" / "0" / "0" / "stderr").write_text("x")
@@ -95,8 +95,8 @@ def test_logs_of_the_oldest_jobs_go_first(tmp_path: Path) -> None:
     assert sorted(path.name for path in (tmp_path / "jobs").iterdir()) == ["j-2", "j-3"]
 
 
-def test_what_an_earlier_process_kept_for_attempts_goes_at_start(tmp_path: Path) -> None:
-    """No job's end would take a blob along whose plan this process has not read: it would stay for ever."""
+def test_leftovers_of_previous_agent_are_deleted_at_startup(tmp_path: Path) -> None:
+    """A blob whose plan this process has not read would never be evicted."""
     directory = files.open_directory(str(tmp_path / "w"), "c")
     data = b"plan of a job that is over"
     files.keep_blob(directory, blob_hash(data), data)
@@ -105,7 +105,7 @@ def test_what_an_earlier_process_kept_for_attempts_goes_at_start(tmp_path: Path)
     os.close(directory.lock)
 
 
-def test_job_is_deleted_in_place_if_the_disk_refuses_renames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_is_deleted_in_place_if_rename_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -120,7 +120,7 @@ def test_job_is_deleted_in_place_if_the_disk_refuses_renames(tmp_path: Path, mon
     os.close(directory.lock)
 
 
-def test_a_directory_keeps_its_name_and_serves_one_process(tmp_path: Path) -> None:
+def test_directory_keeps_its_uuid_and_is_locked_exclusively(tmp_path: Path) -> None:
     """Two agents on one directory would offer each other's blocks and delete them."""
     path = str(tmp_path / "worker-1")
     first = files.open_directory(path, "c1")
@@ -134,15 +134,15 @@ def test_a_directory_keeps_its_name_and_serves_one_process(tmp_path: Path) -> No
         files.open_directory(path, "c2")
 
 
-def test_a_damaged_directory_file_is_refused(tmp_path: Path) -> None:
-    """A new uuid would orphan what the masters know of this directory."""
+def test_corrupt_identity_file_is_rejected(tmp_path: Path) -> None:
+    """A new uuid would orphan the masters' records for this directory."""
     (tmp_path / "directory.json").write_text("{")
     with pytest.raises(CorruptData, match=r"directory\.json"):
         files.open_directory(str(tmp_path), "c1")
 
 
-def test_a_blob_is_what_its_name_says(tmp_path: Path) -> None:
-    """A plan with a flipped bit would run another job."""
+def test_blob_is_verified_against_its_hash(tmp_path: Path) -> None:
+    """A plan with a flipped bit would run a different job."""
     directory = files.open_directory(str(tmp_path), "c1")
     name = blob_hash(b"plan")
     with pytest.raises(CorruptData):
@@ -159,8 +159,8 @@ def test_a_blob_is_what_its_name_says(tmp_path: Path) -> None:
 # --- frames ----------------------------------------------------------------------------------------------------------
 
 
-def test_frames_come_out_whole_however_bytes_arrive() -> None:
-    """A stream socket cuts where it likes."""
+def test_frames_are_decoded_across_arbitrary_read_boundaries() -> None:
+    """A stream socket does not preserve message boundaries."""
     said = [wire.ModulesImported(1), wire.ChildExited(3, 7, 0), wire.ModulesImported(2)]
     data = b"".join(map(wire.frame, said))
     for size in (1, 2, 5, len(data)):
@@ -170,7 +170,7 @@ def test_frames_come_out_whole_however_bytes_arrive() -> None:
 
 
 def test_descriptors_stay_with_their_frame() -> None:
-    """A slot with another slot's pipe would write into its log."""
+    """A slot that received another slot's pipe would write to the wrong log."""
     ours, theirs = socket.socketpair()
     with ours, theirs, open("/dev/null") as first, open("/dev/zero") as second:
         socket.send_fds(ours, [wire.frame(wire.ForkSlot(1))], [first.fileno()])
@@ -188,15 +188,15 @@ def test_descriptors_stay_with_their_frame() -> None:
 # --- context ---------------------------------------------------------------------------------------------------------
 
 
-def test_outside_a_task_the_context_says_so() -> None:
-    """A module that calls param() at import would otherwise fail with something obscure."""
+def test_context_raises_outside_task() -> None:
+    """A module that calls param() at import needs a clear error."""
     for call in (task, lambda: counter("a"), lambda: param("a", 1)):
         with pytest.raises(OutsideTask, match="inside a map or reduce"):
             call()
 
 
-def test_params_take_the_type_of_their_default() -> None:
-    """Every param is text on the command line."""
+def test_params_are_converted_to_type_of_default() -> None:
+    """All parameters are strings on the command line."""
     with running(a_task(number="3", flag="no", ratio="0.5", name="x")):
         assert param("number", 1) == 3 and param("flag", True) is False and param("ratio", 1.0) == 0.5
         assert param("name") == "x" and param("other", None) is None
@@ -206,8 +206,8 @@ def test_params_take_the_type_of_their_default() -> None:
             param("name", 1)
 
 
-def test_counters_add_up_and_have_a_limit() -> None:
-    """They travel in a message of limited size: a counter a key would block the report for ever."""
+def test_counters_accumulate_and_are_limited() -> None:
+    """Reports have a size limit, so one counter per key would block the report forever."""
     with running(a_task()) as current:
         counter("bad").add(2)
         counter("bad").add()
@@ -219,8 +219,8 @@ def test_counters_add_up_and_have_a_limit() -> None:
             counter("one too many")
 
 
-def test_progress_is_told_now_and_then() -> None:
-    """A message a record would cost more than the record."""
+def test_progress_is_rate_limited() -> None:
+    """A message per record would cost more than processing the record."""
     now, told = itertools.count(0, 0.05), []
     current = Task(ATTEMPT, {}, "/nowhere", on_progress=lambda: told.append(1), clock=lambda: next(now))
     for _ in range(100):
@@ -228,11 +228,11 @@ def test_progress_is_told_now_and_then() -> None:
     assert 20 <= len(told) <= 26
 
 
-# --- the border to user code -----------------------------------------------------------------------------------------
+# --- interface to user code ------------------------------------------------------------------------------------------
 
 
-def test_the_meter_counts_exactly_across_streams() -> None:
-    """The counters of a job are compared by people and by tests."""
+def test_progress_meter_counts_exactly_across_streams() -> None:
+    """Users and tests rely on exact counters."""
     told: list[int] = []
     meter = user_code.ProgressMeter(lambda: told.append(1))
     assert list(meter.watch(range(10_000))) == list(range(10_000))
@@ -244,8 +244,8 @@ def test_the_meter_counts_exactly_across_streams() -> None:
     assert meter.count == 10_004
 
 
-def test_a_slow_item_is_a_sign_of_life_of_its_own() -> None:
-    """Else a batch of slow records would be taken for a hang."""
+def test_each_slow_item_reports_progress() -> None:
+    """Otherwise a batch of slow records would be mistaken for a hang."""
     assert user_code.next_step(4, 0.0001) == 8 and user_code.next_step(4096, 0.0) == 4096
     assert user_code.next_step(64, 0.01) == 64 and user_code.next_step(4096, 1.0) == 1
 
@@ -258,8 +258,8 @@ class Stateful:
         yield line, self.seen
 
 
-def test_an_object_is_fresh_in_every_attempt() -> None:
-    """A re-run in a used process must be the same run."""
+def test_callable_object_is_copied_for_each_attempt() -> None:
+    """A retry in a reused process must behave like the first run."""
     given = Stateful()
     for _ in range(2):
         made = ready_function(given)
@@ -286,7 +286,7 @@ def raised_by_us() -> BaseException:
 
 
 def raised_by_arrow() -> BaseException:
-    """A write that fails under pyarrow, whose own frames have file names of a few words."""
+    """Return an error raised inside pyarrow, whose frames have relative file names."""
 
     class Full(io.RawIOBase):
         def writable(self) -> bool:
@@ -313,7 +313,7 @@ def raised_by_arrow() -> BaseException:
         (raised(KeyboardInterrupt()), EndCause.EXCEPTION),
         (raised(Fatal("x")), EndCause.FATAL),
         (raised(MemoryError()), EndCause.MEMORY),
-        (raised(OSError(28, "full")), EndCause.EXCEPTION),  # This frame is a user's, as far as it can know.
+        (raised(OSError(28, "full")), EndCause.EXCEPTION),  # This frame counts as user code.
         (raised_by_us(), EndCause.STORAGE),
         (raised_by_arrow(), EndCause.STORAGE),
         (StorageFailed("x"), EndCause.STORAGE),
@@ -321,13 +321,13 @@ def raised_by_arrow() -> BaseException:
         (BadValue("x"), EndCause.EXCEPTION),
     ],
 )
-def test_the_cause_says_whose_fault_it_was(error: BaseException, cause: EndCause) -> None:
-    """A full disk of the worker is not the user's bug, and the reverse."""
+def test_cause_distinguishes_user_errors_from_storage_errors(error: BaseException, cause: EndCause) -> None:
+    """A full worker disk is not a bug in user code, and vice versa."""
     assert user_code.describe_failure(error).cause is cause
 
 
-def test_a_failure_shows_place_and_user_frames() -> None:
-    """`status` prints these; our own frames say nothing to a user."""
+def test_failure_has_position_and_user_frames() -> None:
+    """`status` prints these, and jobrunner's own frames are of no use to the user."""
     place = RecordPosition("/in.txt", 17)
     failure = user_code.describe_failure(user_code.UserCodeError(raised(ValueError("bad")), place))
     assert (failure.message, failure.position) == ("ValueError: bad", place)
@@ -337,9 +337,8 @@ def test_a_failure_shows_place_and_user_frames() -> None:
     assert "input.bad_records = skip" in user_code.describe_failure(BadRecord("short", url="/in.txt", offset=3)).message
 
 
-def test_a_failure_with_words_that_cannot_be_said_is_reported_all_the_same() -> None:
-    """A message with a name that is not UTF-8 could not be sent: all that was heard was that the process had exited.
-    An exception whose str() raises was reported as that second exception."""
+def test_failure_with_unencodable_message_is_still_reported() -> None:
+    """Neither a message with invalid UTF-8 nor a failing str() may hide the original error."""
 
     class Mute(Exception):
         def __str__(self) -> str:
@@ -353,23 +352,23 @@ def test_a_failure_with_words_that_cannot_be_said_is_reported_all_the_same() -> 
     assert "Mute: <exception str() failed>" in mute.message and "raise error" in mute.traceback
 
 
-def test_a_traceback_ends_where_the_user_called_us() -> None:
-    """The line to mend is the last one that is shown."""
+def test_traceback_ends_at_last_user_frame() -> None:
+    """The last line shown is the one to fix."""
     with pytest.raises(OutsideTask) as caught:
         param("nosuch")
     shown = user_code.describe_failure(caught.value).traceback.splitlines()
     assert len([line for line in shown if line.startswith("  File ")]) == 1 and 'param("nosuch")' in shown[2]
 
 
-def test_a_failure_without_user_frames_has_no_traceback() -> None:
-    """Our frames, all there are when `map=int` fails, would be shown as the user's."""
+def test_failure_without_user_frames_has_no_traceback() -> None:
+    """When `map=int` fails, all frames are jobrunner's and must not be shown as the user's."""
     with pytest.raises(ValueError, match="invalid literal") as caught:
         take_some(map(int, ["a"]), 1)
     caught.value.__traceback__ = caught.value.__traceback__ and caught.value.__traceback__.tb_next
     assert user_code.describe_failure(caught.value).traceback == ""
 
 
-def test_an_error_whose_text_fails_is_still_an_error() -> None:
+def test_error_with_failing_str_is_still_described() -> None:
     """Its __str__ is user code too."""
 
     class Nasty(Exception):
@@ -379,8 +378,8 @@ def test_an_error_whose_text_fails_is_still_an_error() -> None:
     assert "Nasty" in user_code.describe_failure(raised(Nasty())).message
 
 
-def test_blame_names_the_function() -> None:
-    """The value alone does not say which function gave it."""
+def test_result_error_names_function() -> None:
+    """The value alone does not identify the function that returned it."""
     with (
         pytest.raises(BadValue, match="map function f: cannot") as caught,
         user_code.name_function_in_errors("map function f", BadValue),

@@ -1,4 +1,4 @@
-"""What a worker gives to attempts that need several slots or GPUs, and what it finds on its host."""
+"""Allocation of multiple slots and GPUs to attempts, and detection of host resources."""
 
 from pathlib import Path
 
@@ -24,8 +24,8 @@ def runs(actions: list[todo.Action]) -> list[tuple[int, tuple[str, ...]]]:
     return [(one.start.token, one.gpus) for one in actions if isinstance(one, todo.RunAttempt)]
 
 
-def test_an_attempt_of_several_slots_waits_until_they_are_free() -> None:
-    """And those behind it wait too: else it would wait for ever."""
+def test_multi_slot_attempt_waits_for_free_slots() -> None:
+    """Later attempts wait too, or it would starve."""
     worker = Worker(slots=3)
     one, wide, last = sized(1), sized(2, slots=3), sized(3)
     assert runs(worker.run(one, wide, last)) == [(1, ())]
@@ -34,15 +34,15 @@ def test_an_attempt_of_several_slots_waits_until_they_are_free() -> None:
     assert runs(worker.core.ended(map_done(wide))) == [(3, ())]
 
 
-def test_attempts_of_one_size_share_a_slot() -> None:
-    """A fork for each would cost more than many a task."""
+def test_attempts_of_same_size_reuse_slot() -> None:
+    """A fork per attempt would cost more than many tasks do."""
     worker, first, second = Worker(slots=4), sized(1, slots=3), sized(2, slots=3)
     worker.run(first, second)
     assert worker.core.ended(map_done(first)) == [todo.RunAttempt(1, second)]
 
 
-def test_each_gpu_has_one_process() -> None:
-    """Two that share a GPU run out of its memory, which is free only when the process is gone."""
+def test_gpu_is_assigned_to_one_process() -> None:
+    """Processes that share a GPU exhaust its memory, which is released only on exit."""
     worker = Worker(slots=4, gpus=("0", "GPU-b"))
     first, second, third = sized(1, gpus=1), sized(2, gpus=1), sized(3, gpus=1, job=OTHER)
     assert runs(worker.run(first, second, third)) == [(1, ("0",)), (2, ("GPU-b",))]
@@ -51,8 +51,8 @@ def test_each_gpu_has_one_process() -> None:
     assert runs(worker.run(sized(4))) == [(4, ())], "others need no GPU"
 
 
-def test_gpus_are_found_as_cuda_finds_them(tmp_path: Path) -> None:
-    """What hides devices from other programs hides them from us."""
+def test_gpu_detection_matches_cuda(tmp_path: Path) -> None:
+    """Devices hidden from other programs must be hidden from workers too."""
     for name in ("nvidia0", "nvidia10", "nvidia2", "nvidiactl", "nvidia-uvm", "sda"):
         (tmp_path / name).touch()
     devices = str(tmp_path)
@@ -66,16 +66,16 @@ def test_gpus_are_found_as_cuda_finds_them(tmp_path: Path) -> None:
             find_gpus(wrong, {}, devices)
 
 
-def test_workers_of_one_host_divide_what_it_has() -> None:
-    """Each would offer all of it."""
+def test_workers_on_one_host_divide_resources() -> None:
+    """Otherwise each worker would offer the whole host."""
     assert [gpus_of_worker(("0", "1", "2"), number, 2) for number in (0, 1)] == [("0", "2"), ("1",)]
     settings = Settings(worker=WorkerSection(gpus="0,1", memory_bytes=1000))
     capacity, gpus = worker_capacity(settings, slots=3, number=1, workers=2, has_reservation=True)
     assert (capacity.milli_cpus, capacity.memory_bytes, capacity.gpus, gpus) == (3_000, 999, 1, ("1",))
 
 
-def test_needs_are_read_as_people_write_them() -> None:
-    """A typo must not cost a night."""
+def test_resource_requests_are_parsed_and_validated() -> None:
+    """Typos must be caught at submission."""
     assert read_resource_request() == ResourceRequest()
     assert read_resource_request(1.5, "4 GiB", 2) == ResourceRequest(1_500, 4 << 30, 2)
     assert read_resource_request(memory="1.5gib").memory_bytes == 3 << 29

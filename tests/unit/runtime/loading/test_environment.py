@@ -1,4 +1,4 @@
-"""Python packages that a job requires: what the client reads, and one environment for all who use it."""
+"""Job requirements: parsing in the client, and shared environments on workers."""
 
 import os
 import sys
@@ -13,10 +13,8 @@ from jobrunner.planner.code_bundle import Requirements
 from jobrunner.runtime.loading import environment
 
 
-def test_files_are_read_into_one_text_with_the_packages_that_they_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A worker has none of these files."""
+def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers do not have these files."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "more").mkdir()
     (tmp_path / "more" / "own-1.0-py3-none-any.whl").write_bytes(b"wheel")
@@ -37,18 +35,18 @@ def test_files_are_read_into_one_text_with_the_packages_that_they_name(
         (["-r loop.txt"], "levels of -r includes"),
     ],
 )
-def test_what_no_worker_could_install_is_refused(
+def test_uninstallable_requirements_are_rejected(
     lines: str | list[str], line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before anything starts."""
+    """They are rejected before submission."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "loop.txt").write_text("-r loop.txt")
     with pytest.raises(SpecError, match=line):
         read_requirements(Job(map=str.split, requirements=lines))
 
 
-def test_an_environment_is_made_once_and_used_by_many(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A user of it who kept others out would stop them for as long as it runs."""
+def test_environment_is_created_once_and_shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exclusive lock would block other processes for as long as its holder runs."""
     made = []
 
     def make(directory: Path, requirements: Requirements) -> None:

@@ -1,4 +1,4 @@
-"""What counts as state that an attempt may leave to the next one, and what does not."""
+"""Detection of state that one attempt could leak to the next."""
 
 import functools
 import math
@@ -29,7 +29,7 @@ seen = 0
 
 
 class Text(str):
-    """Instances have attributes, unlike those of str."""
+    """A str subclass whose instances can have attributes."""
 
 
 TEXT = Text()
@@ -159,12 +159,12 @@ STATEFUL = [
 
 
 @pytest.mark.parametrize("function", STATELESS)
-def test_functions_without_state_may_share_a_process(function: Any) -> None:
-    """Each of their tasks would cost a fork."""
+def test_stateless_functions_may_share_process(function: Any) -> None:
+    """Otherwise each of their tasks would cost a fork."""
     assert not may_leave_state([function])
 
 
 @pytest.mark.parametrize("function", STATEFUL)
-def test_functions_that_may_leave_state_are_found(function: Any) -> None:
-    """A task would also give what those before it had counted."""
+def test_stateful_functions_are_detected(function: Any) -> None:
+    """Otherwise a task's output would include data from earlier tasks."""
     assert may_leave_state([clean, function])

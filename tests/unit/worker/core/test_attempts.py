@@ -1,4 +1,4 @@
-"""The agent's core: instructions and ends in, actions out; no process, no clock."""
+"""The agent's core, tested without processes or a clock: instructions and results in, actions out."""
 
 import msgspec
 import pytest
@@ -18,8 +18,8 @@ from jobrunner.worker.core.attempts import Phase
 from tests.support.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start
 
 
-def test_an_attempt_is_prepared_then_run_then_reported() -> None:
-    """The whole life of an attempt that ends well."""
+def test_attempt_is_prepared_run_and_reported() -> None:
+    """The full lifecycle of a successful attempt."""
     worker, item = Worker(), start(1)
     assert worker.tell(item) == [todo.Prepare(item)]
     assert worker.core.phase(item.attempt) is Phase.PREPARING
@@ -32,32 +32,32 @@ def test_an_attempt_is_prepared_then_run_then_reported() -> None:
     assert worker.core.held() == [] and worker.core.reports(10) == []
 
 
-def test_a_slot_runs_one_attempt_after_another() -> None:
-    """A process an attempt would cost a fork each."""
+def test_slot_is_reused_for_successive_attempts() -> None:
+    """A process per attempt would cost a fork each."""
     worker, items = Worker(slots=1), [start(1), start(2)]
     assert kinds(worker.run(*items)) == ["StartSlot", "RunAttempt"]
     assert worker.core.phase(items[1].attempt) is Phase.READY
     assert worker.core.ended(map_done(items[0])) == [todo.RunAttempt(1, items[1])]
 
 
-def test_no_more_slots_than_there_are_processors_for() -> None:
-    """A worker that forks a process an instruction would swap itself to death."""
+def test_slot_count_is_limited() -> None:
+    """Forking a process per instruction would exhaust the worker's memory."""
     worker = Worker(slots=2)
     actions = worker.run(*[start(token) for token in range(1, 6)])
     assert kinds(actions).count("StartSlot") == 2
     assert [held.running for held in worker.core.held()] == [True, True, False, False, False]
 
 
-def test_steps_of_the_commit_run_on_a_full_worker() -> None:
-    """A publication that waits for a slow map of another job would keep an output waiting for hours."""
+def test_commit_tasks_run_on_full_worker() -> None:
+    """Publishing must not wait, possibly for hours, behind another job's slow map."""
     worker = Worker(slots=1)
     worker.run(start(1))
     publish = start(2, TaskKind.PUBLISH, OTHER)
     assert worker.run(publish) == [todo.StartSlot(2, None), todo.RunAttempt(2, publish)]
 
 
-def test_an_idle_slot_of_another_job_gives_way() -> None:
-    """Slots hold a job's modules: another job cannot use them, and must not wait for them."""
+def test_idle_slot_of_another_job_is_evicted() -> None:
+    """A slot holds one job's modules, so another job cannot use it and must not wait for it."""
     worker, first, second = Worker(slots=1), start(1), start(2, job=OTHER)
     worker.run(first)
     worker.core.ended(map_done(first))
@@ -68,8 +68,8 @@ def test_an_idle_slot_of_another_job_gives_way() -> None:
     ]
 
 
-def test_jobs_with_one_owner_share_a_slot_that_outlives_them() -> None:
-    """It holds the code of both. What one of them may still write there is forgotten when the slot has exited."""
+def test_jobs_with_same_owner_share_slot_that_outlives_them() -> None:
+    """The slot has both jobs' code. Files that a job may still write are deleted after the slot exits."""
     worker, first, second, code = Worker(slots=1), start(1), start(2, job=OTHER), Hash("c" * 64)
     worker.tell(first, second)
     assert worker.core.prepared(1, 10, code) == [todo.StartSlot(1, code), todo.RunAttempt(1, first)]
@@ -80,24 +80,24 @@ def test_jobs_with_one_owner_share_a_slot_that_outlives_them() -> None:
     assert worker.core.slot_exited(1, EndCause.SIGNAL, "killed") == [todo.ForgetJob(OTHER)]
 
 
-def test_slots_of_a_job_that_is_expected_take_its_first_attempts() -> None:
-    """A small job would wait for their forks once its set-up is done."""
+def test_prestarted_slots_run_first_attempts() -> None:
+    """Otherwise a small job would wait for forks after its setup."""
     worker, item = Worker(slots=3), start(1)
     assert worker.core.expect(JOB, 2) == [todo.StartSlot(1, JOB), todo.StartSlot(2, JOB)]
     assert worker.core.expect(JOB, 2) == [], "they are there"
     assert worker.run(item) == [todo.RunAttempt(1, item)]
 
 
-def test_a_job_that_is_expected_takes_no_slot_from_another() -> None:
-    """Nobody knows when it comes."""
+def test_prestarting_slots_does_not_evict_other_jobs() -> None:
+    """It is unknown when the expected attempts will arrive."""
     worker = Worker(slots=2)
     worker.run(start(1, job=OTHER))
     assert worker.core.expect(JOB, 5) == [todo.StartSlot(2, JOB)]
     assert kinds(worker.run(start(2, job=OTHER))) == ["KillSlot", "StartSlot", "RunAttempt"]
 
 
-def test_a_slot_whose_attempt_failed_is_replaced() -> None:
-    """A failed attempt may leave anything behind in its process."""
+def test_slot_is_replaced_after_failure() -> None:
+    """A failed attempt may leave its process in any state."""
     worker, items = Worker(slots=1), [start(1), start(2)]
     worker.run(*items)
     actions = worker.core.ended(failed(items[0]))
@@ -105,8 +105,8 @@ def test_a_slot_whose_attempt_failed_is_replaced() -> None:
     assert actions[-1] == todo.RunAttempt(2, items[1])
 
 
-def test_a_slot_is_replaced_after_a_number_of_attempts() -> None:
-    """Leaks of user code must not grow for ever."""
+def test_slot_is_recycled_after_attempt_limit() -> None:
+    """This bounds leaks in user code."""
     worker, items = Worker(slots=1, slot_attempts_max=2), [start(1), start(2), start(3)]
     worker.run(*items)
     assert kinds(worker.core.ended(map_done(items[0]))) == ["RunAttempt"]
@@ -116,22 +116,22 @@ def test_a_slot_is_replaced_after_a_number_of_attempts() -> None:
 # --- fencing ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_instruction_of_a_lower_epoch_is_refused() -> None:
-    """An old leader that wakes up would start what the new one gave to others."""
+def test_instruction_from_stale_epoch_is_rejected() -> None:
+    """A deposed leader could otherwise start tasks that the new leader has assigned elsewhere."""
     worker = Worker()
     worker.core.leader(Epoch(4))
     assert kinds(worker.tell(start(1), epoch=3)) == ["Refuse"]
     assert worker.core.held() == []
 
 
-def test_an_instruction_for_another_session_is_refused() -> None:
-    """What was meant for this worker before it was declared lost runs elsewhere by now."""
+def test_instruction_for_another_session_is_rejected() -> None:
+    """Work assigned before this worker was declared lost has been reassigned."""
     worker = Worker()
     assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(6), 1, [start(1)]))) == ["Refuse"]
 
 
-def test_a_sequence_seen_before_is_refused_and_a_new_epoch_counts_anew() -> None:
-    """A doubled instruction must not start an attempt again; a new leader begins at 1."""
+def test_duplicate_sequence_is_rejected_and_new_epoch_resets_it() -> None:
+    """A duplicate instruction must not restart an attempt, and a new leader starts at 1."""
     worker = Worker()
     assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(1)]))) == ["Prepare"]
     assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(2)]))) == ["Refuse"]
@@ -139,8 +139,8 @@ def test_a_sequence_seen_before_is_refused_and_a_new_epoch_counts_anew() -> None
     assert (worker.core.epoch, worker.core.sequence) == (4, 1)
 
 
-def test_a_missing_instruction_shows_in_the_beats_until_the_leader_gives_it_up() -> None:
-    """Lost with its connection, it would pass for received once a later one arrived: its Forget or Stop for ever."""
+def test_sequence_gap_shows_in_heartbeats_until_leader_voids_it() -> None:
+    """Otherwise a later instruction would acknowledge the lost one, and its Forget or Stop would never be applied."""
     core = Worker().core
 
     def tell(sequence: int, void: int = 0) -> int:
@@ -152,16 +152,16 @@ def test_a_missing_instruction_shows_in_the_beats_until_the_leader_gives_it_up()
     assert [tell(5, void=4), tell(6, void=4)] == [5, 6]
 
 
-def test_a_token_not_above_the_highest_is_refused_alone() -> None:
-    """Tokens rise for ever: a lower one is an old order, but the rest of the instruction is not."""
+def test_stale_token_rejects_only_that_start() -> None:
+    """Tokens only increase, so a lower one is stale. The rest of the instruction is still valid."""
     worker = Worker()
     worker.tell(start(5))
     actions = worker.tell(start(5), start(4), start(6))
     assert kinds(actions) == ["Refuse", "Refuse", "Prepare"]
 
 
-def test_a_new_leader_resets_the_sequence_that_beats_report() -> None:
-    """It has sent nothing yet: a sequence of its predecessor would make it think its orders arrived."""
+def test_new_leader_resets_reported_sequence() -> None:
+    """The new leader would mistake its predecessor's sequence for an acknowledgment of its own instructions."""
     worker = Worker()
     worker.tell(start(1))
     assert worker.core.sequence == 1
@@ -169,11 +169,11 @@ def test_a_new_leader_resets_the_sequence_that_beats_report() -> None:
     assert not worker.core.leader(Epoch(9)) and not worker.core.leader(Epoch(8))
 
 
-# --- stop, forget, the end of a session ------------------------------------------------------------------------------
+# --- stop, forget and session expiry ---------------------------------------------------------------------------------
 
 
-def test_what_has_not_started_is_withdrawn_without_a_word() -> None:
-    """Work assigned ahead does not count as running; nobody waits for its end."""
+def test_unstarted_attempt_is_withdrawn_without_report() -> None:
+    """Work assigned in advance does not count as running, so no master waits for a report."""
     worker, item = Worker(), start(1)
     worker.tell(item)
     assert worker.tell(Stop(item.token, EndCause.SUPERSEDED)) == [todo.Unprepare(item.token)]
@@ -181,8 +181,8 @@ def test_what_has_not_started_is_withdrawn_without_a_word() -> None:
     assert worker.core.held() == []
 
 
-def test_a_stopped_attempt_is_killed_and_its_files_deleted() -> None:
-    """Another attempt won: this one only costs time and space."""
+def test_stopped_attempt_is_killed_and_its_files_deleted() -> None:
+    """Another attempt won, so this one only wastes time and space."""
     worker, item = Worker(), start(1)
     worker.run(item)
     assert kinds(worker.tell(Stop(item.token, EndCause.SUPERSEDED))) == ["KillSlot", "DeleteFiles"]
@@ -190,16 +190,16 @@ def test_a_stopped_attempt_is_killed_and_its_files_deleted() -> None:
     assert worker.core.reports(10) == []
 
 
-def test_a_late_word_of_a_stopped_attempt_is_ignored() -> None:
-    """Its message may have been on the way when it was killed."""
+def test_late_report_of_stopped_attempt_is_ignored() -> None:
+    """The message may have been in flight when the attempt was killed."""
     worker, item = Worker(), start(1)
     worker.run(item)
     worker.tell(Stop(item.token, EndCause.PREEMPTED))
     assert worker.core.ended(map_done(item)) == [] and worker.core.reports(10) == []
 
 
-def test_beats_say_which_reduces_have_all_their_input() -> None:
-    """The leader would restart them for map output that they no longer need."""
+def test_heartbeat_reports_which_reduces_have_fetched_input() -> None:
+    """Otherwise the leader would restart them over map output that they no longer need."""
     worker, item = Worker(), start(1, TaskKind.REDUCE)
     worker.run(item)
     assert [held.ready for held in worker.core.held()] == [False]
@@ -207,12 +207,12 @@ def test_beats_say_which_reduces_have_all_their_input() -> None:
     assert [held.ready for held in worker.core.held()] == [True]
     worker.core.ended(sealable(item))
     assert [held.ready for held in worker.core.held()] == [True]
-    worker.core.fetched(Token(2))  # Of an attempt that was stopped meanwhile.
+    worker.core.fetched(Token(2))  # This attempt has since been stopped.
     assert len(worker.core.held()) == 1
 
 
-def test_stop_does_not_touch_what_may_have_won() -> None:
-    """The seal may be in the log although its answer was lost: deleting its files would lose output."""
+def test_stop_keeps_possible_winner() -> None:
+    """The seal may be in the log even if its response was lost, so deleting the files could lose output."""
     worker, item = Worker(), start(1, TaskKind.REDUCE)
     worker.run(item)
     worker.core.ended(sealable(item))
@@ -232,7 +232,7 @@ def test_stop_does_not_touch_what_may_have_won() -> None:
         (Verdict.REFUSED, ["Refuse"]),
     ],
 )
-def test_files_are_deleted_exactly_when_they_cannot_count(verdict: Verdict, expected: list[str]) -> None:
+def test_files_are_deleted_only_for_losing_verdicts(verdict: Verdict, expected: list[str]) -> None:
     """A winner's files are the output."""
     worker, item = Worker(), start(1, TaskKind.REDUCE)
     worker.run(item)
@@ -240,16 +240,16 @@ def test_files_are_deleted_exactly_when_they_cannot_count(verdict: Verdict, expe
     assert kinds(worker.core.verdicts([sealable(item)], [verdict])) == expected
 
 
-def test_a_failed_attempt_leaves_no_files_once_its_end_is_recorded() -> None:
-    """Accepted means here that the failure is counted."""
+def test_failed_attempt_files_are_deleted_after_verdict() -> None:
+    """For a failure, ACCEPTED means that it was recorded."""
     worker, item = Worker(), start(1)
     worker.run(item)
     worker.core.ended(failed(item))
     assert kinds(worker.core.verdicts([failed(item)], [Verdict.ACCEPTED])) == ["Accepted", "DeleteFiles"]
 
 
-def test_a_forgotten_job_leaves_nothing_running() -> None:
-    """Attempts, waiting ones, idle slots and reports of an ended job are of no use to anybody."""
+def test_forgotten_job_leaves_nothing_running() -> None:
+    """A finished job's running and queued attempts, idle slots and reports are all obsolete."""
     worker = Worker(slots=3)
     waiting, running, over, kept = start(1), start(2), start(3), start(4, job=OTHER)
     worker.tell(waiting)
@@ -261,18 +261,18 @@ def test_a_forgotten_job_leaves_nothing_running() -> None:
     assert [held.token for held in worker.core.held()] == [4] and worker.core.reports(10) == []
 
 
-def test_what_a_slot_wrote_after_its_job_was_forgotten_is_forgotten_too() -> None:
-    """It is killed beside that, and may just have finished a block: nobody would ever delete it."""
+def test_job_is_forgotten_again_after_its_slot_exits() -> None:
+    """The kill is asynchronous, so the slot may have just written a block that would otherwise leak."""
     worker = Worker()
     worker.run(start(1), start(2))
     assert kinds(worker.tell(Forget(JOB))).count("ForgetJob") == 1
     assert worker.core.slot_exited(1, EndCause.SIGNAL, "killed") == [todo.ForgetJob(JOB)]
-    worker.tell(start(3))  # It runs again, under the same id.
+    worker.tell(start(3))  # The job runs again under the same id.
     assert worker.core.slot_exited(2, EndCause.SIGNAL, "killed") == []
 
 
-def test_the_end_of_a_session_stops_everything_but_keeps_possible_winners() -> None:
-    """Final output counts whoever made it, also a worker called lost; all else is run by others now."""
+def test_session_expiry_stops_everything_but_keeps_possible_winners() -> None:
+    """Final output is valid even from a worker that was declared lost. Everything else has been reassigned."""
     worker = Worker(slots=5)
     running, preparing = start(1), start(2)
     mapped, sealed, broken, step = start(3), start(4, TaskKind.REDUCE), start(5), start(6, TaskKind.SETUP)
@@ -283,9 +283,9 @@ def test_the_end_of_a_session_stops_everything_but_keeps_possible_winners() -> N
     worker.core.ended(failed(broken))
     worker.core.ended(CommitTaskDone(step.attempt, step.token, "done"))
     actions = worker.core.session_ended()
-    assert kinds(actions).count("KillSlot") == 4  # That of the failed one is dying already.
+    assert kinds(actions).count("KillSlot") == 4  # The failed attempt's slot is already dying.
     deleted = [action.start.token for action in actions if isinstance(action, todo.DeleteFiles)]
-    assert sorted(deleted) == [1, 5, 6]  # The map output is kept: it is offered in the next session.
+    assert sorted(deleted) == [1, 5, 6]  # Map output is kept, to be offered in the next session.
     assert worker.core.reports(10) == [sealable(sealed)]
     assert preparing.token not in [held.token for held in worker.core.held()]
     worker.core.registered(SessionId(20), Epoch(5))
@@ -293,11 +293,11 @@ def test_the_end_of_a_session_stops_everything_but_keeps_possible_winners() -> N
     assert worker.core.reports(10) == [sealable(sealed)]
 
 
-# --- ends and time ---------------------------------------------------------------------------------------------------
+# --- exits and timeouts ----------------------------------------------------------------------------------------------
 
 
-def test_a_process_that_dies_fails_its_attempt_with_what_killed_it() -> None:
-    """A segfault says nothing itself."""
+def test_slot_crash_fails_attempt_with_exit_cause() -> None:
+    """A process that segfaults cannot report anything itself."""
     worker, items = Worker(slots=1), [start(1), start(2)]
     worker.run(*items)
     actions = worker.core.slot_exited(1, EndCause.SIGNAL, "SIGSEGV", "last words")
@@ -307,7 +307,7 @@ def test_a_process_that_dies_fails_its_attempt_with_what_killed_it() -> None:
     assert (report.cause, report.message, report.tail) == (EndCause.SIGNAL, "SIGSEGV", "last words")
 
 
-def test_no_progress_is_a_timeout_reported_when_the_process_is_gone() -> None:
+def test_timeout_is_reported_after_process_exits() -> None:
     """Until then it could still write."""
     worker, item = Worker(), start(1)
     worker.run(item, timeout_s=1.0)
@@ -321,8 +321,8 @@ def test_no_progress_is_a_timeout_reported_when_the_process_is_gone() -> None:
     assert isinstance(report, Failed) and report.cause is EndCause.TIMEOUT and report.tail == "tail"
 
 
-def test_a_result_in_the_last_instant_beats_the_timeout() -> None:
-    """It was finished; the kill only came late."""
+def test_result_that_races_with_timeout_wins() -> None:
+    """The attempt finished before the kill took effect."""
     worker, item = Worker(), start(1)
     worker.run(item, timeout_s=1.0)
     worker.core.tick(100.9)
@@ -332,8 +332,8 @@ def test_a_result_in_the_last_instant_beats_the_timeout() -> None:
     assert worker.core.reports(10) == [map_done(item)]
 
 
-def test_a_gap_in_time_is_nobodys_fault() -> None:
-    """After SIGSTOP and SIGCONT of a worker every attempt would time out at once."""
+def test_suspension_does_not_count_toward_timeout() -> None:
+    """Otherwise every attempt would time out after SIGSTOP and SIGCONT of the worker."""
     worker, item = Worker(), start(1)
     worker.run(item, timeout_s=5.0)
     assert worker.core.tick(1000.0) == []
@@ -343,16 +343,16 @@ def test_a_gap_in_time_is_nobodys_fault() -> None:
     assert kinds(worker.core.tick(1005.8)) == ["KillSlot"]
 
 
-def test_a_failed_preparation_is_reported_like_any_end() -> None:
-    """The user's modules do not import: no slot ever ran."""
+def test_preparation_failure_is_reported() -> None:
+    """If the user's modules fail to import, no slot ever runs the attempt."""
     worker, item = Worker(), start(1)
     worker.tell(item)
     assert worker.core.ended(failed(item)) == []
     assert worker.core.reports(10) == [failed(item)]
 
 
-def test_everything_held_is_told_until_acknowledged() -> None:
-    """A leader compares its state with this list: what is missing from it is lost."""
+def test_attempts_are_listed_in_heartbeats_until_acknowledged() -> None:
+    """The leader compares this list with its state and treats missing attempts as lost."""
     worker = Worker(slots=1)
     items = [start(1), start(2), start(3)]
     worker.run(*items)
@@ -361,7 +361,7 @@ def test_everything_held_is_told_until_acknowledged() -> None:
 
 
 def test_reports_are_limited_and_oldest_first() -> None:
-    """A worker that comes back from a long isolation has many."""
+    """A worker may have many after a long partition."""
     worker = Worker(slots=5)
     items = [start(token) for token in range(1, 6)]
     worker.run(*items)
@@ -375,7 +375,7 @@ def test_reports_are_limited_and_oldest_first() -> None:
     "event", ["prepared", "ended", "exited", "recalled", "stop", "forget", "session", "verdict", "progress", "tick"]
 )
 def test_every_event_is_safe_in_every_phase(phase: Phase, event: str) -> None:
-    """Messages cross each other on the way: none may find the core unprepared."""
+    """Messages can cross in flight, so the core must handle any order."""
     worker, item = Worker(slots=1), start(1)
     if phase is Phase.CHAINED:
         before = start(1)

@@ -1,4 +1,4 @@
-"""Attempts that begin when another one has a result at the same worker."""
+"""Chained attempts, which start when their predecessor has a result on the same worker."""
 
 import msgspec
 
@@ -11,7 +11,7 @@ from tests.support.worker_core import OTHER, Worker, failed, map_done, sealable,
 
 
 def chain() -> tuple[Start, Start, Start, Start]:
-    """A set-up, a map and two reduces."""
+    """Return a setup task, a map and two reduces."""
     kinds = (TaskKind.SETUP, TaskKind.MAP, TaskKind.REDUCE, TaskKind.REDUCE)
     set_up, map, first, second = (start(token, kind) for token, kind in enumerate(kinds, 1))
     return (
@@ -30,8 +30,8 @@ def prepared(actions: list[todo.Action]) -> list[Start]:
     return [action.start for action in actions if isinstance(action, todo.Prepare)]
 
 
-def test_each_attempt_is_prepared_when_the_one_before_it_has_a_result() -> None:
-    """A reduce that began earlier would find no map output, and a map no staging directory."""
+def test_chained_attempt_is_prepared_when_predecessor_has_result() -> None:
+    """Any earlier, a reduce would find no map output and a map no staging directory."""
     worker, (set_up, map, *reduces) = Worker(slots=1), chain()
     assert prepared(worker.tell(set_up, map, *reduces)) == [set_up]
     worker.core.prepared(set_up.token, 10)
@@ -41,8 +41,8 @@ def test_each_attempt_is_prepared_when_the_one_before_it_has_a_result() -> None:
     assert begun == [todo.Prepare(start, map_done(map)) for start in reduces]
 
 
-def test_a_job_keeps_its_slot_between_map_and_reduce() -> None:
-    """Otherwise the map of the next job comes between, and both jobs take longer."""
+def test_job_keeps_its_slot_between_map_and_reduce() -> None:
+    """Otherwise the next job's map would run in between, delaying both jobs."""
     worker, (set_up, map, *reduces) = Worker(slots=1), chain()
     worker.run(set_up)
     worker.core.ended(set_up_done(set_up))
@@ -54,8 +54,8 @@ def test_a_job_keeps_its_slot_between_map_and_reduce() -> None:
     assert ran == [reduces[0]]
 
 
-def test_followers_go_with_an_attempt_that_has_no_result() -> None:
-    """The masters take them back by the same rule. Nothing is reported about them."""
+def test_chained_attempts_are_dropped_if_predecessor_has_no_result() -> None:
+    """The masters revoke them by the same rule, so they are not reported."""
     for end in ("failed", "refused", "stopped"):
         worker, (set_up, *others) = Worker(), chain()
         worker.tell(set_up, *others)
@@ -68,15 +68,15 @@ def test_followers_go_with_an_attempt_that_has_no_result() -> None:
         assert len(worker.core.reports(10)) == (end != "stopped")
 
 
-def test_a_follower_of_an_attempt_that_is_not_here_is_refused() -> None:
-    """It would wait for ever. The leader sees in the next heartbeat that the worker does not have it."""
+def test_chained_attempt_with_unknown_predecessor_is_rejected() -> None:
+    """It would wait forever. The next heartbeat shows the leader that the worker does not have it."""
     worker, (_, map, *_) = Worker(), chain()
     assert isinstance(worker.tell(map)[0], todo.Refuse)
     assert not worker.core.held()
 
 
-def test_ends_of_a_chain_are_reported_together() -> None:
-    """Each report is an entry of the log. The last end waits for nothing."""
+def test_reports_of_chain_are_batched() -> None:
+    """Each report is a log entry. The last one is sent without delay."""
     worker, (set_up, map, *reduces) = Worker(slots=2), chain()
     worker.tell(set_up, map, *reduces)
     delays = []
@@ -88,8 +88,8 @@ def test_ends_of_a_chain_are_reported_together() -> None:
     assert len(worker.core.reports(10)) == 4
 
 
-def test_only_the_end_of_a_clean_up_may_wait_for_others() -> None:
-    """The next tiny job's report can take it along. But `jobrunner run` has no next job, and waits for it."""
+def test_only_cleanup_report_may_wait_for_next_job() -> None:
+    """It can be batched with the next tiny job's report. `jobrunner run` has no next job and waits for it."""
     shared = Hash("code")
     for kind, owner, delay_s in (
         (TaskKind.CLEANUP, shared, BATCH_DELAY_S),
@@ -103,8 +103,8 @@ def test_only_the_end_of_a_clean_up_may_wait_for_others() -> None:
         assert worker.core.report_delay_s == delay_s
 
 
-def test_a_reduce_reads_the_output_that_was_made_here() -> None:
-    """The worker need not ask a master, who does not know of the output yet."""
+def test_chained_reduce_reads_local_map_output() -> None:
+    """The worker need not query a master, which does not know about the output yet."""
     _, map, reduce, _ = chain()
     outputs = outputs_here(reduce, map_done(map), owner := BlockOwner(start(1).token, "uuid", "host:1"))  # type: ignore[arg-type]
     assert (outputs.owners, outputs.owner, outputs.token, outputs.digest) == ([owner], [0], [map.token], [1])

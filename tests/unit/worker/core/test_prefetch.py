@@ -1,4 +1,4 @@
-"""Prefetched attempts in the core of the agent: nothing that was not begun is charged, lost or run twice."""
+"""Prefetching in the agent's core: an unstarted attempt is never charged, lost or run twice."""
 
 import msgspec
 
@@ -14,7 +14,7 @@ QUICK_US = 100
 
 
 def busy(prefetched: int, *, slots: int = 1) -> tuple[Worker, list[Start]]:
-    """A worker whose slots each run an attempt; with the prefetched ones, oldest first, behind them."""
+    """Return a worker whose slots each run an attempt, and the attempts prefetched behind them, oldest first."""
     worker = Worker(slots=slots)
     first = start(1)
     worker.run(first)
@@ -33,7 +33,7 @@ def phases(worker: Worker, items: list[Start]) -> list[Phase | None]:
 
 
 def test_short_maps_are_prefetched_evenly() -> None:
-    """A slot that waits for the agent after each short attempt runs half of the time."""
+    """A slot that waits for the agent after each short attempt is idle half of the time."""
     worker, items = busy(4, slots=2)
     assert phases(worker, items) == [Phase.RUNNING] * 2 + [Phase.PREFETCHED] * 4
     for _ in range(3):
@@ -41,15 +41,14 @@ def test_short_maps_are_prefetched_evenly() -> None:
     assert phases(worker, items).count(Phase.RUNNING) == 2, "the next of each slot runs now"
 
 
-def test_no_more_is_prefetched_than_a_slot_does_in_a_moment() -> None:
-    """What lies in one slot cannot run in another."""
+def test_prefetched_work_per_slot_is_bounded() -> None:
+    """An attempt queued at one slot cannot run in another."""
     worker, items = busy(300)
     assert phases(worker, items).count(Phase.PREFETCHED) == QUEUE_US // QUICK_US
 
 
-def test_what_waits_for_a_processor_now_and_then_is_still_prefetched() -> None:
-    """On a busy machine, as while a master starts, one attempt in four takes a hundred times as long; without work
-    ahead all would."""
+def test_occasional_slow_attempts_do_not_disable_prefetching() -> None:
+    """On a busy machine, one attempt in four can take 100 times as long. Without prefetching, all of them would."""
     policy, item = PrefetchPolicy(), start(1)
     for run_us in [10_000, *[QUICK_US, QUICK_US, QUICK_US, 100 * QUICK_US] * 30, QUICK_US]:
         policy.record(item, run_us)
@@ -59,8 +58,8 @@ def test_what_waits_for_a_processor_now_and_then_is_still_prefetched() -> None:
     assert policy.waiting_max(item) == 0, "all take long now"
 
 
-def test_long_attempts_are_not_prefetched_nor_are_reduces() -> None:
-    """They would wait in a slot while another one is idle."""
+def test_long_attempts_and_reduces_are_not_prefetched() -> None:
+    """They would wait at one slot while another is idle."""
     worker, items = Worker(slots=1), [start(1), start(2), start(3)]
     worker.run(*items[:1])
     worker.core.ended(map_done(items[0]), run_us=SHORT_US + 1)
@@ -72,8 +71,8 @@ def test_long_attempts_are_not_prefetched_nor_are_reduces() -> None:
     assert worker.core.phase(reduce.attempt) is Phase.READY
 
 
-def test_reduces_of_a_small_job_share_a_slot_unless_the_first_takes_long() -> None:
-    """Each takes less than the fork of another slot: a tiny job on an idle worker waited for that."""
+def test_reduces_of_small_job_share_slot_unless_first_is_slow() -> None:
+    """Each takes less time than forking another slot."""
     worker, first = Worker(slots=3), start(1)
     worker.run(first)
     worker.core.ended(map_done(first), run_us=SMALL_JOB_US - 1)
@@ -88,8 +87,8 @@ def test_reduces_of_a_small_job_share_a_slot_unless_the_first_takes_long() -> No
     assert worker.core.recalled(1, waiting)[:2] == [todo.StartSlot(3, JOB), todo.RunAttempt(3, reduces[1])]
 
 
-def test_one_that_takes_long_gives_back_what_waits_behind_it() -> None:
-    """One slow record among thousands of short maps would hold up those behind it as long."""
+def test_attempts_behind_slow_attempt_are_recalled() -> None:
+    """One slow record among thousands of short maps must not delay the attempts queued behind it."""
     worker, items = busy(2)
     assert worker.core.tick(100.1) == []
     assert worker.core.tick(100.2) == [todo.Recall(1)]
@@ -102,8 +101,8 @@ def test_one_that_takes_long_gives_back_what_waits_behind_it() -> None:
     assert worker.core.ended(map_done(items[0]), run_us=QUICK_US)[0] == todo.RunAttempt(1, items[1])
 
 
-def test_an_attempt_that_is_stopped_before_it_was_begun_just_goes() -> None:
-    """Its slot need not die for it, nor what runs there."""
+def test_stopping_unstarted_attempt_drops_it() -> None:
+    """Neither the slot nor its running attempt needs to be killed."""
     worker, items = busy(2)
     assert worker.tell(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == [todo.RunAttempt(1, items[2])]
@@ -111,8 +110,8 @@ def test_an_attempt_that_is_stopped_before_it_was_begun_just_goes() -> None:
     assert phases(worker, [items[0], items[2]]) == [Phase.RUNNING, Phase.PREFETCHED]
 
 
-def test_an_attempt_that_is_stopped_after_all_has_begun_takes_its_slot_along() -> None:
-    """The end of the one before it was on its way."""
+def test_stopping_attempt_that_already_started_kills_slot() -> None:
+    """The previous attempt's report was still in flight."""
     worker, items = busy(2)
     assert worker.tell(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
@@ -122,8 +121,8 @@ def test_an_attempt_that_is_stopped_after_all_has_begun_takes_its_slot_along() -
     assert [report.token for report in worker.core.reports(9)] == [1, items[0].token]
 
 
-def test_an_attempt_that_ended_while_it_was_stopped_leaves_nothing() -> None:
-    """Its end was on its way too: it is not reported, and its files go."""
+def test_attempt_that_finishes_while_being_stopped_is_discarded() -> None:
+    """Its own report was in flight too. It is not forwarded, and its files are deleted."""
     worker, items = busy(1)
     worker.tell(Stop(items[1].token, EndCause.SUPERSEDED))
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
@@ -133,8 +132,8 @@ def test_an_attempt_that_ended_while_it_was_stopped_leaves_nothing() -> None:
     assert items[1].token not in [report.token for report in worker.core.reports(9)]
 
 
-def test_the_death_of_a_slot_charges_only_what_ran_there() -> None:
-    """A segfault would be charged to a hundred innocent tasks, and four of them would fail the job."""
+def test_slot_crash_charges_only_running_attempt() -> None:
+    """Otherwise a segfault would be charged to 100 unrelated tasks, and four segfaults would fail the job."""
     worker, items = busy(2)
     actions = worker.core.slot_exited(1, EndCause.SIGNAL, "SIGSEGV", "", [items[1].token, items[2].token])
     assert actions[:2] == [todo.StartSlot(2, JOB), todo.RunAttempt(2, items[1])]
@@ -142,8 +141,8 @@ def test_the_death_of_a_slot_charges_only_what_ran_there() -> None:
     assert [report.token for report in ends] == [items[0].token]
 
 
-def test_a_slot_that_dies_between_two_attempts_charges_nobody() -> None:
-    """All that it had begun it has told the end of."""
+def test_slot_crash_between_attempts_charges_none() -> None:
+    """The slot has reported every attempt that it started."""
     worker, items = busy(1)
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
     worker.core.slot_exited(1, EndCause.SIGNAL, "SIGKILL", "", [items[1].token])
@@ -151,16 +150,16 @@ def test_a_slot_that_dies_between_two_attempts_charges_nobody() -> None:
     assert worker.core.running_on(2) == items[1]
 
 
-def test_what_waits_behind_an_attempt_that_fails_is_taken_back_before_its_slot_is_killed() -> None:
-    """It may not begin in a process that a failure has left in any state."""
+def test_queue_is_recalled_before_failed_slot_is_killed() -> None:
+    """Queued attempts must not start in a process that a failure left in an unknown state."""
     worker, items = busy(1)
     actions = worker.core.ended(failed(items[0]))
     assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [items[1].token])) == ["StartSlot", "RunAttempt"]
 
 
-def test_a_timeout_is_counted_from_when_an_attempt_began() -> None:
-    """It waits in its slot for as long as those before it take."""
+def test_timeout_starts_when_attempt_starts() -> None:
+    """Time spent queued behind other attempts does not count."""
     worker, items = busy(1)
     for second in range(9):
         worker.core.tick(101.0 + second)
@@ -170,8 +169,8 @@ def test_a_timeout_is_counted_from_when_an_attempt_began() -> None:
     assert kinds(worker.core.tick(119.5)) == ["KillSlot"]
 
 
-def test_the_end_of_a_job_takes_back_and_kills() -> None:
-    """Its attempts must not go on beginning while their slot is told to die."""
+def test_forgetting_job_recalls_attempts_and_kills_slot() -> None:
+    """Queued attempts must not start while their slot is being killed."""
     worker, items = busy(2)
     actions = worker.tell(Forget(JOB))
     assert kinds(actions)[:2] == ["Recall", "KillSlot"] and actions[-1] == todo.ForgetJob(JOB)
@@ -181,8 +180,8 @@ def test_the_end_of_a_job_takes_back_and_kills() -> None:
     assert kinds(worker.run(other)) == ["StartSlot", "RunAttempt"]
 
 
-def test_the_end_of_the_session_takes_back_and_kills() -> None:
-    """As at the end of a job; nothing of it is known afterwards."""
+def test_session_expiry_recalls_attempts_and_kills_slot() -> None:
+    """As when a job is forgotten, no attempts remain afterwards."""
     worker, items = busy(2)
     actions = worker.core.session_ended()
     assert kinds(actions)[:2] == ["Recall", "KillSlot"]
@@ -191,8 +190,8 @@ def test_the_end_of_the_session_takes_back_and_kills() -> None:
     assert worker.core.held() == []
 
 
-def test_a_slot_in_which_state_was_left_runs_no_other_attempt() -> None:
-    """The next one would go on with the counts of the one before; what was prefetched has not begun there."""
+def test_spent_slot_is_not_reused() -> None:
+    """The next attempt would inherit the previous one's state. Prefetched attempts have not started there."""
     worker, items = busy(2)
     actions = worker.core.ended(map_done(items[0]), run_us=QUICK_US, spent=True)
     assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]

@@ -1,4 +1,4 @@
-"""An agent with real templates and slots against a master made of a script: a job from start to output."""
+"""An agent with real fork servers and slots, driven by a scripted master from job setup to output."""
 
 import asyncio
 import os
@@ -37,7 +37,7 @@ from tests.support.worker_fakes import Cluster, alive, failed, sealed_text, unti
 
 @pytest.fixture(params=[3600.0, 0.0], ids=["", "a slot waits"], autouse=True)
 def first_slot(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Jobs begin in slots that are forked for them, or in one that waited."""
+    """Start jobs either in newly forked slots or in a spare slot."""
     monkeypatch.setattr(pool, "_SPARE_SLOT_S", request.param)
 
 
@@ -46,8 +46,8 @@ def words(line: str) -> Any:
         yield word, 1
 
 
-def test_a_word_count_from_setup_to_output(tmp_path: Path, template: ForkServerHandle) -> None:
-    """All of a worker at once: registration, code, maps, shuffle, reduces, commit."""
+def test_word_count_from_setup_to_output(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Covers registration, code loading, maps, shuffle, reduces and commit."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -144,10 +144,10 @@ def opens_nothing(line: str) -> Any:
         (opens_nothing, EndCause.EXCEPTION, "FileNotFoundError"),
     ],
 )
-def test_every_end_of_user_code_has_its_cause(
+def test_user_code_failure_is_reported_with_its_cause(
     tmp_path: Path, template: ForkServerHandle, function: Any, cause: EndCause, words: str
 ) -> None:
-    """Budgets are per cause, and a user must see what happened; the worker goes on."""
+    """Retry budgets are per cause, users must see what happened, and the worker must survive."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template, slots=1) as cluster:
@@ -174,8 +174,8 @@ def shouts(line: str) -> Any:
     raise ValueError("after much ado")
 
 
-def test_much_output_is_cut_and_its_end_travels(tmp_path: Path, template: ForkServerHandle) -> None:
-    """A log without a limit fills the disk of every job on the worker; the last lines are the ones that matter."""
+def test_large_output_is_truncated_and_tail_is_reported(tmp_path: Path, template: ForkServerHandle) -> None:
+    """An unbounded log would fill the worker's disk, and the last lines matter most."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -190,7 +190,7 @@ def test_much_output_is_cut_and_its_end_travels(tmp_path: Path, template: ForkSe
 
 
 def test_logs_are_served(tmp_path: Path, template: ForkServerHandle) -> None:
-    """`jobrunner logs` asks the worker that ran the attempt."""
+    """`jobrunner logs` queries the worker that ran the attempt."""
 
     def prints(line: str) -> Any:
         print("hello", line)
@@ -218,8 +218,8 @@ def test_logs_are_served(tmp_path: Path, template: ForkServerHandle) -> None:
     asyncio.run(main())
 
 
-def test_a_job_with_state_params_and_counters(tmp_path: Path, template: ForkServerHandle) -> None:
-    """Everything user code may use: a class with setup and close, task(), param(), counter(), scratch."""
+def test_job_with_state_params_and_counters(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Covers the whole user API: a class with setup and close, task(), param(), counter() and scratch files."""
 
     class Longest:
         def setup(self) -> None:
@@ -249,8 +249,8 @@ def test_a_job_with_state_params_and_counters(tmp_path: Path, template: ForkServ
     asyncio.run(main())
 
 
-def test_count_takes_bare_keys_and_pairs(tmp_path: Path, template: ForkServerHandle) -> None:
-    """A bare word, a pair, and a tuple of three that can only be a key."""
+def test_count_accepts_bare_keys_and_pairs(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Covers a bare word, a pair, and a 3-tuple, which can only be a key."""
 
     def keys(line: str) -> Any:
         return [line, (line, 1), (1, 2, 3)]
@@ -266,8 +266,8 @@ def test_count_takes_bare_keys_and_pairs(tmp_path: Path, template: ForkServerHan
     asyncio.run(main())
 
 
-def test_user_modules_that_do_not_import_fail_the_attempt(tmp_path: Path, template: ForkServerHandle) -> None:
-    """The user's mistake, shown with the user's traceback."""
+def test_import_error_fails_attempt(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The report includes the user's traceback."""
     (tmp_path / "broken_jobs.py").write_text("import no_such_module_anywhere\n")
 
     async def main() -> None:
@@ -281,11 +281,13 @@ def test_user_modules_that_do_not_import_fail_the_attempt(tmp_path: Path, templa
 
 
 @pytest.mark.parametrize("import_s", [0.0, 3600.0])
-def test_an_import_that_hangs_ends_in_time(
+def test_hanging_import_times_out(
     tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, import_s: float
 ) -> None:
-    """A module that waits for a server at import would hold its job for ever. Where a slot has waited, its template may
-    import as well, and end first: it was mute."""
+    """A module that waits for a server at import must not block its job forever.
+
+    With a spare slot, the fork server may also import and time out first. The traceback must still be reported.
+    """
     monkeypatch.setattr(pool, "_IMPORT_ALONE_S", import_s)
     (tmp_path / "slow_jobs.py").write_text("while True:\n    pass\n")
 
@@ -300,7 +302,7 @@ def test_an_import_that_hangs_ends_in_time(
 
 
 def test_modules_that_start_threads_are_imported_by_each_slot(tmp_path: Path, template: ForkServerHandle) -> None:
-    """A fork copies one thread: whatever the others held stays locked for ever in the child."""
+    """A fork copies only one thread, so locks held by the others are never released in the child."""
     text = "import threading, time\nthreading.Thread(target=lambda: time.sleep(60), daemon=True).start()\n"
     text += "def words(line):\n    return [(threading.active_count(), 1)]\n"
     (tmp_path / "threaded_jobs.py").write_text(text)
@@ -318,10 +320,8 @@ def children(pid: int) -> list[int]:
     return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def test_a_tiny_job_runs_in_the_slot_that_waited_and_gets_more_where_it_needs_them(
-    tmp_path: Path, template: ForkServerHandle
-) -> None:
-    """That slot imports the job's modules by itself: what they print is of the import; the next slot has them, too."""
+def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The spare slot imports the modules itself, with their output in the import log. Later slots have them too."""
     (tmp_path / "loud_jobs.py").write_text("print('loaded')\ndef words(line):\n    return [(line, 1)]\n")
 
     def meet(key: str, values: Any) -> Any:
@@ -358,10 +358,10 @@ def leaves_company(line: str) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("function", "shared"), [(tells_its_process, True), (leaves_company, False)])
-def test_tiny_jobs_with_the_same_code_share_a_slot(
+def test_tiny_jobs_with_same_code_share_slot(
     tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, function: Any, shared: bool
 ) -> None:
-    """A new process would take longer than the job. What the last job has left behind never meets the next one."""
+    """Forking would take longer than the job. Leftovers from one job must never reach the next."""
     monkeypatch.setattr(slots, "_UNUSED_S", 0.5)
 
     async def main() -> None:
@@ -382,10 +382,10 @@ def test_tiny_jobs_with_the_same_code_share_a_slot(
     asyncio.run(main())
 
 
-def test_set_ups_of_many_jobs_start_few_processes(
+def test_setup_of_many_jobs_starts_few_processes(
     tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An earlier version's leader assigns those of a whole queue; each job would have processes and pipes here."""
+    """An older leader assigns the setup tasks of a whole queue. Not every job may hold processes and pipes."""
     monkeypatch.setattr(pool, "_IMPORT_ALONE_S", 3600)
 
     async def main() -> None:
@@ -399,17 +399,15 @@ def test_set_ups_of_many_jobs_start_few_processes(
     asyncio.run(main())
 
 
-def test_what_takes_long_to_import_is_imported_once_for_all_later_slots(
-    tmp_path: Path, template: ForkServerHandle
-) -> None:
-    """A second slot of a job that needs a large library would begin as late as the first."""
+def test_slow_import_runs_once_for_all_later_slots(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Later slots of a job with a large library must not each pay for its import."""
     text = "import os, time\ntime.sleep(0.8)\nopen(f'{os.path.dirname(__file__)}/by-{os.getpid()}', 'w').close()\n"
     (tmp_path / "large_jobs.py").write_text(text + "def words(line):\n    raise ValueError(line)\n")
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
             job = cluster.job(_step_of("large_jobs"), ["a\n"], sys_path=[str(tmp_path)], brings_files=True)
-            for attempt in range(3):  # Each wants a fresh slot.
+            for attempt in range(3):  # Each needs a fresh slot.
                 assert failed(await cluster.master.do(job, TaskKind.MAP, attempt=attempt)).cause is EndCause.EXCEPTION
                 await until(lambda: cluster.agent._pool.can_fork(job.id), "the import by the template")
             assert len(list(tmp_path.glob("by-*"))) <= 2
@@ -418,7 +416,7 @@ def test_what_takes_long_to_import_is_imported_once_for_all_later_slots(
 
 
 def _step_of(module: str) -> StepCode:
-    """A step whose map is `words` of a module, by reference; this process does not import it."""
+    """Return a step whose map refers to a module's `words` by name, without importing the module."""
     return StepCode(ByName(module), Sum())
 
 
@@ -442,11 +440,11 @@ def words_of(module: str) -> Any:
     return importlib.import_module(module).words
 
 
-# --- stops, deaths, sessions -----------------------------------------------------------------------------------------
+# --- stops, crashes and sessions -------------------------------------------------------------------------------------
 
 
 def leaves_a_child(line: str) -> Any:
-    """Write the pids of this process and of a grandchild, then go on for ever."""
+    """Write the pids of this process and a grandchild, then run forever."""
     import os
     import subprocess
 
@@ -462,8 +460,8 @@ async def _pids(path: Path) -> list[int]:
     return [int(word) for word in path.read_text().split()]
 
 
-def test_a_stopped_attempt_dies_with_its_children(tmp_path: Path, template: ForkServerHandle) -> None:
-    """What user code started would go on eating the machine, and writing."""
+def test_stopped_attempt_is_killed_with_its_children(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Processes started by user code would otherwise keep consuming resources and writing files."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -488,10 +486,8 @@ def hangs_in_reduce(key: Any, values: Any) -> Any:
         task().progress()
 
 
-def test_a_worker_that_is_asked_says_at_once_that_a_reduce_has_all_its_input(
-    tmp_path: Path, template: ForkServerHandle
-) -> None:
-    """A worker with map output was lost: until the leader knows, slots that lost maps need may stay taken."""
+def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, template: ForkServerHandle) -> None:
+    """After map output is lost, the leader needs this to free slots for the maps that must be rerun."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -513,8 +509,8 @@ def test_a_worker_that_is_asked_says_at_once_that_a_reduce_has_all_its_input(
     asyncio.run(main())
 
 
-def test_answers_in_pages_are_put_together(tmp_path: Path, template: ForkServerHandle) -> None:
-    """One answer for 30,000 maps fits no frame: no reduce of such a job could start, and no output be published."""
+def test_paginated_responses_are_joined(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The response for 30,000 maps exceeds a frame, so such a job could neither reduce nor publish without paging."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -533,10 +529,8 @@ def test_answers_in_pages_are_put_together(tmp_path: Path, template: ForkServerH
 
 
 @pytest.mark.parametrize("encloses", [True, False])
-def test_what_comes_with_an_instruction_is_not_asked_for(
-    tmp_path: Path, template: ForkServerHandle, encloses: bool
-) -> None:
-    """A tiny job waits longer for answers than for its own work."""
+def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, template: ForkServerHandle, encloses: bool) -> None:
+    """A tiny job would spend more time on round trips than on its own work."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -553,10 +547,10 @@ def test_what_comes_with_an_instruction_is_not_asked_for(
     asyncio.run(main())
 
 
-def test_an_attempt_that_cannot_be_prepared_ends(
+def test_preparation_error_fails_attempt(
     tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An error that nobody thought of would leave it waiting for ever, and its job with it."""
+    """An unexpected error must not leave the attempt and its job waiting forever."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -574,8 +568,8 @@ def test_an_attempt_that_cannot_be_prepared_ends(
     asyncio.run(main())
 
 
-def test_blocks_are_offered_before_the_first_beat(tmp_path: Path, template: ForkServerHandle) -> None:
-    """A beat says that there is room for work: the maps that are about to be offered would run again."""
+def test_blocks_are_offered_before_first_heartbeat(tmp_path: Path, template: ForkServerHandle) -> None:
+    """A heartbeat advertises capacity, so maps that have not been offered yet would be rerun."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -589,10 +583,10 @@ def test_blocks_are_offered_before_the_first_beat(tmp_path: Path, template: Fork
 
 
 @pytest.mark.parametrize("keep", [True, False])
-def test_a_job_that_ended_while_the_worker_was_lost_is_forgotten(
+def test_job_that_finished_while_worker_was_lost_is_forgotten(
     tmp_path: Path, template: ForkServerHandle, keep: bool
 ) -> None:
-    """No master remembers that this worker had any of it: its template and files would stay for ever."""
+    """No master remembers that this worker had the job, so its fork server and files would leak."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -608,10 +602,8 @@ def test_a_job_that_ended_while_the_worker_was_lost_is_forgotten(
     asyncio.run(main())
 
 
-def test_a_job_that_was_only_set_up_leaves_no_blobs_behind_the_session(
-    tmp_path: Path, template: ForkServerHandle
-) -> None:
-    """It has no other files here, and no master remembers that this worker had its plan and code."""
+def test_blobs_of_setup_only_job_are_deleted_after_session_expiry(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The job has no other files here, and no master remembers that this worker had its plan and code."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -624,8 +616,8 @@ def test_a_job_that_was_only_set_up_leaves_no_blobs_behind_the_session(
     asyncio.run(main())
 
 
-def test_without_a_leader_results_wait(tmp_path: Path, template: ForkServerHandle) -> None:
-    """An election must not cost finished work."""
+def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, template: ForkServerHandle) -> None:
+    """An election must not discard finished work."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -641,8 +633,10 @@ def test_without_a_leader_results_wait(tmp_path: Path, template: ForkServerHandl
     asyncio.run(main())
 
 
-def test_the_end_of_a_session_kills_registers_and_offers(tmp_path: Path, template: ForkServerHandle) -> None:
-    """What a zombie would go on doing is done by others; the blocks it has may still be of use."""
+def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
+    tmp_path: Path, template: ForkServerHandle
+) -> None:
+    """The running attempts have been reassigned, but existing blocks may still be useful."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -665,8 +659,8 @@ def test_the_end_of_a_session_kills_registers_and_offers(tmp_path: Path, templat
     asyncio.run(main())
 
 
-def test_files_of_a_lost_attempt_are_deleted_and_of_a_winner_kept(tmp_path: Path, template: ForkServerHandle) -> None:
-    """The loser's files cost space; the winner's are the output."""
+def test_loser_files_are_deleted_and_winner_files_kept(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The loser's files waste space, while the winner's are the output."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -684,8 +678,8 @@ def test_files_of_a_lost_attempt_are_deleted_and_of_a_winner_kept(tmp_path: Path
     asyncio.run(main())
 
 
-def test_a_forgotten_job_leaves_nothing_on_the_worker(tmp_path: Path, template: ForkServerHandle) -> None:
-    """Blocks and blobs of every job ever run would fill the disk."""
+def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, template: ForkServerHandle) -> None:
+    """Blocks and blobs of past jobs would fill the disk."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -701,10 +695,8 @@ def test_a_forgotten_job_leaves_nothing_on_the_worker(tmp_path: Path, template: 
     asyncio.run(main())
 
 
-def test_map_output_that_cannot_be_read_is_reported_before_the_reducers_end(
-    tmp_path: Path, template: ForkServerHandle
-) -> None:
-    """The masters must know whom to blame: the reducer is not charged."""
+def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, template: ForkServerHandle) -> None:
+    """The masters need the cause first, so that the failure is not charged to the reducer."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -723,8 +715,8 @@ def test_map_output_that_cannot_be_read_is_reported_before_the_reducers_end(
     asyncio.run(main())
 
 
-def test_a_refused_step_says_so(tmp_path: Path, template: ForkServerHandle) -> None:
-    """A foreign output is a definite no, not a failure to try again."""
+def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, template: ForkServerHandle) -> None:
+    """A foreign output is a permanent refusal, not a retryable failure."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -737,10 +729,10 @@ def test_a_refused_step_says_so(tmp_path: Path, template: ForkServerHandle) -> N
 
 
 @pytest.mark.parametrize(("tidy", "stays"), [(True, False), (False, True)])
-def test_a_set_up_that_comes_too_late_leaves_no_stage(
+def test_late_setup_leaves_no_staging_directory(
     tmp_path: Path, template: ForkServerHandle, tidy: bool, stays: bool
 ) -> None:
-    """It would lie beside the output for ever; but the stage of a job that still runs is not ours to delete."""
+    """It would leak next to the output. The staging directory of a running job must not be deleted, however."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:

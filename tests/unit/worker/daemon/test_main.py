@@ -1,4 +1,4 @@
-"""A worker as a process of its own: stopped, killed, paused; and what is left of it."""
+"""A worker in its own process: termination, kills, suspension and leftover processes."""
 
 import asyncio
 import gc
@@ -24,7 +24,7 @@ from tests.support.worker_fakes import FakeJob, FakeMaster, agent_config, alive,
 
 
 class Worker:
-    """A forked worker process; the test itself is its master."""
+    """A forked worker process for which the test acts as the master."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -57,11 +57,11 @@ class Worker:
             if alive(self.pid):
                 os.kill(self.pid, signal.SIGKILL)
                 os.waitpid(self.pid, 0)
-            os.waitpid(self.template, 0)  # It sees the agent's end, and ends after all it forked or adopted.
+            os.waitpid(self.template, 0)  # It detects the agent's exit, and exits after all its descendants.
             gc.unfreeze()
 
     async def end(self) -> int:
-        """The worker's exit status."""
+        """Wait for the worker to exit and return its status."""
         pid, status = 0, 0
 
         def ended() -> bool:
@@ -79,7 +79,7 @@ def worker(tmp_path: Path) -> Worker:
 
 
 def endless(line: str) -> Any:
-    """Tell the pids of this slot, its template and a child of it, then go on for ever."""
+    """Write the pids of this slot, its fork server and a child, then run forever."""
     import subprocess
 
     child = subprocess.Popen(["sleep", "600"])
@@ -91,15 +91,15 @@ def endless(line: str) -> Any:
 
 
 async def start_endless(master: FakeMaster, root: Path, *, maps: int = 1) -> list[int]:
-    """With more than one map the job has a template."""
+    """Start an endless map and return its pids. With more than one map, the job gets a fork server."""
     job = master.add(FakeJob(root, StepCode(endless, Sum()), ["a\n"] * maps, params={"pids": str(root / "pids")}))
     master.tell(job.start(master.token(), TaskKind.MAP))
     await until((root / "pids").exists, "the slot's pids")
     return [int(word) for word in (root / "pids").read_text().split()]
 
 
-def test_the_death_of_the_agent_ends_every_process_of_the_worker(worker: Worker) -> None:
-    """A slot without an agent would go on writing for a worker that everybody thinks is gone."""
+def test_agent_death_kills_all_worker_processes(worker: Worker) -> None:
+    """An orphaned slot would keep writing for a worker that is presumed dead."""
 
     async def test(master: FakeMaster) -> None:
         pids = await start_endless(master, worker.root)
@@ -111,8 +111,8 @@ def test_the_death_of_the_agent_ends_every_process_of_the_worker(worker: Worker)
     worker.run(test)
 
 
-def test_a_worker_that_is_told_to_end_leaves_nothing_and_exits_with_0(worker: Worker) -> None:
-    """systemd and Kubernetes send SIGTERM and look at the status."""
+def test_sigterm_leaves_no_processes_and_exits_with_0(worker: Worker) -> None:
+    """systemd and Kubernetes send SIGTERM and check the exit status."""
 
     async def test(master: FakeMaster) -> None:
         pids = await start_endless(master, worker.root)
@@ -123,8 +123,8 @@ def test_a_worker_that_is_told_to_end_leaves_nothing_and_exits_with_0(worker: Wo
     worker.run(test)
 
 
-def test_a_worker_without_its_template_ends(worker: Worker) -> None:
-    """It could run nothing; its supervisor starts it anew."""
+def test_worker_exits_when_base_fork_server_dies(worker: Worker) -> None:
+    """It can no longer run anything, so its supervisor must restart it."""
 
     async def test(master: FakeMaster) -> None:
         pids = await start_endless(master, worker.root)
@@ -139,8 +139,8 @@ def test_a_worker_without_its_template_ends(worker: Worker) -> None:
     worker.run(test)
 
 
-def test_a_worker_that_wakes_up_hears_that_its_session_is_over(worker: Worker) -> None:
-    """A paused worker must not finish what was given to others meanwhile."""
+def test_resumed_worker_learns_that_session_expired(worker: Worker) -> None:
+    """A paused worker must not finish attempts that have since been reassigned."""
 
     async def test(master: FakeMaster) -> None:
         pids = await start_endless(master, worker.root)
@@ -156,8 +156,8 @@ def test_a_worker_that_wakes_up_hears_that_its_session_is_over(worker: Worker) -
     worker.run(test)
 
 
-def test_the_death_of_a_jobs_template_fails_its_attempts_and_the_next_start_a_new_one(worker: Worker) -> None:
-    """The kernel may choose any process when memory is short."""
+def test_job_fork_server_death_fails_attempts_and_is_recovered(worker: Worker) -> None:
+    """The OOM killer may pick any process."""
 
     async def test(master: FakeMaster) -> None:
         slot, template, child, stray = await start_endless(master, worker.root, maps=2)
@@ -174,8 +174,8 @@ def children(pid: int) -> list[int]:
     return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def test_a_template_waits_for_the_job_that_comes_next(worker: Worker) -> None:
-    """Each job would wait for its fork; one that died while it waited must not be given a job."""
+def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
+    """Jobs should not wait for a fork, and a dead spare must not be assigned a job."""
 
     async def test(master: FakeMaster) -> None:
         waiting = await until(
@@ -189,7 +189,7 @@ def test_a_template_waits_for_the_job_that_comes_next(worker: Worker) -> None:
             os.kill(pid, signal.SIGKILL)
         await until(lambda: not any(map(alive, waiting)), "its end")
         job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"] * 2))
-        await master.do(job, TaskKind.MAP)  # Its import may have failed, if the agent has not heard yet.
+        await master.do(job, TaskKind.MAP)  # The import may fail if the agent has not noticed yet.
         assert isinstance(await master.do(job, TaskKind.MAP, 1), MapDone)
 
     worker.run(test)

@@ -1,4 +1,4 @@
-"""What an agent tells the masters, in messages that can be sent."""
+"""The agent's messages to the masters: size limits and cancellation."""
 
 import asyncio
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ JOB = job_id_from_number(1)
 
 
 class Masters:
-    """They take every report."""
+    """Fake masters that accept every report."""
 
     def __init__(self, answer: msgspec.Struct | None = None) -> None:
         self.told: list[Any] = []
@@ -39,9 +39,8 @@ class Masters:
         Settings(limits=LimitsSection(frame_bytes_max=1 << 24), raft=RaftSection(bulk_bytes_max=FRAME)),
     ],
 )
-def test_more_lost_maps_than_fit_a_frame_or_an_entry_are_reported_in_part(settings: Settings) -> None:
-    """The agent ended at a message that it could not send, or sent for ever what the masters' log does not take. The
-    next reader finds what is left."""
+def test_lost_output_report_is_truncated_to_fit(settings: Settings) -> None:
+    """An oversized message would crash the agent or be retried forever. The next reader detects the remaining maps."""
     lost = [AttemptId(JOB, StageName("map"), number, 0) for number in range(5_000)]
 
     async def main() -> None:
@@ -57,8 +56,8 @@ def test_more_lost_maps_than_fit_a_frame_or_an_entry_are_reported_in_part(settin
 
 
 @pytest.mark.parametrize("letter", "xé€😀")
-def test_of_a_long_log_its_end_is_reported(letter: str) -> None:
-    """With a large attempt.tail_bytes_max the agent ended at the first attempt that failed, and its job never did."""
+def test_long_log_tail_is_truncated_in_report(letter: str) -> None:
+    """With a large attempt.tail_bytes_max, the first failed attempt would otherwise crash the agent."""
     attempt = AttemptId(JOB, StageName("map"), 0, 0)
     core: Any = Attempts(1)
     core.reports = lambda count: [Failed(attempt, Token(1), EndCause.EXCEPTION, "boom", tail=letter * 100_000 + "end")]
@@ -74,8 +73,8 @@ def test_of_a_long_log_its_end_is_reported(letter: str) -> None:
 
 
 @pytest.mark.parametrize("turns", range(5))
-def test_a_worker_that_is_told_to_stop_while_its_beat_is_due_stops(turns: int) -> None:
-    """A cancellation that was lost between two beats left an agent that SIGTERM could not end."""
+def test_cancellation_is_not_lost_when_heartbeat_is_due(turns: int) -> None:
+    """A cancellation lost between two heartbeats would make the agent ignore SIGTERM."""
 
     async def main() -> None:
         masters: Any = Masters(WorkerHeartbeatAck(Epoch(1), 60_000))

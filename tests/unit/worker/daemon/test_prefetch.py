@@ -1,4 +1,4 @@
-"""Short maps prefetched by real slots: logs, and a slot that dies."""
+"""Prefetching of short maps with real slots: log attribution and slot crashes."""
 
 import asyncio
 import select
@@ -35,10 +35,10 @@ def speaks(line: str) -> Any:
     yield line, 1
 
 
-def test_each_of_many_short_maps_has_its_own_log_and_one_that_dies_is_the_only_one_charged(
+def test_prefetched_maps_have_separate_logs_and_crash_charges_only_one(
     tmp_path: Path, template: ForkServerHandle
 ) -> None:
-    """They are sent to their slots in advance: what one of them writes, or dies of, must not be called another's."""
+    """The maps are dispatched in advance, so output and crashes must not be attributed to the wrong one."""
 
     async def main() -> None:
         async with Cluster(tmp_path, template) as cluster:
@@ -58,15 +58,15 @@ def test_each_of_many_short_maps_has_its_own_log_and_one_that_dies_is_the_only_o
     asyncio.run(main())
 
 
-def test_an_end_is_told_only_when_all_that_the_attempt_wrote_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Read between the telling and the hearing, it would let the next attempt write what is taken for this one's."""
+def test_attempt_is_reported_only_after_its_output_is_drained(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the next attempt's output could be attributed to this one."""
     ours, theirs = socket.socketpair()
     agent, work = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     unheard: list[bool] = []
 
     def unread(_: int) -> bool:
         unheard.append(not select.select([ours], [], [], 0)[0])
-        return len(unheard) < 5  # Somebody reads it in the end.
+        return len(unheard) < 5  # The output is eventually read.
 
     monkeypatch.setattr(ipc, "has_unread_bytes", unread)
     start = Start(AttemptId(job_id_from_number(1), StageName("setup"), 0, 0), Token(7), TaskKind.SETUP, Hash("a" * 64))
@@ -74,7 +74,7 @@ def test_an_end_is_told_only_when_all_that_the_attempt_wrote_is_read(monkeypatch
     with ours, theirs, agent, work:
         agent.send(ipc.encode(ipc.ExecuteAttempt(start, "/nowhere/plan", "", "", "", "")))
         server = threading.Thread(target=slot.serve)
-        monkeypatch.setattr(signal, "signal", lambda *_: None)  # Only a main thread may set it.
+        monkeypatch.setattr(signal, "signal", lambda *_: None)  # Only the main thread may set handlers.
         server.start()
         ended = ipc.MessageSocket[ipc.FromSlot](ours, ipc.FromSlot).receive_one()
         ours.shutdown(socket.SHUT_WR)

@@ -1,4 +1,4 @@
-"""A slot checks a job's paths on the real file system, and the client groups the input files into those paths."""
+"""Path access checks on a real file system, and the client's grouping of input files into paths."""
 
 import errno
 import os
@@ -43,7 +43,7 @@ def start_of(plan: JobPlan, kind: TaskKind = TaskKind.MAP, partition: int = 0, c
     return Start(AttemptId(plan.job, StageName(kind), partition, 0), Token(1), kind, Hash(""), check=check)
 
 
-def test_check_finds_an_empty_mount_point_and_a_stale_copy(plan: JobPlan, tmp_path: Path) -> None:
+def test_check_detects_empty_mount_point_and_stale_copy(plan: JobPlan, tmp_path: Path) -> None:
     assert [path.url for path in plan.input_paths] == [f"{tmp_path}/a", f"{tmp_path}/b/1.txt"]
     assert commit_task.check_paths(start_of(plan), plan) == ()
     shutil.rmtree(tmp_path / "shared")
@@ -56,7 +56,7 @@ def test_check_finds_an_empty_mount_point_and_a_stale_copy(plan: JobPlan, tmp_pa
     assert os.listdir(tmp_path / "shared") == []
 
 
-def test_overlay_fails_the_check_unless_the_submitter_uses_it_too(
+def test_overlay_fails_check_unless_submitter_also_uses_it(
     plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
@@ -68,7 +68,7 @@ def test_overlay_fails_the_check_unless_the_submitter_uses_it_too(
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
-def test_hung_mount_is_a_temporary_denial(
+def test_hung_mount_is_temporary_denial(
     plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
 ) -> None:
     point = tmp_path / ("elsewhere" if is_linked else "a")
@@ -84,7 +84,7 @@ def test_hung_mount_is_a_temporary_denial(
     assert (denial.path, denial.kind) == (1, DenialKind.TEMPORARY) and "no response" in denial.reason
 
 
-def test_failure_is_a_denial_only_if_a_path_of_the_task_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
+def test_failure_is_denial_only_if_task_path_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
     full, reduce = OSError(errno.ENOSPC, "No space left"), start_of(plan, TaskKind.REDUCE)
     assert (
         commit_task.explain_failure(start_of(plan), plan, full) == commit_task.explain_failure(reduce, plan, full) == ()
@@ -101,7 +101,7 @@ FILES = st.lists(st.tuples(st.lists(st.sampled_from("abcdefg"), max_size=3), st.
 
 
 @given(FILES, st.integers(1, 40), st.integers(1, 4))
-def test_input_paths_name_exactly_the_maps_that_read_them(
+def test_input_paths_list_exactly_the_maps_that_read_them(
     drawn: list[tuple[list[str], int]], split_bytes: int, files_max: int
 ) -> None:
     files = [InputFile("/".join(["", "in", *parts, str(n)]), size, 0) for n, (parts, size) in enumerate(drawn)]
@@ -114,7 +114,7 @@ def test_input_paths_name_exactly_the_maps_that_read_them(
         assert all(files[piece.file].url.startswith(paths[path_of_file(paths, piece.file) - 1].url) for piece in pieces)
 
 
-def test_many_directories_are_grouped_by_the_inputs_above_them() -> None:
+def test_many_directories_are_grouped_by_parent_input() -> None:
     files = [InputFile(f"{root}/day={day}/part", 1, 0) for root in ("/mnt/a", "s3://b/logs") for day in range(500)]
     paths = group_inputs(files, plan_splits([1] * len(files), split_bytes=1, files_max=1))
     assert [(path.url, path.first, path.last) for path in paths] == [("/mnt/a", 0, 500), ("s3://b/logs", 500, 1000)]

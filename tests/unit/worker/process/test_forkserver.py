@@ -1,4 +1,4 @@
-"""Forks of a process that has run uvloop or read CSV: handlers of libuv and of Arrow run at every fork."""
+"""Forking after using uvloop or reading CSV, when libuv's and Arrow's at-fork handlers are installed."""
 
 import errno
 import os
@@ -56,15 +56,15 @@ print("whole")
 
 
 @pytest.mark.parametrize("before", [RAN_UVLOOP, READ_CSV], ids=["uvloop", "csv"])
-def test_a_fork_of_a_fork_keeps_its_pipes_whatever_ran_before(before: str) -> None:
-    """libuv would close a slot's stderr by its number; Arrow would abort the template that forks the slot."""
+def test_nested_fork_keeps_pipes_despite_at_fork_handlers(before: str) -> None:
+    """libuv could close a slot's stderr by descriptor number, and Arrow could abort the fork server."""
     command = [sys.executable, "-c", before + FORKS]
     result = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
     assert (result.returncode, result.stdout.strip()) == (0, "whole"), result.stderr
 
 
-def test_a_process_that_cannot_be_started_is_told_and_ends_no_template(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where processes are limited, each worker would end with the first one too many."""
+def test_fork_failure_is_reported_and_fork_server_survives(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reaching a process limit must not terminate the worker."""
 
     def refuse() -> int:
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -84,8 +84,10 @@ def test_a_process_that_cannot_be_started_is_told_and_ends_no_template(monkeypat
     theirs.close()
 
 
-def test_new_pyarrow_with_numpy_1_is_refused_before_any_process_starts(tmp_path: Path) -> None:
-    """pip installs this pair without a warning. Each worker would crash, and the job would blame its memory."""
+def test_new_pyarrow_with_numpy_1_is_rejected_before_forking(tmp_path: Path) -> None:
+    """pip installs this combination without a warning. Workers would crash, and the job would report it as a memory
+    problem.
+    """
     for name, version in (("numpy", "1.26.4"), ("pyarrow", "26.0.0")):
         (tmp_path / f"{name}-{version}.dist-info").mkdir()
         (tmp_path / f"{name}-{version}.dist-info/METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
