@@ -33,7 +33,7 @@ def send_raw(address: str, data: bytes) -> bytes:
         return stranger.recv(200)
 
 
-def strangers() -> list[bytes]:
+def unauthenticated_payloads() -> list[bytes]:
     """Return payloads that lack the cluster token."""
     return [
         os.urandom(4096),
@@ -45,7 +45,7 @@ def strangers() -> list[bytes]:
     ]
 
 
-def insiders(cluster_id: str, member: str, bomb: Path, frame_bytes_max: int) -> list[list[bytes]]:
+def authenticated_frames(cluster_id: str, member: str, bomb: Path, frame_bytes_max: int) -> list[list[bytes]]:
     """Return authenticated sequences: an opening frame, then one that must close the connection."""
     encode = msgspec.msgpack.encode
     pickled = pickle.dumps(_Bomb(bomb))

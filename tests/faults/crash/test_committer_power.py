@@ -28,7 +28,7 @@ class Cluster:
     def commit(self) -> DirectoryCommitter:
         return make_commit(OUTPUT, self.job, disk=self.disk, if_exists="replace" if self.job > 1 else "error")
 
-    def go_on(self) -> None:
+    def run_to_end(self) -> None:
         """Run the job to completion from its last reported step."""
         if not self.is_set_up:
             self.commit.set_up()
@@ -56,7 +56,7 @@ class Cluster:
 def cluster_on(disk: CommitDisk, *, replaces: bool = False) -> Cluster:
     """Return a cluster for the next job. With `replaces`, another job's output already exists."""
     if replaces:
-        Cluster(disk, 1).go_on()
+        Cluster(disk, 1).run_to_end()
     return Cluster(disk, 2 if replaces else 1)
 
 
@@ -64,7 +64,7 @@ def operations(*, replaces: bool = False) -> int:
     """Count the disk operations of a fault-free job."""
     cluster = cluster_on(CommitDisk(), replaces=replaces)
     cluster.disk.operations_left = 10_000
-    cluster.go_on()
+    cluster.run_to_end()
     return 10_000 - cluster.disk.operations_left
 
 
@@ -77,12 +77,12 @@ def test_reported_steps_survive_power_loss(seed: int | None, replaces: bool) -> 
         cluster = cluster_on(disk, replaces=replaces)
         disk.operations_left = count
         try:
-            cluster.go_on()
+            cluster.run_to_end()
         except PowerCut:
             disk.restart()
             if cluster.is_published:
                 cluster.check()
-            cluster.go_on()
+            cluster.run_to_end()
         disk.restart()
         cluster.check()
 
@@ -94,9 +94,9 @@ def test_directories_created_by_killed_worker_survive_power_loss() -> None:
         cluster = Cluster(disk)
         disk.operations_left = count
         with contextlib.suppress(PowerCut):  # Only the process dies here.
-            cluster.go_on()
+            cluster.run_to_end()
         disk.operations_left = None
-        cluster.go_on()
+        cluster.run_to_end()
         disk.restart()
         cluster.check()
 
@@ -107,6 +107,6 @@ def test_unsynced_user_directories_survive_power_loss() -> None:
     disk.mkdir("/new")
     disk.mkdir("/new/deep")
     cluster = Cluster(disk)
-    cluster.go_on()
+    cluster.run_to_end()
     disk.restart()
     cluster.check()

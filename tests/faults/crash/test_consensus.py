@@ -337,16 +337,16 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
     bomb, before, resident = tmp_path / "bomb", len(log.read_text()), resident_bytes(daemon.pid)
     with new_client(running) as client:
         put(client, "hostile", "before")
-        for data in hostile.strangers():
+        for data in hostile.unauthenticated_payloads():
             assert hostile.send_raw(daemon.listen, data)[:12] in (b"", b"HTTP/1.0 400", b"HTTP/1.1 401")
-        assert not said_since(log, before), "whoever has no token can fill the disk"
+        assert not logged_since(log, before), "whoever has no token can fill the disk"
         other = running.cluster.masters[(leader + 1) % 3].member
         limit = running.cluster.cluster.settings().limits.frame_bytes_max
-        frames = hostile.insiders(client.cluster().cluster_id, other, bomb, limit)
+        frames = hostile.authenticated_frames(client.cluster().cluster_id, other, bomb, limit)
         for each in frames:
             asyncio.run(hostile.send_frames(daemon.listen, token, each))
         assert put(client, "hostile", "after")
-    lines = said_since(log, before)
+    lines = logged_since(log, before)
     assert len([line for line in lines if "WARNING jobrunner.rpc" in line]) == len(frames), lines
     assert not [line for line in lines if "Traceback" in line or "ERROR" in line], lines
     assert not bomb.exists()
@@ -355,7 +355,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
     assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
 
 
-def said_since(log: Path, before: int) -> list[str]:
+def logged_since(log: Path, before: int) -> list[str]:
     """Return a master's log lines after offset `before`, except those about routine snapshots."""
     lines = log.read_text()[before:].splitlines()
     return [line for line in lines if line and " INFO jobrunner.raft.driver: " not in line]

@@ -11,7 +11,7 @@ from jobrunner.testing.local import LocalCluster
 from tests.support.crash_cluster import cluster_for
 
 FEW = 256
-STRANGERS = 300  # Per daemon; more than its descriptor limit.
+IDLE_CONNECTIONS = 300  # Per daemon; more than its descriptor limit.
 HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request header.
 
 
@@ -34,11 +34,11 @@ def few_descriptors() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def silent_strangers(cluster: LocalCluster) -> Iterator[None]:
+def idle_connections(cluster: LocalCluster) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for daemon in [*cluster.masters, *cluster.workers]:
             host, _, port = daemon.address.rpartition(":")
-            for number in range(STRANGERS):
+            for number in range(IDLE_CONNECTIONS):
                 stranger = stack.enter_context(socket.create_connection((host, int(port)), timeout=30))
                 if number % 2:
                     stranger.sendall(HEAD)
@@ -59,7 +59,7 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
         assert [resource.prlimit(each.pid, resource.RLIMIT_NOFILE)[0] for each in daemons] == [most] * 4
         for each in daemons:
             resource.prlimit(each.pid, resource.RLIMIT_NOFILE, (FEW, most))
-        stack.enter_context(silent_strangers(running))
+        stack.enter_context(idle_connections(running))
         with Client.from_dir(running.directory, settings=settings) as newcomer:
             for number in range(100):  # Each needs a new segment, and some a snapshot.
                 newcomer.kv.put(f"key-{number % 7}", bytes(4096))

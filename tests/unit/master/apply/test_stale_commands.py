@@ -56,7 +56,7 @@ def test_report_for_dropped_job_does_not_crash_leader() -> None:
 # --- deposed leaders --------------------------------------------------------------------------------------------------
 
 
-class Replaced(Front):
+class DeposedLeader(Front):
     """A deposed leader with stale state, which learns of its replacement from the read barrier."""
 
     async def barrier(self) -> None:
@@ -77,7 +77,7 @@ LATE = SessionId(77)  # It registered with the new leader.
 def test_deposed_leader_sends_no_negative_responses(message: Any) -> None:
     """A false "session ended" makes a worker kill its attempts, and a false "no such job" makes a client abort."""
     with pytest.raises(NotLeader):
-        run(Replaced(LockCluster()).ask(message))
+        run(DeposedLeader(LockCluster()).ask(message))
 
 
 def test_confirmed_leader_sends_negative_responses() -> None:
@@ -182,7 +182,7 @@ MEMBERS = (Member(ME, 1, "h1:1"),)
 GROUP = Membership.of(1, Configuration(MEMBERS))
 
 
-class Meddling(RealFiles):
+class InterleavingFiles(RealFiles):
     """A file system that runs `meanwhile` in another thread just before the member's own snapshot is opened."""
 
     meanwhile: Any = None
@@ -199,7 +199,7 @@ class Meddling(RealFiles):
 
 def test_receiving_snapshot_while_taking_one_is_safe(tmp_path: Path) -> None:
     """A lagging follower does both. If one removed the other's file, the master would crash."""
-    files, directory = Meddling(), str(tmp_path / "d")
+    files, directory = InterleavingFiles(), str(tmp_path / "d")
     init_store(directory, cluster_id="c", member=ME, slot=1, members=MEMBERS, files=files)
     store = Store.open(directory, RaftSettings(), files)
     installed = []

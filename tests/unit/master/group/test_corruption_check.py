@@ -109,14 +109,14 @@ def test_only_named_master_stops() -> None:
 def test_idle_cluster_is_scanned_only_once() -> None:
     """An idle cluster should not append a log entry every second."""
     state, agreement = state_with_tasks(20_000), CorruptionCheck(A, version="1", check_s=1)
-    now, looks = 0.0, 0
+    now, check_times = 0.0, 0
     while (command := agreement.due(state, now)) is not None:
         assert agreement.due(state, now) is None, "sooner than asked for"
-        looks += 1
-        agreement.applied(looks, command, state)
+        check_times += 1
+        agreement.applied(check_times, command, state)
         now += 1
-    assert 8 < looks < 20
-    agreement.applied(looks + 1, EndDelay(1), state)  # type: ignore[arg-type]
+    assert 8 < check_times < 20
+    agreement.applied(check_times + 1, EndDelay(1), state)  # type: ignore[arg-type]
     assert agreement.due(state, now + 1) == HashState("", 0, PART_ROWS)
     assert CorruptionCheck(A, version="1", check_s=0).due(state, now + 1) is None
 
@@ -142,7 +142,7 @@ def test_check_commands_round_trip_and_leave_state_unchanged() -> None:
     assert msgspec.msgpack.encode(encode_state(state)) == before
 
 
-def looks(agreement: CorruptionCheck, state: MasterState, until: int, *, settled: bool) -> list[int]:
+def check_times(agreement: CorruptionCheck, state: MasterState, until: int, *, settled: bool) -> list[int]:
     """Return the times, in tenths of a second, at which an idle state is checked."""
     times = []
     for tenth in range(until):
@@ -159,15 +159,15 @@ def test_idle_state_is_rescanned_until_all_masters_respond() -> None:
     """A diverged master that responds late would otherwise go undetected until the state changes."""
     state = MasterState()
     agreement = CorruptionCheck(A, version="1", check_s=0.1)
-    times = looks(agreement, state, 300, settled=False)
+    times = check_times(agreement, state, 300, settled=False)
     pauses = [after - before for before, after in pairwise(times)]
     assert pauses[:6] == sorted(pauses[:6]), pauses
     assert pauses[5] >= 16
     assert 64 <= max(pauses) <= 66  # Within one tick.
-    assert len(looks(agreement, state, 1000, settled=True)) <= 1
+    assert len(check_times(agreement, state, 1000, settled=True)) <= 1
 
 
 def test_idle_state_is_checked_once_if_all_masters_agree() -> None:
     """An idle cluster must not keep writing to its disks."""
     state = MasterState()
-    assert looks(CorruptionCheck(A, version="1", check_s=0.1), state, 300, settled=True) == [0]
+    assert check_times(CorruptionCheck(A, version="1", check_s=0.1), state, 300, settled=True) == [0]

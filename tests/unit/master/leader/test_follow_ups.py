@@ -9,7 +9,7 @@ from jobrunner.protocol.worker import CommitTaskDone, Failed, MapDone, OutputDon
 from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
 
 
-def foreseen(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # noqa: F811
+def propose_with_follow_ups(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # noqa: F811
     """Propose a command with its follow-ups, as the request handlers do, and apply them in order."""
     proposals = cluster.leader.follow_ups(cluster.state, command, cluster.now)
     assert not cluster.leader.follow_ups(cluster.state, command, cluster.now), "each is proposed once at a time"
@@ -48,17 +48,17 @@ def test_each_phase_of_small_job_proposes_next_as_follow_up(cluster: FakeCluster
         StageSpec(StageName("reduce"), TaskKind.REDUCE, 1, final=True, reads=StageName("map")),
     ]
     submit = Submit(SubmitJob(JOB, "wc", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1))
-    assert [type(one) for one in foreseen(cluster, submit)] == [Assign]
+    assert [type(one) for one in propose_with_follow_ups(cluster, submit)] == [Assign]
     cluster.tick()
-    assert [type(one) for one in foreseen(cluster, done(cluster, "setup"))] == [Assign]
+    assert [type(one) for one in propose_with_follow_ups(cluster, done(cluster, "setup"))] == [Assign]
     cluster.tick()
     assert len(cluster.running("map")) == 2
-    assert [type(one) for one in foreseen(cluster, done(cluster, "map"))] == [Assign]
+    assert [type(one) for one in propose_with_follow_ups(cluster, done(cluster, "map"))] == [Assign]
     cluster.tick()
-    assert [type(one) for one in foreseen(cluster, done(cluster, "reduce"))] == [CommitJob, Assign]
+    assert [type(one) for one in propose_with_follow_ups(cluster, done(cluster, "reduce"))] == [CommitJob, Assign]
     cluster.tick()
     assert cluster.job == "committing" and len(cluster.running("publish")) == 1
-    assert [type(one) for one in foreseen(cluster, done(cluster, "publish"))] == [Assign]
+    assert [type(one) for one in propose_with_follow_ups(cluster, done(cluster, "publish"))] == [Assign]
     cluster.tick()
     assert cluster.job == "committed" and len(cluster.running("cleanup")) == 1
     cluster.end()
@@ -71,9 +71,9 @@ def test_incomplete_stage_has_no_follow_ups(cluster: FakeCluster) -> None:  # no
     report = done(cluster, "map")
     assert len(report.items) == 2
     first, last = report.items
-    assert foreseen(cluster, EndAttempts(report.session, [first])) == []
+    assert propose_with_follow_ups(cluster, EndAttempts(report.session, [first])) == []
     failed = Failed(last.attempt, last.token, EndCause.EXCEPTION, "no")
-    assert foreseen(cluster, EndAttempts(report.session, [failed])) == []
+    assert propose_with_follow_ups(cluster, EndAttempts(report.session, [failed])) == []
 
 
 def test_mispredicted_follow_up_is_no_op(cluster: FakeCluster) -> None:  # noqa: F811

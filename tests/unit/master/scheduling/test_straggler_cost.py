@@ -34,7 +34,7 @@ class TimedCluster(FakeCluster):
             self.now += STEP_S
             for session, held in self.held.items():
                 for start in list(held.values())[:1]:
-                    self._go_on(session, start)
+                    self._advance(session, start)
         return self.now - begun
 
     def beat(self, session: SessionId) -> None:
@@ -44,7 +44,7 @@ class TimedCluster(FakeCluster):
         ]
         self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
 
-    def _go_on(self, session: SessionId, start: Start) -> None:
+    def _advance(self, session: SessionId, start: Start) -> None:
         """Advance an attempt by one time step, and report it if it finishes."""
         ran_s = self._ran_s[start.token] = self._ran_s.get(start.token, 0.0) + STEP_S
         if ran_s * self._speeds[session] < SECONDS.get(start.kind, 0.0):

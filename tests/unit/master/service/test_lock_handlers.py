@@ -223,7 +223,7 @@ def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Fr
     a, b = cluster.open("a"), cluster.open("b")
     cluster.acquire(a)
 
-    async def course() -> None:
+    async def scenario() -> None:
         queued = await front.ask(Ask(b, 1, 1, Acquire("x", False, True, 0)))
         assert queued == Answered(Queued(0))
         waiting = asyncio.ensure_future(front.ask(AwaitGrant(b, "x", 1, 4_000)))
@@ -234,7 +234,7 @@ def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Fr
         assert (await front.ask(AwaitGrant(b, "x", 1, 0))).outcome == granted
         assert (await front.ask(AwaitGrant(a, "x", 1, 0))).outcome == Released(False)
 
-    run(course())
+    run(scenario())
 
 
 def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: Front) -> None:
@@ -243,7 +243,7 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: Front) -
     cluster.acquire(a)
     cluster.acquire(b)
 
-    async def course() -> None:
+    async def scenario() -> None:
         assert (await front.ask(AwaitGrant(b, "x", 1, 1))).outcome == Queued(0)
         first = asyncio.ensure_future(front.ask(AwaitGrant(b, "x", 1, 4_000)))
         await asyncio.sleep(0)
@@ -258,7 +258,7 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: Front) -
         with pytest.raises(NotLeader):
             await second
 
-    run(course())
+    run(scenario())
 
 
 def test_rejection_is_returned_and_repeated_on_retry(cluster: LockCluster, front: Front) -> None:
@@ -307,7 +307,7 @@ def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front:
     async def put(sequence: int, key: str) -> None:
         await front.ask(Ask(a, sequence, 1, Transact([], [Put(key, b"v")], [])))
 
-    async def course() -> None:
+    async def scenario() -> None:
         watching = asyncio.ensure_future(front.ask(WatchKeys("p/", 1, 4_000)))
         await asyncio.sleep(0)
         await put(1, "other")
@@ -320,7 +320,7 @@ def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front:
         keys = await front.ask(ReadKeys("p/"))
         assert [item.key for item in keys.items] == ["p/1"]
 
-    run(course())
+    run(scenario())
 
 
 def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster, front: Front) -> None:

@@ -16,7 +16,7 @@ def submit(cluster: FakeCluster, *, maps: int) -> None:  # noqa: F811
     cluster.tick()
 
 
-def told(cluster: FakeCluster, stage: str, *, room: int = ROOM) -> tuple[Instruct, Token]:  # noqa: F811
+def instruction_for(cluster: FakeCluster, stage: str, *, room: int = ROOM) -> tuple[Instruct, Token]:  # noqa: F811
     """Return one instruction for a stage's running attempts, with its piggybacked data, and the first token."""
     starts = [start for _, start in cluster.running(stage)]
     instruct = Instruct(Epoch(1), SessionId(1), 1, list(starts))
@@ -26,31 +26,31 @@ def told(cluster: FakeCluster, stage: str, *, room: int = ROOM) -> tuple[Instruc
 def test_small_job_gets_all_data_piggybacked(cluster: FakeCluster) -> None:  # noqa: F811
     """The worker would otherwise make four sequential requests."""
     submit(cluster, maps=2)
-    assert told(cluster, "setup")[0].blobs == (b"plan" + JOB.encode(), b"code")
+    assert instruction_for(cluster, "setup")[0].blobs == (b"plan" + JOB.encode(), b"code")
     cluster.finish_all("setup")
     cluster.tick()
     cluster.tick()
-    maps, _ = told(cluster, "map")
+    maps, _ = instruction_for(cluster, "map")
     assert (maps.blobs, maps.answers) == ((), {})
     finish_maps(cluster)
-    reduces, first = told(cluster, "reduce")
+    reduces, first = instruction_for(cluster, "reduce")
     assert len(reduces.items) == 2
     assert reduces.answers == {first: map_outputs(cluster.state, JOB, MAP, 1)}, "once for both"
     cluster.finish_all("reduce")
     for _ in range(3):  # Commit, assign the publication, and send it.
         cluster.tick()
-    publish, first = told(cluster, "publish")
+    publish, first = instruction_for(cluster, "publish")
     assert publish.answers == {first: winners(cluster.state, JOB)}
 
 
 def test_large_data_is_not_piggybacked(cluster: FakeCluster) -> None:  # noqa: F811
     """An instruction must always fit in a frame."""
     submit(cluster, maps=500)
-    assert not told(cluster, "setup", room=10)[0].blobs
+    assert not instruction_for(cluster, "setup", room=10)[0].blobs
     cluster.finish_all("setup")
     while not cluster.state.jobs[JOB].stages[MAP].complete:
         cluster.tick()
         cluster.finish_all("map")
     cluster.tick()
     cluster.tick()
-    assert not told(cluster, "reduce")[0].answers
+    assert not instruction_for(cluster, "reduce")[0].answers

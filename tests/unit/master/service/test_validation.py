@@ -225,7 +225,7 @@ def test_chain_with_already_finished_setup_keeps_slot_index_consistent(level: in
 # --- fault containment ------------------------------------------------------------------------------------------------
 
 
-def plant_bug(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+def inject_bug(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     """Raise after a partition is sealed and before it is counted, which leaves the job inconsistent."""
     add_written = JobRecord.add_written
 
@@ -243,7 +243,7 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
     items = [scene.output(other, 0), scene.output(unlucky, 0), scene.output(other, 1)]
     scene.assign(unlucky, MAP, 1)
     scene.check()  # From here on, the replica is restored from a snapshot.
-    plant_bug(monkeypatch, ZeroDivisionError())
+    inject_bug(monkeypatch, ZeroDivisionError())
     with pytest.raises(Unavailable):
         scene.report(*items)
     scene.check()
@@ -263,7 +263,7 @@ def test_bug_in_apply_fails_only_its_job_on_all_replicas(monkeypatch: pytest.Mon
 def test_machine_dependent_error_is_not_contained(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     scene = Scene()
     item = scene.output(scene.start(name="unlucky"))
-    plant_bug(monkeypatch, error)
+    inject_bug(monkeypatch, error)
     with pytest.raises(type(error)):
         scene.report(item)
 

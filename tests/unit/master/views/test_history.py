@@ -23,8 +23,8 @@ def cluster() -> FakeCluster:
     return cluster
 
 
-def whats(told: JobHistory) -> list[str]:
-    return [event.what for event in told.events]
+def event_names(result: JobHistory) -> list[str]:
+    return [event.what for event in result.events]
 
 
 def test_history_lists_every_transition_with_cause(cluster: FakeCluster) -> None:
@@ -33,13 +33,13 @@ def test_history_lists_every_transition_with_cause(cluster: FakeCluster) -> None
     finish_maps(cluster)
     cluster.propose(EndSession(sessions[0], "silent for 5.0 s"))
     cluster.run()
-    told = job_history(cluster.state, GetHistory(JOB))
-    lost = next(event for event in told.events if event.what == "worker lost")
+    result = job_history(cluster.state, GetHistory(JOB))
+    lost = next(event for event in result.events if event.what == "worker lost")
     assert "silent for 5.0 s" in lost.cause and lost.worker == "worker 0 (w0)"
-    assert whats(told)[0] == "submitted" and whats(told)[-1] == "cleaned up"
-    assert {"running", "committing", "committed", "output lost"} <= set(whats(told))
-    assert told.now == "committed" and told.dropped == 0
-    assert [event.number for event in told.events] == list(range(1, len(told.events) + 1))
+    assert event_names(result)[0] == "submitted" and event_names(result)[-1] == "cleaned up"
+    assert {"running", "committing", "committed", "output lost"} <= set(event_names(result))
+    assert result.now == "committed" and result.dropped == 0
+    assert [event.number for event in result.events] == list(range(1, len(result.events) + 1))
 
 
 def test_task_history_omits_other_tasks(cluster: FakeCluster) -> None:
@@ -91,11 +91,11 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
     running = cluster.state.jobs[JOB].stages[MAP].running[0]
     failed = Failed(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
     cluster.state.jobs[JOB].add_attempt_event(failed.attempt, 5, failed.cause, cause=failed.message)
-    told = of_attempt(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
-    assert told.now == "ended: exception" and sessions
-    text = history_text(str(running.attempt), told)
+    result = of_attempt(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
+    assert result.now == "ended: exception" and sessions
+    text = history_text(str(running.attempt), result)
     assert "map/0/0 exception" in text and "ValueError: boo" in text
-    assert history_view("x", told).now == "ended: exception"
+    assert history_view("x", result).now == "ended: exception"
     unknown = AttemptId(JOB, MAP, 0, 7)
     assert "nothing is known" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
 
