@@ -253,7 +253,7 @@ def connect_masters(
 
     def on_push(connection: "Connection", message: object) -> None:
         if isinstance(message, LeaderChanged):
-            masters.set_leader(message.epoch, message.address, said_by=connection)
+            masters.set_leader(message.epoch, message.address, source=connection)
         elif isinstance(message, MasterList):
             masters.set_masters(message.index, [one.address for one in message.masters])
 

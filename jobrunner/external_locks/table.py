@@ -76,7 +76,7 @@ class ExternalLockTable(msgspec.Struct, array_like=True):
             self.sessions[guard] = session
         self.version += 1
 
-    def is_news(self, response: ExternalLockResponse) -> bool:
+    def is_change(self, response: ExternalLockResponse) -> bool:
         """Return whether recording this response would change the table."""
         lock = self.locks.get(response.job)
         if lock is None or response.state is None:

@@ -233,7 +233,7 @@ class Driver:
         rng: RandomSource,
         on_fatal: Callable[[BaseException], None],
         on_members: Callable[[Members], None] | None = None,
-        on_answered: Callable[[], None] | None = None,
+        on_completed: Callable[[], None] | None = None,
     ) -> None:
         """Create the engine and restore the machine from the latest snapshot.
 
@@ -242,7 +242,7 @@ class Driver:
         to all of `reachable`, and must also accept connections from other members, since the leader may not be in the
         local log yet.
 
-        `on_answered` is called after a cycle that completed proposals, so that the responses can be flushed together.
+        `on_completed` is called after a cycle that completed proposals, so that the responses can be flushed together.
         """
         self.member = store.identity.member
         newest = store.snapshot
@@ -258,7 +258,7 @@ class Driver:
         self._clock = clock
         self._on_fatal = on_fatal
         self._on_members = on_members
-        self._on_answered = on_answered
+        self._on_completed = on_completed
         # The last value reported to `on_members`.
         self._reported_members: tuple[Membership, bool, tuple[MemberId, ...]] | None = None
         self._running = False
@@ -464,8 +464,8 @@ class Driver:
     def _apply_then_save(self, ready: Ready) -> None:
         """Respond to waiting clients first, then save."""
         completed = self._apply()
-        if completed and self._on_answered is not None:
-            self._on_answered()
+        if completed and self._on_completed is not None:
+            self._on_completed()
         if ready.save is None:
             return
         if completed:  # Save in the next loop iteration, after the responses are sent.

@@ -233,7 +233,7 @@ class MasterClient:
 
     # --- leader discovery ---
 
-    def set_leader(self, epoch: int, address: str, *, said_by: Connection) -> None:
+    def set_leader(self, epoch: int, address: str, *, source: Connection) -> None:
         """Record a master's announcement of the leader of `epoch` ("" if unknown). The highest epoch wins.
 
         A master that is cut off from the leader also announces "", so within an epoch only the leader itself can clear
@@ -241,7 +241,7 @@ class MasterClient:
         """
         if epoch < self.leader_epoch:
             return
-        if not address and epoch == self.leader_epoch and said_by.address != self.leader_address:
+        if not address and epoch == self.leader_epoch and source.address != self.leader_address:
             return
         self.leader_epoch = epoch
         if address == self.leader_address:

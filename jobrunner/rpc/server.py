@@ -68,7 +68,7 @@ class RpcServer:
         self.outbox = Outbox()  # Batches the responses of one loop iteration.
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
-        self.people: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
+        self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
         self._welcome = Welcome(PROTOCOL, cluster_id, role, identity, name)
         self._authorization = f"Bearer {cluster_token}".encode()
         self._settings = settings
@@ -125,21 +125,21 @@ class RpcServer:
 
     # --- HTTP ---
 
-    def let_in(self, request: web.Request) -> None:
+    def mark_authenticated(self, request: web.Request) -> None:
         """Mark the request's connection as authenticated so that the listener keeps it open."""
         if self._listener is not None:
             self._listener.authenticated(request.protocol)
 
     @web.middleware
     async def _authorize(self, request: web.Request, handler: HttpHandler) -> web.StreamResponse:
-        if self.people is not None and isinstance(request.match_info.http_exception, web.HTTPNotFound):
-            return await self.people(request)
+        if self.frontend is not None and isinstance(request.match_info.http_exception, web.HTTPNotFound):
+            return await self.frontend(request)
         authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
         if not hmac.compare_digest(authorization, self._authorization):
             refusal = web.Response(status=401)
             refusal.force_close()
             return refusal
-        self.let_in(request)
+        self.mark_authenticated(request)
         if "Origin" in request.headers:
             return web.Response(status=403, text="browser requests are not allowed (Origin header)\n")
         if split_address(request.headers.get("Host", ""))[0] not in self._host_names:

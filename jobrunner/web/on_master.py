@@ -96,7 +96,7 @@ class MasterWebHandler:
         )
         self._app = App(self._source)
         self._frontend = FrontEnd(authorizer, self._handle, health=self._health)
-        self._frontend.let_in.append(parts.server.let_in)
+        self._frontend.let_in.append(parts.server.mark_authenticated)
         self._team = TeamPages(self._frontend, settings.web) if settings.web.listen else None
 
     async def answer(self, request: web.Request) -> web.StreamResponse:

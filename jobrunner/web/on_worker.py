@@ -70,7 +70,7 @@ class WorkerWebHandler:
             generation=self._generation,
         )
         self._frontend = FrontEnd(authorizer, self._handle, health=self._health, has_page=False)
-        self._frontend.let_in.append(parts.server.let_in)
+        self._frontend.let_in.append(parts.server.mark_authenticated)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         return await self._frontend.answer(request)

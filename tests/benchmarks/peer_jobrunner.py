@@ -119,7 +119,7 @@ class Cluster:
 
         def on_push(connection: Connection, message: object) -> None:
             if isinstance(message, LeaderChanged):
-                masters.set_leader(message.epoch, message.address, said_by=connection)
+                masters.set_leader(message.epoch, message.address, source=connection)
 
         masters = MasterClient(
             self._directory.addresses,

@@ -80,7 +80,7 @@ class LockHolders:
 
     def _on_report(self, guard: str, report: ExternalLockReport) -> None:
         table = self._master.state.guards
-        news = [answer for answer in report.answers if table.is_news(answer)]
+        news = [answer for answer in report.answers if table.is_change(answer)]
         has_news = bool(news) or report.session != table.sessions.get(guard, "")
         if has_news and guard in self._lock_holders and guard not in self._recording:
             command = RecordExternalLock(guard, report.session, news)

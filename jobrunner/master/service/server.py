@@ -194,14 +194,14 @@ class MasterServer:
         self._driver = Driver(
             store=store, machine=_Machine(self), transport=self._links, settings=raft_settings(config.settings),
             clock=self._clock, rng=random.Random(), on_fatal=self._fatal, on_members=self._roster.on_members,
-            on_answered=self._server.outbox.flush,
+            on_completed=self._server.outbox.flush,
         )  # fmt: skip
         self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).answer)
         self.membership = GroupMembership(
             config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
         )
         parts = MasterParts(self, config, self._requests, self._driver, self._roster, self._server, self._http)
-        self._web_handler = self._server.people = LazyHandler("jobrunner.web.on_master", parts)
+        self._web_handler = self._server.frontend = LazyHandler("jobrunner.web.on_master", parts)
 
     def _make_links(self) -> PeerLinks:
         return PeerLinks(

@@ -116,7 +116,7 @@ class Agent:
             on_push=self._on_push, on_request=self._on_request, settings=self._settings,
         )  # fmt: skip
         parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
-        self._web_handler = self._server.people = LazyHandler("jobrunner.web.on_worker", parts)
+        self._web_handler = self._server.frontend = LazyHandler("jobrunner.web.on_worker", parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
@@ -206,7 +206,7 @@ class Agent:
 
     def _on_push(self, connection: Connection, message: msgspec.Struct) -> None:
         if isinstance(message, LeaderChanged):
-            self._masters.set_leader(message.epoch, message.address, said_by=connection)
+            self._masters.set_leader(message.epoch, message.address, source=connection)
             if message.address and self._core.leader(message.epoch):
                 self._session.send_heartbeat()
         elif isinstance(message, MasterList):

@@ -43,7 +43,7 @@ class SimGuard:
         answers = [
             ExternalLockResponse(job, None if lock.is_over else self._state()) for job, lock in table.locks.items()
         ]
-        news = [answer for answer in answers if table.is_news(answer)]
+        news = [answer for answer in answers if table.is_change(answer)]
         if news or session != table.sessions.get(GUARD, ""):
             try:
                 master.enter(RecordExternalLock(GUARD, session, news))

@@ -140,7 +140,7 @@ async def group() -> AsyncIterator[Group]:
 async def client(addresses: list[str], **options: Any) -> AsyncIterator[MasterClient]:
     def on_push(connection: Connection, message: msgspec.Struct) -> None:
         assert isinstance(message, Leads)
-        masters.set_leader(message.epoch, message.address, said_by=connection)
+        masters.set_leader(message.epoch, message.address, source=connection)
 
     given: dict[str, Any] = {
         "cluster_id": CLUSTER, "cluster_token": TOKEN, "role": "client", "decode": decode, "on_push": on_push,
@@ -231,9 +231,9 @@ def test_disconnected_follower_does_not_clear_known_leader() -> None:
             await until(lambda: asking.leader_epoch == 5)
             cut_off, leader = (asking.connection(address) for address in masters.addresses[:2])
             assert cut_off is not None and leader is not None
-            asking.set_leader(5, "", said_by=cut_off)
+            asking.set_leader(5, "", source=cut_off)
             assert asking.leader_address == masters.addresses[1]
-            asking.set_leader(5, "", said_by=leader)
+            asking.set_leader(5, "", source=leader)
             assert asking.leader_address == ""
 
     run(main)

@@ -127,7 +127,7 @@ def test_every_path_requires_token_and_reveals_nothing() -> None:
 def test_only_unregistered_paths_reach_front_end() -> None:
     """The front end's authorization must never expose an internal route."""
 
-    async def people(request: web.Request) -> web.Response:
+    async def frontend(request: web.Request) -> web.Response:
         return web.Response(text="page")
 
     async def blob(request: web.Request) -> web.Response:
@@ -136,7 +136,7 @@ def test_only_unregistered_paths_reach_front_end() -> None:
     async def main() -> None:
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
         server.add_get("/blobs/{hash}", blob)
-        server.people = people
+        server.frontend = frontend
         address = await server.start()
         for path in ("/", "/api/v1/jobs", "/rpc/x", "/blobs"):
             assert await status_of(address, {"Origin": "http://x"}, path) == (200, "page")

@@ -59,7 +59,7 @@ def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
     asked: list[msgspec.Struct] = []
     left: list[int] = []
     answer, outbox = server._requests.answer, server._server.outbox
-    cycle_end: Any = server._driver._on_answered
+    cycle_end: Any = server._driver._on_completed
 
     async def recorded(message: msgspec.Struct) -> msgspec.Struct:
         asked.append(message)
@@ -73,5 +73,5 @@ def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
         assert not outbox.waiting
 
     server._requests.answer = recorded  # type: ignore[method-assign]
-    server._driver._on_answered = answered
+    server._driver._on_completed = answered
     return asked, left
