@@ -280,15 +280,15 @@ class FakeMaster:
 class Cluster:
     """A fake master and a real agent with real processes."""
 
-    def __init__(self, root: Path, template: ForkServerHandle, *, slots: int = 2) -> None:
+    def __init__(self, root: Path, fork_server: ForkServerHandle, *, slots: int = 2) -> None:
         self.root = root
         self.master = FakeMaster()
-        self._template = template
+        self._fork_server = fork_server
         self._slots = slots
 
     async def __aenter__(self) -> "Cluster":
         address = await self.master.start()
-        self.agent = Agent(agent_config(self.root, (address,), slots=self._slots), self._template)
+        self.agent = Agent(agent_config(self.root, (address,), slots=self._slots), self._fork_server)
         self._life = asyncio.create_task(self.agent.run())
         await until(lambda: self.master.beats, "the first beat")
         return self

@@ -9,7 +9,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_ser
 
 
 @pytest.fixture
-def template() -> Iterator[ForkServerHandle]:
+def fork_server() -> Iterator[ForkServerHandle]:
     """Start a base fork server for the duration of one test."""
     handle = start_fork_server()
     yield handle

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that each template starts at once
+import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner import param
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import Token
@@ -83,14 +83,14 @@ async def _end(cluster: Cluster, job: FakeJob, kind: TaskKind = TaskKind.MAP) ->
 
 @linux
 def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
-    tmp_path: Path, template: ForkServerHandle
+    tmp_path: Path, fork_server: ForkServerHandle
 ) -> None:
     """The kernel's OOM killer could pick any process and would give no explanation."""
 
-    limit = LIMIT + resources.private_bytes(template.pid)
+    limit = LIMIT + resources.private_bytes(fork_server.pid)
 
     async def main() -> None:
-        async with Cluster(tmp_path, template, slots=1) as cluster:
+        async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             job = cluster.job(StepCode(hoards, Sum()), ["good\nbad\n"], memory_bytes=limit)
             report = await _end(cluster, job)
             assert report.cause is EndCause.MEMORY, report
@@ -111,12 +111,12 @@ def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
 
 
 @linux
-def test_freed_memory_does_not_count_toward_limit(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_freed_memory_does_not_count_toward_limit(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Memory that malloc retains for reuse must not fail a map."""
-    limit = LIMIT + resources.private_bytes(template.pid)
+    limit = LIMIT + resources.private_bytes(fork_server.pid)
 
     async def main() -> None:
-        async with Cluster(tmp_path, template, slots=1) as cluster:
+        async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             job = cluster.job(StepCode(frees, Sum()), ["line\n"], memory_bytes=limit)
             assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
 
@@ -124,13 +124,13 @@ def test_freed_memory_does_not_count_toward_limit(tmp_path: Path, template: Fork
 
 
 @linux
-def test_memory_error_in_reduce_names_key(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_memory_error_in_reduce_names_key(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """The user needs to identify the hot key."""
 
-    limit = LIMIT + resources.private_bytes(template.pid)
+    limit = LIMIT + resources.private_bytes(fork_server.pid)
 
     async def main() -> None:
-        async with Cluster(tmp_path, template, slots=1) as cluster:
+        async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             job = cluster.job(StepCode(many, hoards_values), ["a\n"], memory_bytes=limit)
             await cluster.master.do(job, TaskKind.SETUP)
             assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that each template starts at once
+import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.errors import SpecError
 from jobrunner.functions.context import counter, param, task
 from jobrunner.functions.reducers import Count, Each, Sum
@@ -46,11 +46,11 @@ def words(line: str) -> Any:
         yield word, 1
 
 
-def test_word_count_from_setup_to_output(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_word_count_from_setup_to_output(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Covers registration, code loading, maps, shuffle, reduces and commit."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             job = cluster.job(StepCode(words, Sum()), ["b a\na\n", "c a b\n"], reducers=2)
             set_up = await master.do(job, TaskKind.SETUP)
@@ -145,12 +145,12 @@ def opens_nothing(line: str) -> Any:
     ],
 )
 def test_user_code_failure_is_reported_with_its_cause(
-    tmp_path: Path, template: ForkServerHandle, function: Any, cause: EndCause, words: str
+    tmp_path: Path, fork_server: ForkServerHandle, function: Any, cause: EndCause, words: str
 ) -> None:
     """Retry budgets are per cause, users must see what happened, and the worker must survive."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template, slots=1) as cluster:
+        async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             options = {"timeout_ms": 300} if function is hangs else {}
             job = cluster.job(StepCode(function, Sum()), ["good\nbad\n"], **options)
             report = failed(await cluster.master.do(job, TaskKind.MAP))
@@ -174,11 +174,11 @@ def shouts(line: str) -> Any:
     raise ValueError("after much ado")
 
 
-def test_large_output_is_truncated_and_tail_is_reported(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_large_output_is_truncated_and_tail_is_reported(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """An unbounded log would fill the worker's disk, and the last lines matter most."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(shouts, Sum()), ["a\n"], log_bytes_max=5_000, tail_bytes_max=2_000)
             report = failed(await cluster.master.do(job, TaskKind.MAP))
             assert report.tail.endswith("xxx\nthe end\n") and len(report.tail) == 2_000
@@ -189,7 +189,7 @@ def test_large_output_is_truncated_and_tail_is_reported(tmp_path: Path, template
     asyncio.run(main())
 
 
-def test_logs_are_served(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_logs_are_served(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """`jobrunner logs` queries the worker that ran the attempt."""
 
     def prints(line: str) -> Any:
@@ -200,7 +200,7 @@ def test_logs_are_served(tmp_path: Path, template: ForkServerHandle) -> None:
         from jobrunner.errors import Denied, Refused
         from jobrunner.rpc.dialing import fetch, new_session
 
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             done = await cluster.master.do(cluster.job(StepCode(prints, Sum()), ["a\nb\n"]), TaskKind.MAP)
             session, stranger = new_session("secret"), new_session("wrong")
             try:
@@ -218,7 +218,7 @@ def test_logs_are_served(tmp_path: Path, template: ForkServerHandle) -> None:
     asyncio.run(main())
 
 
-def test_job_with_state_params_and_counters(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_job_with_state_params_and_counters(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Covers the whole user API: a class with setup and close, task(), param(), counter() and scratch files."""
 
     class Longest:
@@ -238,7 +238,7 @@ def test_job_with_state_params_and_counters(tmp_path: Path, template: ForkServer
             yield self.longest, current.partition
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(Longest), ["aa\nb\ncccc\n", "d\n"], reducers=0, params={"least": "1"})
             await cluster.master.do(job, TaskKind.SETUP)
             ends = [await cluster.master.do(job, TaskKind.MAP, number) for number in (0, 1)]
@@ -249,14 +249,14 @@ def test_job_with_state_params_and_counters(tmp_path: Path, template: ForkServer
     asyncio.run(main())
 
 
-def test_count_accepts_bare_keys_and_pairs(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_count_accepts_bare_keys_and_pairs(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Covers a bare word, a pair, and a 3-tuple, which can only be a key."""
 
     def keys(line: str) -> Any:
         return [line, (line, 1), (1, 2, 3)]
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(keys, Count()), ["a\na\n"])
             await cluster.master.do(job, TaskKind.SETUP)
             await cluster.master.do(job, TaskKind.MAP)
@@ -266,12 +266,12 @@ def test_count_accepts_bare_keys_and_pairs(tmp_path: Path, template: ForkServerH
     asyncio.run(main())
 
 
-def test_import_error_fails_attempt(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_import_error_fails_attempt(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """The report includes the user's traceback."""
     (tmp_path / "broken_jobs.py").write_text("import no_such_module_anywhere\n")
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(_step_of("broken_jobs"), ["a\n"], sys_path=[str(tmp_path)])
             report = failed(await cluster.master.do(job, TaskKind.MAP))
             assert report.cause is EndCause.EXCEPTION and "no_such_module_anywhere" in report.message
@@ -282,7 +282,7 @@ def test_import_error_fails_attempt(tmp_path: Path, template: ForkServerHandle) 
 
 @pytest.mark.parametrize("import_s", [0.0, 3600.0])
 def test_hanging_import_times_out(
-    tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, import_s: float
+    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, import_s: float
 ) -> None:
     """A module that waits for a server at import must not block its job forever.
 
@@ -292,7 +292,7 @@ def test_hanging_import_times_out(
     (tmp_path / "slow_jobs.py").write_text("while True:\n    pass\n")
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(_step_of("slow_jobs"), ["a\n"], sys_path=[str(tmp_path)], import_timeout_ms=1_000)
             report = failed(await cluster.master.do(job, TaskKind.MAP))
             assert report.cause is EndCause.TIMEOUT and "import_timeout_ms" in report.message
@@ -301,14 +301,14 @@ def test_hanging_import_times_out(
     asyncio.run(main())
 
 
-def test_modules_that_start_threads_are_imported_by_each_slot(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_modules_that_start_threads_are_imported_by_each_slot(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """A fork copies only one thread, so locks held by the others are never released in the child."""
     text = "import threading, time\nthreading.Thread(target=lambda: time.sleep(60), daemon=True).start()\n"
     text += "def words(line):\n    return [(threading.active_count(), 1)]\n"
     (tmp_path / "threaded_jobs.py").write_text(text)
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(_step_of("threaded_jobs"), ["a\n"], reducers=0, sys_path=[str(tmp_path)])
             await cluster.master.do(job, TaskKind.SETUP)
             assert sealed_text(job, await cluster.master.do(job, TaskKind.MAP)) == "2\t1\n"
@@ -320,7 +320,7 @@ def children(pid: int) -> list[int]:
     return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """The spare slot imports the modules itself, with their output in the import log. Later slots have them too."""
     (tmp_path / "loud_jobs.py").write_text("print('loaded')\ndef words(line):\n    return [(line, 1)]\n")
 
@@ -331,9 +331,9 @@ def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, templa
         yield key, os.getpid()
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             waits = pool._SPARE_SLOT_S == 0
-            waiting = await until(lambda: len(found := children(template.pid)) > waits and found, "what waits")
+            waiting = await until(lambda: len(found := children(fork_server.pid)) > waits and found, "what waits")
             step = StepCode(ByName("loud_jobs"), meet)
             job = cluster.job(step, ["a\nb\n"], reducers=2, sys_path=[str(tmp_path)])
             await cluster.master.do(job, TaskKind.SETUP)
@@ -348,7 +348,7 @@ def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, templa
     asyncio.run(main())
 
 
-def tells_its_process(line: str) -> Iterator[tuple[str, str]]:
+def yields_its_pid(line: str) -> Iterator[tuple[str, str]]:
     yield param("name"), str(os.getpid())
 
 
@@ -357,15 +357,15 @@ def leaves_company(line: str) -> Iterator[tuple[str, str]]:
     yield "pid", str(os.getpid())
 
 
-@pytest.mark.parametrize(("function", "shared"), [(tells_its_process, True), (leaves_company, False)])
+@pytest.mark.parametrize(("function", "shared"), [(yields_its_pid, True), (leaves_company, False)])
 def test_tiny_jobs_with_same_code_share_slot(
-    tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, function: Any, shared: bool
+    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, function: Any, shared: bool
 ) -> None:
     """Forking would take longer than the job. Leftovers from one job must never reach the next."""
     monkeypatch.setattr(slots, "_UNUSED_S", 0.5)
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             found = []
             for name in ("one", "two", "three"):
                 job = cluster.job(StepCode(function, Each()), ["a\n"], params={"name": name})
@@ -383,33 +383,33 @@ def test_tiny_jobs_with_same_code_share_slot(
 
 
 def test_setup_of_many_jobs_starts_few_processes(
-    tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An older leader assigns the setup tasks of a whole queue. Not every job may hold processes and pipes."""
     monkeypatch.setattr(pool, "_IMPORT_ALONE_S", 3600)
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             jobs = [cluster.job(StepCode(words, Sum()), ["a\n"]) for _ in range(12)]
             await asyncio.gather(*(cluster.master.do(job, TaskKind.SETUP) for job in jobs))
             assert isinstance(await cluster.master.do(jobs[-1], TaskKind.MAP), MapDone)
             steps, waiting = 2, 2
-            assert len(children(template.pid)) <= steps + waiting + agent._IDLE_MAX + 1
+            assert len(children(fork_server.pid)) <= steps + waiting + agent._IDLE_MAX + 1
 
     asyncio.run(main())
 
 
-def test_slow_import_runs_once_for_all_later_slots(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_slow_import_runs_once_for_all_later_slots(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Later slots of a job with a large library must not each pay for its import."""
     text = "import os, time\ntime.sleep(0.8)\nopen(f'{os.path.dirname(__file__)}/by-{os.getpid()}', 'w').close()\n"
     (tmp_path / "large_jobs.py").write_text(text + "def words(line):\n    raise ValueError(line)\n")
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(_step_of("large_jobs"), ["a\n"], sys_path=[str(tmp_path)], brings_files=True)
             for attempt in range(3):  # Each needs a fresh slot.
                 assert failed(await cluster.master.do(job, TaskKind.MAP, attempt=attempt)).cause is EndCause.EXCEPTION
-                await until(lambda: cluster.agent._pool.can_fork(job.id), "the import by the template")
+                await until(lambda: cluster.agent._pool.can_fork(job.id), "the import by the fork server")
             assert len(list(tmp_path.glob("by-*"))) <= 2
 
     asyncio.run(main())
@@ -460,11 +460,11 @@ async def _pids(path: Path) -> list[int]:
     return [int(word) for word in path.read_text().split()]
 
 
-def test_stopped_attempt_is_killed_with_its_children(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_stopped_attempt_is_killed_with_its_children(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Processes started by user code would otherwise keep consuming resources and writing files."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             params = {"pids": str(tmp_path / "pids")}
             job = cluster.job(StepCode(leaves_a_child, Sum()), ["a\n"], params=params)
             start = job.start(cluster.master.token(), TaskKind.MAP)
@@ -486,11 +486,11 @@ def hangs_in_reduce(key: Any, values: Any) -> Any:
         task().progress()
 
 
-def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """After map output is lost, the leader needs this to free slots for the maps that must be rerun."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             reading = tmp_path / "reading"
             job = cluster.job(StepCode(words, hangs_in_reduce), ["a\n"], params={"reading": str(reading)})
@@ -509,11 +509,11 @@ def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, t
     asyncio.run(main())
 
 
-def test_paginated_responses_are_joined(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_paginated_responses_are_joined(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """The response for 30,000 maps exceeds a frame, so such a job could neither reduce nor publish without paging."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             master.page_rows = 1
             job = cluster.job(StepCode(words, Sum()), ["a\n", "b\n", "a c\n"], reducers=2)
@@ -529,11 +529,11 @@ def test_paginated_responses_are_joined(tmp_path: Path, template: ForkServerHand
 
 
 @pytest.mark.parametrize("encloses", [True, False])
-def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, template: ForkServerHandle, encloses: bool) -> None:
+def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, fork_server: ForkServerHandle, encloses: bool) -> None:
     """A tiny job would spend more time on round trips than on its own work."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             master.encloses = encloses
             job = cluster.job(StepCode(words, Sum()), ["b a\na\n"])
@@ -548,12 +548,12 @@ def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, template: ForkSer
 
 
 def test_preparation_error_fails_attempt(
-    tmp_path: Path, template: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An unexpected error must not leave the attempt and its job waiting forever."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
 
             def refuses(asked: object) -> Any:
@@ -568,11 +568,11 @@ def test_preparation_error_fails_attempt(
     asyncio.run(main())
 
 
-def test_blocks_are_offered_before_first_heartbeat(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_blocks_are_offered_before_first_heartbeat(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """A heartbeat advertises capacity, so maps that have not been offered yet would be rerun."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             await master.do(cluster.job(StepCode(words, Sum()), ["a\n"]), TaskKind.MAP)
             master.session_over = True
@@ -584,12 +584,12 @@ def test_blocks_are_offered_before_first_heartbeat(tmp_path: Path, template: For
 
 @pytest.mark.parametrize("keep", [True, False])
 def test_job_that_finished_while_worker_was_lost_is_forgotten(
-    tmp_path: Path, template: ForkServerHandle, keep: bool
+    tmp_path: Path, fork_server: ForkServerHandle, keep: bool
 ) -> None:
     """No master remembers that this worker had the job, so its fork server and files would leak."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             job = cluster.job(StepCode(words, Sum()), ["a\n"], brings_files=True)
             await master.do(job, TaskKind.MAP)
@@ -602,11 +602,13 @@ def test_job_that_finished_while_worker_was_lost_is_forgotten(
     asyncio.run(main())
 
 
-def test_blobs_of_setup_only_job_are_deleted_after_session_expiry(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_blobs_of_setup_only_job_are_deleted_after_session_expiry(
+    tmp_path: Path, fork_server: ForkServerHandle
+) -> None:
     """The job has no other files here, and no master remembers that this worker had its plan and code."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master, blobs = cluster.master, tmp_path / "worker-1" / "blobs"
             await master.do(cluster.job(StepCode(words, Sum()), ["a\n"]), TaskKind.SETUP)
             await until(lambda: len(list(blobs.iterdir())) == 2, "its plan and code")
@@ -616,11 +618,11 @@ def test_blobs_of_setup_only_job_are_deleted_after_session_expiry(tmp_path: Path
     asyncio.run(main())
 
 
-def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """An election must not discard finished work."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words, Sum()), ["a b\n"])
             start = job.start(cluster.master.token(), TaskKind.MAP)
             cluster.master.tell(start)
@@ -634,12 +636,12 @@ def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, template: For
 
 
 def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
-    tmp_path: Path, template: ForkServerHandle
+    tmp_path: Path, fork_server: ForkServerHandle
 ) -> None:
     """The running attempts have been reassigned, but existing blocks may still be useful."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master, params = cluster.master, {"pids": str(tmp_path / "pids")}
             done = await master.do(cluster.job(StepCode(words, Sum()), ["a b\n"]), TaskKind.MAP)
             endless = cluster.job(StepCode(leaves_a_child, Sum()), ["a\n"], params=params)
@@ -659,11 +661,11 @@ def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
     asyncio.run(main())
 
 
-def test_loser_files_are_deleted_and_winner_files_kept(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_loser_files_are_deleted_and_winner_files_kept(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """The loser's files waste space, while the winner's are the output."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             job = cluster.job(StepCode(words), ["a b\n"], reducers=0)
             await master.do(job, TaskKind.SETUP)
@@ -678,11 +680,11 @@ def test_loser_files_are_deleted_and_winner_files_kept(tmp_path: Path, template:
     asyncio.run(main())
 
 
-def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """Blocks and blobs of past jobs would fill the disk."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words, Sum()), ["a b\n"])
             await cluster.master.do(job, TaskKind.MAP)
             root = tmp_path / "worker-1"
@@ -695,11 +697,11 @@ def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, template: ForkSe
     asyncio.run(main())
 
 
-def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """The masters need the cause first, so that the failure is not charged to the reducer."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             job = cluster.job(StepCode(words, Sum()), ["a\n"])
             await master.do(job, TaskKind.SETUP)
@@ -715,11 +717,11 @@ def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, temp
     asyncio.run(main())
 
 
-def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, template: ForkServerHandle) -> None:
+def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, fork_server: ForkServerHandle) -> None:
     """A foreign output is a permanent refusal, not a retryable failure."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words), ["a\n"], reducers=0)
             job.output.parent.joinpath(f".{job.output.name}.jr-{job.id}").write_text("in the way")
             report = await cluster.master.do(job, TaskKind.SETUP)
@@ -730,12 +732,12 @@ def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, template: Fo
 
 @pytest.mark.parametrize(("tidy", "stays"), [(True, False), (False, True)])
 def test_late_setup_leaves_no_staging_directory(
-    tmp_path: Path, template: ForkServerHandle, tidy: bool, stays: bool
+    tmp_path: Path, fork_server: ForkServerHandle, tidy: bool, stays: bool
 ) -> None:
     """It would leak next to the output. The staging directory of a running job must not be deleted, however."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words), ["a\n"], reducers=0)
             cluster.master.verdict, cluster.master.tidy = (lambda _: Verdict.GONE), tidy
             await cluster.master.do(job, TaskKind.SETUP)

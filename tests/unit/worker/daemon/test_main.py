@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that each template starts at once
+import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.functions.context import param, task
 from jobrunner.functions.reducers import Sum
 from jobrunner.planner.code_bundle import StepCode
@@ -30,16 +30,16 @@ class Worker:
         self.root = root
         self.socket: socket.socket = bind("127.0.0.1", 0)
         host, port = self.socket.getsockname()
-        template = start_fork_server()
-        self.template = template.pid
+        fork_server = start_fork_server()
+        self.fork_server = fork_server.pid
         self.pid = os.fork()
         if self.pid == 0:
             self.socket.close()
             try:
-                os._exit(run_worker_process(agent_config(root, (f"{host}:{port}",)), template))
+                os._exit(run_worker_process(agent_config(root, (f"{host}:{port}",)), fork_server))
             finally:
                 os._exit(99)
-        template.close()
+        fork_server.close()
 
     def run(self, test: Callable[[FakeMaster], Coroutine[Any, Any, None]]) -> None:
         async def main() -> None:
@@ -57,7 +57,7 @@ class Worker:
             if alive(self.pid):
                 os.kill(self.pid, signal.SIGKILL)
                 os.waitpid(self.pid, 0)
-            os.waitpid(self.template, 0)  # It detects the agent's exit, and exits after all its descendants.
+            os.waitpid(self.fork_server, 0)  # It detects the agent's exit, and exits after all its descendants.
             gc.unfreeze()
 
     async def end(self) -> int:
@@ -106,7 +106,7 @@ def test_agent_death_kills_all_worker_processes(worker: Worker) -> None:
         assert all(alive(pid) for pid in pids)
         os.kill(worker.pid, signal.SIGKILL)
         assert await worker.end() == -signal.SIGKILL
-        await until(lambda: not any(alive(pid) for pid in (*pids, worker.template)), "the end of all processes")
+        await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "the end of all processes")
 
     worker.run(test)
 
@@ -118,7 +118,7 @@ def test_sigterm_leaves_no_processes_and_exits_with_0(worker: Worker) -> None:
         pids = await start_endless(master, worker.root)
         os.kill(worker.pid, signal.SIGTERM)
         assert await worker.end() == 0
-        await until(lambda: not any(alive(pid) for pid in (*pids, worker.template)), "the end of all processes")
+        await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "the end of all processes")
 
     worker.run(test)
 
@@ -128,10 +128,10 @@ def test_worker_exits_when_base_fork_server_dies(worker: Worker) -> None:
 
     async def test(master: FakeMaster) -> None:
         pids = await start_endless(master, worker.root)
-        os.kill(worker.template, signal.SIGKILL)
+        os.kill(worker.fork_server, signal.SIGKILL)
         assert await worker.end() == 1
-        slot, template, child, stray = pids
-        await until(lambda: not any(alive(pid) for pid in (slot, template)), "the end of slots")
+        slot, fork_server, child, stray = pids
+        await until(lambda: not any(alive(pid) for pid in (slot, fork_server)), "the end of slots")
         for pid in (child, stray):
             if alive(pid):
                 os.kill(pid, signal.SIGKILL)
@@ -160,8 +160,8 @@ def test_job_fork_server_death_fails_attempts_and_is_recovered(worker: Worker) -
     """The OOM killer may pick any process."""
 
     async def test(master: FakeMaster) -> None:
-        slot, template, child, stray = await start_endless(master, worker.root, maps=2)
-        os.kill(template, signal.SIGKILL)
+        slot, fork_server, child, stray = await start_endless(master, worker.root, maps=2)
+        os.kill(fork_server, signal.SIGKILL)
         await until(lambda: master.ended, "the attempt's end")
         await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "the end of what it had forked")
         job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"]))
@@ -179,12 +179,14 @@ def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
 
     async def test(master: FakeMaster) -> None:
         waiting = await until(
-            lambda: len(found := children(worker.template)) == 2 and found,
-            "a template and a slot before there is a job",
+            lambda: len(found := children(worker.fork_server)) == 2 and found,
+            "a fork server and a slot before there is a job",
         )
-        _, template, *_ = await start_endless(master, worker.root, maps=2)
-        assert template == waiting[0]
-        waiting = await until(lambda: len(found := set(children(worker.template)) - {template}) == 2 and found, "more")
+        _, fork_server, *_ = await start_endless(master, worker.root, maps=2)
+        assert fork_server == waiting[0]
+        waiting = await until(
+            lambda: len(found := set(children(worker.fork_server)) - {fork_server}) == 2 and found, "more"
+        )
         for pid in waiting:
             os.kill(pid, signal.SIGKILL)
         await until(lambda: not any(map(alive, waiting)), "its end")

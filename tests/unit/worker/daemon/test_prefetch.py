@@ -36,12 +36,12 @@ def speaks(line: str) -> Any:
 
 
 def test_prefetched_maps_have_separate_logs_and_crash_charges_only_one(
-    tmp_path: Path, template: ForkServerHandle
+    tmp_path: Path, fork_server: ForkServerHandle
 ) -> None:
     """The maps are dispatched in advance, so output and crashes must not be attributed to the wrong one."""
 
     async def main() -> None:
-        async with Cluster(tmp_path, template) as cluster:
+        async with Cluster(tmp_path, fork_server) as cluster:
             count = 100
             job = cluster.job(StepCode(speaks, Sum()), [f"{number}\n" for number in range(count)], reuse_processes=True)
             await asyncio.gather(cluster.master.do(job, TaskKind.MAP, 99), cluster.master.do(job, TaskKind.MAP, 98))

@@ -37,7 +37,7 @@ def forked(life):
             os._exit(status)
     assert os.waitpid(pid, 0)[1] == 0
 
-def template():
+def fork_server():
     pipes = [os.pipe() for _ in range(4)]  # Take the numbers that closing has made free.
     before = [os.fstat(fd).st_ino for pipe in pipes for fd in pipe]
     pid = os.fork()
@@ -50,7 +50,7 @@ def template():
             os._exit(status)
     assert os.waitpid(pid, 0)[1] == 0
 
-forked(template)
+forked(fork_server)
 print("whole")
 """
 
