@@ -67,7 +67,7 @@ def transfer(
       jobrunner masters transfer 2
     """
     with open_client(where) as client:
-        print(f"master {client.transfer(to)} leads")
+        print(f"master {client.transfer(to)} is now the leader")
 
 
 # --- backup, restore and recover -------------------------------------------------------------------------------------

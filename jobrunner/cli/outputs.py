@@ -203,6 +203,6 @@ def verify(
     if not report.ok:
         for problem in report.problems:
             print(problem, file=sys.stderr)
-        raise CorruptData(f"{report.path} is not what was committed: problems found: {len(report.problems)}")
+        raise CorruptData(f"{report.path} does not match its manifest; problems found: {len(report.problems)}")
     if not as_json:
-        print(f"{report.path} is whole: job {report.job}, {report.parts} parts, {report.records} records")
+        print(f"{report.path} is intact: job {report.job}, {report.parts} parts, {report.records} records")

@@ -424,7 +424,7 @@ def cluster_history_text(found: ClusterEventLog) -> str:
     for event in found.events:
         cause = f": {event.cause}" if event.cause else ""
         lines.append(f"{rfc3339(event.at_ms)}  {event.who.ljust(width)}  {event.what}{cause}")
-    return "\n".join(lines or ["nothing has happened yet"])
+    return "\n".join(lines or ["no events yet"])
 
 
 def lock_history_object(name: str, found: LockList) -> dict[str, object]:

@@ -118,7 +118,7 @@ def _find_job(module: ModuleType, name: str, source: str) -> Job:
 
 def _not_python(source: Path | str, error: SyntaxError) -> SpecError:
     where = f", line {error.lineno}" if error.lineno else ""
-    return SpecError(f"TARGET: {error.filename or source}{where} is not Python: {error.msg}")
+    return SpecError(f"TARGET: {error.filename or source}{where} is not valid Python: {error.msg}")
 
 
 def _raised(source: str, error: BaseException) -> SpecError:

@@ -71,7 +71,11 @@ def drain(
                     f"worker {worker} is not drained after {wait:g} s: {_rest(left.running, left.needed)}"
                 )
             time.sleep(_POLL_S)
-    print(f"worker {worker} may stop" if left.drained else f"worker {worker}: {_rest(left.running, left.needed)}")
+    print(
+        f"worker {worker} is drained and can be stopped"
+        if left.drained
+        else f"worker {worker}: {_rest(left.running, left.needed)}"
+    )
 
 
 @workers.command("resume")
@@ -85,7 +89,7 @@ def resume(where: ClusterOptions, worker: WorkerArg) -> None:
     """
     with open_client(where) as client:
         client.drain_worker(worker, on=False)
-    print(f"worker {worker} gets new attempts")
+    print(f"worker {worker} is accepting new attempts")
 
 
 @workers.command("forget")

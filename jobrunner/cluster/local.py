@@ -229,7 +229,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
     finally:
         await masters.close()
     if missing is None:
-        raise Unavailable(f"no master leads after {timeout_s:g} s: see {cluster.path}/master-*/master.log")
+        raise Unavailable(f"no leader elected after {timeout_s:g} s: see {cluster.path}/master-*/master.log")
     late: list[JobrunnerError] = [Unavailable(f"{text} after {timeout_s:g} s") for text in missing]
     return [*_start_problems(cluster), *late]
 

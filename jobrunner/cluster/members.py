@@ -82,7 +82,7 @@ def add_master(directory: Path, slot: int | None, *, reach_s: float, log: Log) -
             daemon = _master_to_add(cluster, members, voting, slot)
             if daemon.member not in voting:
                 await _join(cluster, group, daemon, log)
-            log(f"master {daemon.id} (member {daemon.member}) votes")
+            log(f"master {daemon.id} (member {daemon.member}) is now a voter")
             return daemon
 
     with locked(directory):
@@ -111,7 +111,7 @@ def replace_master(directory: Path, slot: int, *, reach_s: float, log: Log) -> D
                     await group.call(RemoveMaster(member.member))
             if not any(member.votes and member.member == daemon.member for member in members):
                 await _join(cluster, group, daemon, log)
-                log(f"master {slot} (member {daemon.member}) votes")
+                log(f"master {slot} (member {daemon.member}) is now a voter")
             for member in lost:
                 await group.call(RemoveMaster(member.member))
                 log(f"the old member {member.member} is removed")

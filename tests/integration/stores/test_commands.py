@@ -84,7 +84,7 @@ def test_decided_output_is_recovered_and_verified(shell: Shell, store: ObjectSto
     found = json.loads(shell.run("recover", f"s3://{path}", "--json"))
     assert [(one["job"], one["outcome"]) for one in found["jobs"]] == [(job_id_from_number(1), "published")]
     assert seen_by_readers(store, path) == expected(commit, 3) and len(files(store, path)) == 4
-    assert "is whole: job j-" in shell.run("verify", f"s3://{path}")
+    assert "is intact: job j-" in shell.run("verify", f"s3://{path}")
     store.put(f"{path}/part-00001.txt", b"other\t1\n")
     assert "part-00001.txt has checksum" in shell.run("verify", f"s3://{path}", status=5)
 

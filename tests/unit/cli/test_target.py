@@ -98,7 +98,7 @@ def test_invalid_target_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "number.py").write_text(GOOD + "job, real = 7, job\n")
     assert "no file 'missing.py'" in str(refusal("missing.py"))
     assert "found 'notes.txt', allowed: path/to/file.py" in str(refusal("notes.txt"))
-    assert "wrong.py, line 1 is not Python" in str(refusal("wrong.py"))
+    assert "wrong.py, line 1 is not valid Python" in str(refusal("wrong.py"))
     assert "there is no Job in it" in str(refusal("none.py"))
     assert "it has several.py:first, several.py:second" in str(refusal("several.py"))
     assert "no 'third' in several.py" in str(refusal("several.py:third"))
