@@ -56,7 +56,7 @@ def test_job_priority_can_be_changed(masters: FakeMasters) -> None:  # noqa: F81
     [
         (("--priority", "urgent"), "priority: found 'urgent', allowed: very-high, high, normal, low, very-low"),
         (("--slots-max", "0"), "slots_max: found 0, allowed: an integer, at least 1"),
-        (("--user", "a\nb"), "user: found 'a\\nb', allowed: up to 200 characters"),
+        (("--user", "a\nb"), "user: found 'a\\nb', allowed: up to 200 printable characters"),
     ],
 )
 def test_invalid_sharing_option_is_rejected_before_submission(
