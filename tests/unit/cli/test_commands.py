@@ -184,7 +184,7 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
         (["master", "--config", "none", "--id", "0"], "no file 'none'"),
         (["verify", "none"], "OUTPUT: found 'none'"),
         *(
-            ([command, "s3://u:secret@b/x"], "OUTPUT: s3://u:***@b/x carries")
+            ([command, "s3://u:secret@b/x"], "OUTPUT: s3://u:***@b/x contains a password")
             for command in ("verify", "gc", "recover")
         ),
     ):
