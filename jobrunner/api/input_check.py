@@ -285,6 +285,10 @@ class _Checker:
             if _OUR_MANIFEST.match(data):
                 yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
             return
+        if manifest.named_parts:
+            outputs = ", ".join(dict.fromkeys(part.output for part in manifest.all_parts))
+            yield _Finding(f"{shown} holds several outputs ({outputs}): use one of them, such as {shown}/main")
+            return
         visible = {name for name in names if not is_hidden(name)}
         listed = {part.name for part in manifest.parts}
         wanted = directory.named or set(fnmatch.filter(visible | listed, directory.pattern))

@@ -8,12 +8,15 @@ from decimal import Decimal, InvalidOperation
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, cast
 
+import msgspec
+
 from jobrunner.errors import SpecError
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
-from jobrunner.protocol.values import ResourceRequest
+from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.spec.formats import InputFormat, OutputFormat, Text, input_format, output_format
+from jobrunner.spec.job import StageNode
 from jobrunner.words import WordCounter
 
 if TYPE_CHECKING:
@@ -214,6 +217,7 @@ class Job:
     gpus: int | None = None
     reuse_processes: bool = False
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
+    _graph: tuple[StageNode, ...] = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
 
     def __post_init__(self) -> None:
         read_resource_request(self.cpus, self.memory, self.gpus)
@@ -231,7 +235,8 @@ class Job:
         if not all(isinstance(step, Step) for step in self.steps):
             raise _wrong("steps", self.steps, "a list of Step(...)")
         for source in self.sources:
-            replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
+            if not self._graph:
+                replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
             if takes_blocks(source.map) and not isinstance(source.format, Text):
                 name = type(source.map).__name__
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
@@ -240,8 +245,9 @@ class Job:
         for key, paths in (("files", self.files), ("archives", self.archives)):
             if isinstance(paths, str | bytes) or not all(isinstance(path, str | PathLike) for path in paths):
                 raise _wrong(key, paths, "a list of paths")
+        roots = {stage.step for stage in self._graph if not stage.parents}
         for number, step in enumerate(self.chain[1:], 2):
-            _check_later_step(step, number)
+            _check_later_step(step, number, reads_files=number - 1 in roots)
         maps = [source.map for source in self.sources] + [step.map for step in self.chain[1:]]
         if self.on_error != "fail" and any(is_batch(function) or takes_split(function) for function in maps):
             reason = "because a map function takes many records at once"
@@ -263,6 +269,8 @@ class Job:
     def reads_alike(self) -> bool:
         """True if all inputs have the same format and the same map function."""
         first, *others = self.sources
+        if others and self._graph:  # Each input belongs to a different stage.
+            return False
         return all(other.format == first.format and other.map is first.map for other in others)
 
     @property
@@ -281,6 +289,19 @@ class Job:
             sort_values=self.sort_values,
         )
         return (only,)
+
+    @property
+    def stages(self) -> tuple[StageNode, ...]:
+        """The job's stage graph, in topological order. Each step is a map stage, and a reduce stage if it has one."""
+        if self._graph:
+            return self._graph
+        steps, stages = self.chain, list[StageNode]()
+        for number, step in enumerate(steps):
+            prefix = f"{number + 1}-" if len(steps) > 1 else ""
+            stages.append(StageNode(f"{prefix}map", number, parents=(stages[-1].name,) if stages else ()))
+            if step.reduce is not None:
+                stages.append(reduce_node(f"{prefix}reduce", step, number, (stages[-1].name,)))
+        return (*stages[:-1], msgspec.structs.replace(stages[-1], output=MAIN_OUTPUT))
 
     def run(
         self,
@@ -341,8 +362,14 @@ class Job:
         )
 
 
-def _check_later_step(step: Step, number: int) -> None:
-    if takes_blocks(step.map):
+def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) -> StageNode:
+    """Return the reduce stage of `step`, whose index among the job's steps is `number`."""
+    is_builtin = isinstance(step.reduce, BuiltinReducer)
+    return StageNode(name, number, True, parents, sort_values=step.sort_values, has_builtin_reducer=is_builtin)
+
+
+def _check_later_step(step: Step, number: int, *, reads_files: bool) -> None:
+    if takes_blocks(step.map) and not reads_files:
         name = type(step.map).__name__
         raise SpecError(f"steps: step {number} has {name}, which reads text, allowed: in step 1 only")
     if isinstance(step.partition, TotalOrder):

@@ -130,10 +130,10 @@ def check(job: Job, request: JobRequest, settings: Settings) -> "JobSpec":
 
     If the number of reducers depends on the slot count, it is 1 at this point.
     """
-    from jobrunner.spec.job import InputSpec, StepSpec, job_spec
+    from jobrunner.spec.job import InputSpec, job_spec
 
-    steps = tuple(StepSpec(has_reduce=step.reduce is not None, sort_values=step.sort_values) for step in job.chain)
-    reducers = request.reducers if request.reducers is not None else int(any(step.has_reduce for step in steps))
+    stages = job.stages
+    reducers = request.reducers if request.reducers is not None else int(any(stage.is_reduce for stage in stages))
     first, *more = zip(request.input, (input_format(source.format) for source in job.sources), strict=False)
     return job_spec(
         {
@@ -144,7 +144,7 @@ def check(job: Job, request: JobRequest, settings: Settings) -> "JobSpec":
             "reducers": reducers,
             "if_exists": request.if_exists,
             "params": request.params,
-            "steps": steps,
+            "stages": stages,
             "input_format": first[1],
             "more_inputs": tuple(InputSpec(*one) for one in more),
             "input_errors": settings.input.errors,
@@ -188,7 +188,7 @@ def prepare(
     code = pack_job(job, bytes_max=settings.limits.job_bytes_max, plan_bytes=_PLAN_BYTES_PER_FILE * len(listing.files))
     if spec.has_reduce and request.reducers is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
-    foldable = isinstance(job.first.reduce, BuiltinReducer)
+    foldable = any(stage.has_builtin_reducer for stage in spec.stages)
     has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # No partition gets split.
     built = build_job(
         spec,
@@ -201,7 +201,6 @@ def prepare(
         submitted_ms=time.time_ns() // 1_000_000,
         user=request.user or _user(),
         capabilities=capabilities,
-        has_builtin_reducer=foldable,
         slots=slots() if foldable and not has_one_map else 0,
         uncut=whole,
         shown_params=mask_params(request.params),

@@ -175,6 +175,9 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     for stage in status.stages:
         ends = ", ".join(f"{name} {count}" for name, count in stage.attempts.items() if count)
         lines.append(f"{stage.name:<10} {_stage_text(stage, named=False)}" + (f"; attempts: {ends}" if ends else ""))
+        links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
+        links += [f"writes output {stage.output}"] if stage.output else []
+        lines += [f"{'':<10} {', '.join(links)}"] if links else []
     lines += _skew_lines(status.skew) if status.skew else []
     for kind, phases in phases_of(status.counters).items():
         spent = ", ".join(f"{name} {one['us'] / 1e6:.1f}" for name, one in phases.items() if one.get("us", 0) >= 50_000)

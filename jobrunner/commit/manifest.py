@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, is_part_name
-from jobrunner.commit.object_store.paths import kept_path
+from jobrunner.commit.object_store.paths import ROOT, kept_path
 from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId, parse_job_id
-from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile
 from jobrunner.storage.urls import shown_url
@@ -72,11 +72,18 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     commit: str = "directory"
     not_promised: list[str] = []
     bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
+    # The parts of all outputs other than the main one. They are separate so that older readers do not mix them in.
+    named_parts: list[Part] = []
+
+    @property
+    def all_parts(self) -> list[Part]:
+        """The parts of all outputs."""
+        return [*self.parts, *self.named_parts]
 
     @property
     def files(self) -> list[Part]:
         """All files, including those with bad records."""
-        return [*self.parts, *self.bad_records]
+        return [*self.all_parts, *self.bad_records]
 
 
 _encoder = msgspec.json.Encoder(order="deterministic")
@@ -146,9 +153,10 @@ def decode_record(data: bytes, *, where: str) -> CommitRecord:
 def make_manifest(record: CommitRecord) -> Manifest:
     """Return the manifest for a record, with parts in partition order."""
     files = [_part(record, winner, file) for winner in record.winners for file in winner.files]
-    parts = [file for file in files if file.output != BAD_RECORDS]
+    parts = [file for file in files if file.output == MAIN_OUTPUT]
     bad = [file for file in files if file.output == BAD_RECORDS]
-    return Manifest(record.job, parts, record.counters, record.inputs, record.commit, record.not_promised, bad)
+    named = [file for file in files if file.output not in (MAIN_OUTPUT, BAD_RECORDS)]
+    return Manifest(record.job, parts, record.counters, record.inputs, record.commit, record.not_promised, bad, named)
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -178,6 +186,11 @@ def listed_names(data: bytes) -> set[str]:
             names |= listed | {name.partition("/")[0] for name in listed}
         values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     return names
+
+
+def listed_directories(names: Iterable[str]) -> set[str]:
+    """Return the subdirectories with part files among the result of `listed_names`."""
+    return {name.partition("/")[0] for name in names if "/" in name} - {ROOT}
 
 
 def _part(record: CommitRecord, winner: Winner, file: OutputFile) -> Part:

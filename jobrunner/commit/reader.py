@@ -3,21 +3,23 @@
 open_output(url) ─► Output ─► for key, value in output     lines()     arrow(): a dataset     open(part): bytes
 """
 
+import contextlib
 import os
 import posixpath
 import stat
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any, BinaryIO, cast
 
 import msgspec
 
 from jobrunner.checksum import crc32
 from jobrunner.commit.directory.paths import SUCCESS, is_part_name
-from jobrunner.commit.manifest import Manifest, Part, decode_manifest
+from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.ids import JobId
+from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.storage.filesystem import open_filesystem, open_input
 from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 
@@ -30,6 +32,7 @@ class Output(msgspec.Struct, frozen=True):
 
     url: str
     manifest: Manifest
+    name: str = MAIN_OUTPUT  # Selects one of the job's outputs.
 
     @property
     def job(self) -> JobId:
@@ -41,7 +44,7 @@ class Output(msgspec.Struct, frozen=True):
 
     @property
     def parts(self) -> list[Part]:
-        return list(self.manifest.parts)
+        return [part for part in self.manifest.all_parts if part.output == self.name]
 
     def path(self, part: Part) -> str:
         """Return the URL of a part."""
@@ -64,7 +67,7 @@ class Output(msgspec.Struct, frozen=True):
             decompressed_blocks,  # Imports pyarrow, which most callers do not need.
         )
 
-        for part in self.manifest.parts:
+        for part in self.parts:
             for line in split_lines(decompressed_blocks(self._blocks(part), part.name)):
                 # Preserve input bytes that were not valid UTF-8.
                 yield line.decode("utf-8", "surrogateescape")
@@ -98,10 +101,10 @@ class Output(msgspec.Struct, frozen=True):
         """
         from jobrunner.formats.pair_readers import is_table, read_table, read_text, refuse_untyped
 
-        for part in self.manifest.parts:
+        for part in self.parts:
             if part.records:
                 refuse_untyped(part.name, part.types, shown_url(self.path(part)))
-        for part in self.manifest.parts:
+        for part in self.parts:
             if not is_table(part.name):
                 yield from read_text(part.name, self._blocks(part), part.types)
             elif part.records:
@@ -120,7 +123,7 @@ class Output(msgspec.Struct, frozen=True):
         import pyarrow.dataset
         from fsspec.core import url_to_fs
 
-        parts = [part for part in self.manifest.parts if part.records]  # An empty part may have no columns.
+        parts = [part for part in self.parts if part.records]  # An empty part may have no columns.
         if not parts:
             return pyarrow.dataset.dataset(
                 pyarrow.table({name: pyarrow.array([], "string") for name in ("key", "value")})
@@ -135,8 +138,8 @@ class Output(msgspec.Struct, frozen=True):
         return pyarrow.dataset.dataset(paths, **options)
 
 
-def open_output(url: str | os.PathLike[str]) -> Output:
-    """Open the committed output at a path or URL.
+def open_output(url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT) -> Output:
+    """Open the committed output at a path or URL. If the job wrote several outputs, `name` selects one.
 
     Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
     belongs to a failed job.
@@ -154,7 +157,10 @@ def open_output(url: str | os.PathLike[str]) -> Output:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     manifest = decode_manifest(data, where=shown_url(success))
     _check_kept_files(output, manifest)
-    return Output(output, manifest)
+    names = dict.fromkeys([MAIN_OUTPUT, *(part.output for part in manifest.named_parts)])
+    if name not in names:
+        raise SpecError(f"name: found {name!r}, allowed: {', '.join(names)} (the outputs at {shown_url(output)})")
+    return Output(output, manifest, name)
 
 
 def _check_kept_files(output: str, manifest: Manifest) -> None:
@@ -257,31 +263,44 @@ def verify_output(url: str) -> VerifyReport:
     problems = list(_manifest_problems(manifest))
     for part in manifest.files:
         problems += _part_problems(path, part)
-    listed = {part.name for part in manifest.parts if not part.path}
-    for name in _names_in(path):
-        if name not in listed and not name.startswith(("_", ".")):
+    listed = {part.name for part in manifest.all_parts if not part.path}
+    for name in _visible_names(path, listed_directories(listed)):
+        if name not in listed:
             problems.append(f"{name} is not in the manifest")
     return VerifyReport(
         path,
         manifest.job,
-        parts=len(manifest.parts),
-        records=sum(part.records for part in manifest.parts),
-        bytes=sum(part.bytes for part in manifest.parts),
+        parts=len(manifest.all_parts),
+        records=sum(part.records for part in manifest.all_parts),
+        bytes=sum(part.bytes for part in manifest.all_parts),
         problems=problems,
     )
+
+
+def _visible_names(path: str, directories: Container[str] = ()) -> Iterator[str]:
+    """Yield the entries of an output that are not hidden. Descend into the `directories` of its named outputs."""
+    for name in _names_in(path):
+        if name in directories:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # Its parts are reported as missing.
+                yield from (f"{name}/{below}" for below in _visible_names(f"{path}/{name}"))
+        elif not name.startswith(("_", ".")):
+            yield name
 
 
 def _names_in(path: str) -> list[str]:
     if is_local(path):
         return sorted(os.listdir(path))
     filesystem, root = open_filesystem(path)
-    return sorted(entry["name"].rstrip("/").rpartition("/")[2] for entry in filesystem.ls(root, detail=True))
+    entries = filesystem.ls(root, detail=True)
+    # Some stores keep the empty directory of a named output that was replaced.
+    names = (entry["name"] for entry in entries if entry["type"] != "directory" or filesystem.find(entry["name"]))
+    return sorted(name.rstrip("/").rpartition("/")[2] for name in names)
 
 
 def _manifest_problems(manifest: Manifest) -> Iterator[str]:
     """Yield a problem for each partition with several winners or no part, and for each duplicate name."""
     winners: dict[int, set[tuple[int, int]]] = {}
-    for part in manifest.parts:
+    for part in manifest.all_parts:
         winners.setdefault(part.partition, set()).add((part.attempt, part.token))
     for partition, attempts in sorted(winners.items()):
         if len(attempts) > 1:
@@ -303,7 +322,7 @@ def _part_problems(path: str, part: Part) -> Iterator[str]:
             yield f"{part.name} is not a file"
             return
         measured = _measure(full)
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         yield f"{part.name} is missing"
         return
     if measured.bytes != part.bytes:

@@ -96,6 +96,8 @@ class Task:
     counters: dict[str, Counter] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
     parameters: TaskParams = field(init=False)
+    # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
+    broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, param_texts: dict[str, str]) -> None:
@@ -206,6 +208,17 @@ def task() -> Task:
             "no task is running in this process: call task(), counter() and param() inside a map or reduce"
         )
     return _current
+
+
+def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
+    """Return all pairs of a stage from which the current stage has a broadcast edge. Each call starts again.
+
+    Pairs are ordered by the task that emitted them, then by key. Raise Fatal if there is no such edge.
+    """
+    known = task().broadcasts
+    if stage not in known:
+        raise Fatal(f"broadcast: found {stage!r}, allowed: {', '.join(known) or 'none, the stage has no such edge'}")
+    return known[stage]()
 
 
 def counter(name: str) -> Counter:

@@ -251,6 +251,11 @@ def _ready_routine(function: Any, counted: bool) -> UserFunction:
     )
 
 
+def forward(pair: tuple[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    """Emit a pair unchanged. This is the map function of stages that only repartition or write their input."""
+    yield pair
+
+
 def combiner_of(step: Any) -> Any:
     """Return a step's combiner: its built-in reducer or its combine function."""
     return step.reduce if isinstance(step.reduce, BuiltinReducer) else step.combine

@@ -1,7 +1,9 @@
 """Construction of the JobPlan and SubmitJob, including input splits and their locations."""
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -9,13 +11,13 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import Hash, JobId, StageName
-from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, blob_hash, encode_plan, group_inputs
-from jobrunner.protocol.client import HostRules, StageSpec, SubmitJob
+from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
+from jobrunner.protocol.client import Edge, EdgeKind, HostRules, StageSpec, SubmitJob, check_graph, is_linear
 from jobrunner.protocol.locations import encode_locations
-from jobrunner.protocol.values import SplitRule, TaskKind
+from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
 from jobrunner.spec.formats import EXTENSIONS, Csv, JsonLines, Lines, Text
-from jobrunner.spec.job import JobSpec, StepSpec
-from jobrunner.spec.plan_values import DataHost, Extent, InputPlan, OutputPlan, Piece, ShufflePlan
+from jobrunner.spec.job import JobSpec
+from jobrunner.spec.plan_values import DataHost, Extent, InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.mounts import is_on_overlay
 
@@ -47,6 +49,22 @@ def plan_splits(
     return Splits.pack(_splits(pieces, split_bytes, files_max, sources or [0] * len(sizes)))
 
 
+def _plan_stage_splits(
+    spec: JobSpec, files: Sequence[InputFile], settings: Settings, uncut: Container[int]
+) -> tuple[Splits, dict[str, int]]:
+    """Return the job's splits, and how many of them each stage without parents reads. `files` are sorted by input."""
+    roots = [node for node in spec.stages if not node.parents]
+    sizes = [max(1, file.bytes) if file.bytes else 0 for file in files]  # Files of unknown size count as 1 byte.
+    sources = [file.source for file in files]
+    each = []
+    for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
+        own = [size if node.first_source <= source < end else 0 for size, source in zip(sizes, sources, strict=True)]
+        split_bytes, files_max = settings.input.split_bytes, settings.input.split_files_max
+        each.append(plan_splits(own, split_bytes=split_bytes, files_max=files_max, uncut=uncut, sources=sources))
+    splits = each[0] if len(each) == 1 else Splits.pack(split for some in each for split in some)
+    return splits, {node.name: len(some) for node, some in zip(roots, each, strict=True)}
+
+
 def _splits(pieces: Iterable[Piece], split_bytes: int, files_max: int, sources: Sequence[int]) -> Iterator[list[Piece]]:
     split: list[Piece] = []
     filled = 0
@@ -69,9 +87,6 @@ def _pieces(sizes: Sequence[int], split_bytes: int, uncut: Container[int]) -> It
         if size > start:
             yield Piece(file, start, size - start)
 
-
-MAP = StageName("map")
-REDUCE = StageName("reduce")
 
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
@@ -100,7 +115,6 @@ def build_job(
     user: str,
     capabilities: "StoreCapabilities | None" = None,
     cuts: list[bytes] | None = None,
-    has_builtin_reducer: bool = False,
     slots: int = 0,
     uncut: Container[int] = frozenset(),
     shown_params: dict[str, str] | None = None,
@@ -113,8 +127,7 @@ def build_job(
 
     `output_url` must be canonical. `code` is the compressed code bundle. `capabilities` describes the output store, or
     is None for a local file system. `cuts` are the encoded boundary keys for range partitioning, or None for hash
-    partitioning. `has_builtin_reducer` enables the splitting of skewed partitions, since partial results can be folded.
-    `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
+    partitioning. `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
     `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
 
     Raise SpecError if the job exceeds limits.job_bytes_max or limits.tasks_max.
@@ -133,8 +146,7 @@ def build_job(
     )
     plan = msgspec.structs.replace(plan, seeds=seeds)
     plan_blob = encode_plan(plan)
-    can_split = has_builtin_reducer and len(spec.steps) == 1
-    can_split &= not plan.input.keeps_bad_records  # The partition of bad records has no values to fold.
+    foldable = _foldable_reducers(spec, plan)
     _check_bytes(plan_bytes=len(plan_blob), code_bytes=len(code), bytes_max=settings.limits.job_bytes_max)
     submit = SubmitJob(
         job=plan.job,
@@ -142,12 +154,12 @@ def build_job(
         output=output_url,
         plan=blob_hash(plan_blob),
         code=plan.code,
-        stages=plan.stages,
+        stages=[stage.spec for stage in plan.stages],
         faults_max=settings.attempt.faults_max,
         submitted_ms=submitted_ms,
         user=user,
         not_promised=tuple(plan.output.not_promised),
-        split=_split_rule(settings, spec.reducers, slots) if can_split else None,
+        split=_split_rule(settings, foldable, slots) if foldable else None,
         bad_records_max=plan.input.bad_records_max if plan.input.skips_bad_records else 0,
         params=shown_params or {},
         command=command,
@@ -157,6 +169,15 @@ def build_job(
         hosts=_host_rules(plan, settings),
     )
     return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit)
+
+
+def _foldable_reducers(spec: JobSpec, plan: JobPlan) -> int:
+    """Return the task count of the largest stage whose skewed partitions may be split, or 0 if there is none."""
+    if not is_linear(plan.stages):
+        return max((stage.tasks for stage in plan.stages if stage.is_foldable), default=0)
+    # The rule of a linear job applies to all its reduce stages. The partition of bad records has no values to fold.
+    can_split = len(spec.stages) == 2 and spec.stages[-1].has_builtin_reducer and not plan.input.keeps_bad_records
+    return plan.stages[-1].tasks if can_split else 0
 
 
 def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
@@ -184,14 +205,8 @@ def build_plan(
     brings_files: bool = False,
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
-    files = listing.files
-    splits = plan_splits(
-        [max(1, file.bytes) if file.bytes else 0 for file in files],  # Files of unknown size count as 1 byte.
-        split_bytes=settings.input.split_bytes,
-        files_max=settings.input.split_files_max,
-        uncut=uncut,
-        sources=[file.source for file in files],
-    )
+    files, compression = listing.files, settings.output.compression
+    splits, split_counts = _plan_stage_splits(spec, files, settings, uncut)
     tasks_max = settings.limits.tasks_max
     if len(splits) > tasks_max:
         raise SpecError(
@@ -200,16 +215,20 @@ def build_plan(
         )
     if spec.reducers > tasks_max:
         raise SpecError(f"reducers: found {spec.reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
-    first, *later = _shuffles(spec, settings, hash_version, cuts)
-    first_input, *more_inputs = input_plans(spec, settings)
-    stages = build_stages(spec.steps, map_tasks=len(splits), reducers=spec.reducers)
-    if first_input.keeps_bad_records:
-        if len(spec.steps) > 1:
+    sources = input_plans(spec, settings)
+    stages = _stage_plans(spec, build_stages(spec, split_counts), settings, hash_version, cuts)
+    if sources[0].keeps_bad_records:
+        if sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
             raise SpecError(
                 "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
             )
         if spec.has_reduce:
-            stages[-1] = msgspec.structs.replace(stages[-1], tasks=spec.reducers + 1)
+            stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1)
+    formats = {node.output: node.output_format or spec.output_format for node in spec.stages if node.output}
+    outputs = {
+        name: _output(msgspec.structs.replace(spec, output_format=format), output_url, capabilities, compression)
+        for name, format in formats.items()
+    }
     return JobPlan(
         job=JobId(spec.job),
         name=spec.name,
@@ -219,12 +238,10 @@ def build_plan(
         input_paths=group_inputs(files, splits),
         splits=splits,
         stages=stages,
-        input=first_input,
-        more_inputs=tuple(more_inputs),
+        sources=tuple(sources),
         brings_files=brings_files,
-        output=_output(spec, output_url, capabilities, settings.output.compression),
-        shuffle=first,
-        later_shuffles=tuple(later),
+        output=outputs[MAIN_OUTPUT],
+        outputs=outputs if len(outputs) > 1 else {},
         attempt=AttemptPlan(
             timeout_ms=settings.attempt.timeout_ms,
             import_timeout_ms=settings.worker.import_timeout_ms,
@@ -277,37 +294,62 @@ def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
     ]
 
 
-def build_stages(steps: Sequence[StepSpec], *, map_tasks: int, reducers: int) -> list[StageSpec]:
-    """Return a map stage for each step, followed by a reduce stage if the step has a reducer.
+def build_stages(spec: JobSpec, split_counts: Mapping[str, int]) -> list[StageSpec]:
+    """Return the stage graph with its task counts. Raise SpecError if it is invalid.
 
-    The last stage writes the output, one partition per task. All other stages write block files for the next one. A
-    later step has one map task per task of the preceding stage.
+    `split_counts` has the number of splits of each stage without parents. A linear job gets the encoding that masters
+    of every log level understand.
     """
-    stages: list[StageSpec] = []
-    tasks, reads = map_tasks, StageName("")
-    for number, step in enumerate(steps, 1):
-        for kind, name in ((TaskKind.MAP, MAP), (TaskKind.REDUCE, REDUCE))[: 1 + step.has_reduce]:
-            tasks = tasks if kind is TaskKind.MAP else reducers
-            stages.append(
-                StageSpec(name if len(steps) == 1 else StageName(f"{number}-{name}"), kind, tasks, False, reads)
-            )
-            reads = stages[-1].name
-    return [*stages[:-1], msgspec.structs.replace(stages[-1], final=True)]
+    stages: dict[str, StageSpec] = {}
+    splits = 0
+    for node in spec.stages:
+        if node.is_reduce:
+            kind, edge_kind, tasks = TaskKind.REDUCE, EdgeKind.SHUFFLE, node.tasks or spec.reducers
+        else:
+            tasks = stages[node.parents[0]].tasks if node.parents else split_counts[node.name]
+            kind, edge_kind = TaskKind.MAP, EdgeKind.ONE_TO_ONE
+        edges = [Edge(StageName(parent), edge_kind) for parent in node.parents]
+        edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in node.broadcasts]
+        stages[node.name] = StageSpec(
+            StageName(node.name), kind, tasks, final=bool(node.output), edges=tuple(edges),
+            first_split=0 if node.parents else splits, output=node.output or MAIN_OUTPUT,
+            is_foldable=node.has_builtin_reducer and len(node.parents) == 1,
+        )  # fmt: skip
+        splits += 0 if node.parents else tasks
+    graph = list(stages.values())
+    check_graph(graph)
+    if any(node.parents != (before.name,) or node.broadcasts for before, node in pairwise(spec.stages)):
+        return graph
+    previous = [StageName(""), *(stage.name for stage in graph)]
+    return [StageSpec(one.name, one.kind, one.tasks, one.final, previous[at]) for at, one in enumerate(graph)]
 
 
-def _shuffles(spec: JobSpec, settings: Settings, hash_version: int, cuts: list[bytes] | None) -> Iterator[ShufflePlan]:
-    """Yield the shuffle plan of each step. `cuts` applies to the first step only."""
-    for number, step in enumerate(spec.steps, 1):
-        is_last = number == len(spec.steps)
-        map_only = 0 if is_last else 1  # The next step reads one partition of each map.
-        reducers = spec.reducers if step.has_reduce else map_only
-        yield plan_shuffle(
+def _stage_plans(
+    spec: JobSpec, stages: list[StageSpec], settings: Settings, hash_version: int, cuts: list[bytes] | None
+) -> list[StagePlan]:
+    """Add to each stage what workers need to run it. `cuts` apply to the shuffle of the first step."""
+    shuffles: dict[str, ShufflePlan] = {}
+    for node, stage in zip(spec.stages, stages, strict=True):
+        if stage.tasks > settings.limits.tasks_max:
+            allowed = f"at most {settings.limits.tasks_max} (limits.tasks_max)"
+            raise SpecError(f"stage {stage.name}: found {stage.tasks} tasks, allowed: {allowed}")
+        shuffle = plan_shuffle(
             settings,
-            reducers=reducers,
+            reducers=stage.tasks if node.is_reduce else int(not stage.final),
             hash_version=hash_version,
-            sort_values=step.sort_values,
-            cuts=cuts if number == 1 else None,
+            sort_values=node.sort_values,
+            cuts=cuts if node.is_reduce and node.step == 0 else None,
         )
+        shuffles |= dict.fromkeys((node.name, *node.parents) if node.is_reduce else (node.name,), shuffle)
+    plans, parts = [], Counter[str]()
+    for node, stage in zip(spec.stages, stages, strict=True):
+        first_partition, first_part = (parts.total(), parts[stage.output]) if stage.final else (0, 0)
+        plans.append(
+            StagePlan(*msgspec.structs.astuple(stage), step=node.step, shuffle=shuffles[node.name],
+                      first_partition=first_partition, first_part=first_part)
+        )  # fmt: skip
+        parts[stage.output] += stage.tasks if stage.final else 0
+    return plans
 
 
 def plan_shuffle(
@@ -410,8 +452,11 @@ def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> Buil
     is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
     if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
         return built
-    blob = encode_locations(hosts_of_split(pieces, extents) for pieces in built.plan.splits) if extents else b""
-    if not 0 < len(blob) <= bytes_max:
-        return built
-    name = blob_hash(blob)
-    return msgspec.structs.replace(built, blobs={**built.blobs, name: blob}, submit=built.submit.located(name))
+    blobs, submit = dict(built.blobs), built.submit
+    for position, stage in enumerate(submit.stages):
+        splits = range(stage.first_split, stage.first_split + stage.tasks) if stage.reads_splits and extents else ()
+        blob = encode_locations(hosts_of_split(built.plan.splits[split], extents) for split in splits)
+        if 0 < len(blob) <= bytes_max:
+            name = blob_hash(blob)
+            blobs[name], submit = blob, submit.located(name, position)
+    return msgspec.structs.replace(built, blobs=blobs, submit=submit)

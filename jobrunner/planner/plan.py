@@ -13,14 +13,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, takewhile
 from operator import sub
+from typing import Any
 
 import msgspec
 
 from jobrunner.errors import CorruptData
-from jobrunner.ids import Hash, StageName
+from jobrunner.ids import AttemptId, Hash, StageName
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import INPUT_PATHS_MAX, InputPath, TaskKind
-from jobrunner.spec.plan_values import CommitPlan, InputFile, InputPlan, Piece, PlanValue, ShufflePlan
+from jobrunner.spec.plan_values import CommitPlan, InputFile, InputPlan, OutputPlan, Piece, PlanValue, ShufflePlan
 from jobrunner.storage.urls import shown_url
 
 _PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size.
@@ -108,42 +109,71 @@ class AttemptPlan(PlanValue, frozen=True):
     show_record: bool = True  # If true, masters may store a prefix of the record that failed an attempt.
 
 
+class StagePlan(StageSpec, frozen=True, kw_only=True):
+    """A stage as workers see it: its place in the graph, and how to run its tasks."""
+
+    step: int  # Index of its functions in the code bundle.
+    shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
+    first_partition: int = 0  # Of a final stage: the number of tasks in all earlier final stages.
+    first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
+
+    @property
+    def spec(self) -> StageSpec:
+        """The fields that masters need."""
+        return StageSpec(*msgspec.structs.astuple(self)[: len(StageSpec.__struct_fields__)])
+
+
 class JobPlan(CommitPlan, frozen=True):
     """Everything that a worker needs to run any attempt of the job, except the code."""
 
     name: str
     code: Hash  # Hash of the code bundle.
     params: dict[str, str]
-    splits: Splits  # One for each map task.
-    stages: list[StageSpec]
-    input: InputPlan
-    shuffle: ShufflePlan
+    splits: Splits  # One for each task of the stages that read the job's input.
+    stages: list[StagePlan]  # In topological order.
+    sources: tuple[InputPlan, ...]  # Indexed by `InputFile.source`.
     attempt: AttemptPlan
     storage_config_dir: str = ""  # Directory with storage options and credentials; "" selects fsspec's default.
-    later_shuffles: tuple[ShufflePlan, ...] = ()  # For steps 1, 2, ...; `shuffle` is for step 0.
-    more_inputs: tuple[InputPlan, ...] = ()  # For inputs 1, 2, ...; `input` is for input 0.
     brings_files: bool = False  # The job has side files, packages or state that must be isolated from other jobs.
     input_paths: tuple[InputPath, ...] = ()
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
+    # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
+    outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
 
-    def source_of(self, partition: int) -> int:
+    @property
+    def input(self) -> InputPlan:
+        """The plan of the first input. Its bad-record policy applies to the whole job."""
+        return self.sources[0]
+
+    def source_of(self, split: int) -> int:
         """Return the index of the input that a split belongs to."""
-        pieces = self.splits[partition]
+        pieces = self.splits[split]
         return self.inputs[pieces[0].file].source if pieces else 0
 
     def input_of(self, file: int) -> InputPlan:
         """Return the input plan for the file with this index."""
-        source = self.inputs[file].source
-        return self.more_inputs[source - 1] if source else self.input
+        return self.sources[self.inputs[file].source]
 
-    def step_of(self, stage: StageName) -> int:
-        """Return the index of the step that a stage belongs to. Each step begins with its map stage."""
-        names = [spec.name for spec in self.stages]
-        return sum(spec.kind is TaskKind.MAP for spec in self.stages[: names.index(stage) + 1]) - 1
+    def find_stage(self, name: StageName) -> StagePlan | None:
+        """Return a stage, or None for the merge and commit stages that the masters add."""
+        return next((stage for stage in self.stages if stage.name == name), None)
 
-    def for_step(self, step: int) -> "JobPlan":
-        """Return a copy of the plan with `shuffle` set for this step."""
-        return msgspec.structs.replace(self, shuffle=self.later_shuffles[step - 1]) if step else self
+    def stage(self, name: StageName) -> StagePlan:
+        stage = self.find_stage(name)
+        assert stage is not None, name
+        return stage
+
+    def split_of(self, attempt: AttemptId) -> int:
+        """Return the index of the split that an attempt reads."""
+        return self.stage(attempt.stage).first_split + attempt.partition
+
+    def output_of(self, attempt: AttemptId) -> OutputPlan:
+        """Return the output that an attempt of a final stage writes."""
+        return self.outputs.get(self.stage(attempt.stage).output, self.output)
+
+    def output_partition(self, attempt: AttemptId) -> int:
+        """Return the job-wide partition number by which the committer knows an attempt of a final stage."""
+        return self.stage(attempt.stage).first_partition + attempt.partition
 
 
 _decoder = msgspec.msgpack.Decoder(JobPlan)
@@ -157,7 +187,25 @@ def encode_plan(plan: JobPlan) -> bytes:
 
 def decode_plan(data: bytes) -> JobPlan:
     """Decode a plan. Raise CorruptData or msgspec.MsgspecError if the data is invalid."""
-    return _decoder.decode(_inflate(data))
+    inflated = _inflate(data)
+    try:
+        return _decoder.decode(inflated)
+    except msgspec.ValidationError:
+        fields = msgspec.msgpack.decode(inflated)
+        if not isinstance(fields, dict) or not fields.keys() >= {"stages", "shuffle", "input"}:
+            raise
+        return _decoder.decode(_encoder.encode(_upgrade_linear_plan(fields)))
+
+
+def _upgrade_linear_plan(fields: dict[str, Any]) -> dict[str, Any]:
+    """Convert a plan from before stage graphs. Workers are upgraded before clients, so they still receive these."""
+    shuffles = [fields.pop("shuffle"), *fields.pop("later_shuffles", ())]
+    fields["sources"] = [fields.pop("input"), *fields.pop("more_inputs", ())]
+    step = -1
+    for stage in fields["stages"]:
+        step += stage["kind"] == TaskKind.MAP
+        stage |= {"step": step, "shuffle": shuffles[step]}
+    return fields
 
 
 def blob_hash(data: bytes) -> Hash:

@@ -1,14 +1,18 @@
 """Messages between clients and masters: job submission, status and history, and cluster status."""
 
+import re
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Annotated
 
 import msgspec
 
+from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
 from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
     INPUT_PATHS_MAX,
+    MAIN_OUTPUT,
     InputPath,
     JobSkew,
     Message,
@@ -42,17 +46,112 @@ class PutBlob(Message, frozen=True):
 SOURCES_MAX = 20
 
 
+EDGES_MAX = 12  # Per stage. The map output locations of all edges of an attempt must fit one packet to its slot.
+_OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
+
+
+class EdgeKind(StrEnum):
+    """The part of a parent stage's output that task N of a consumer reads."""
+
+    SHUFFLE = "shuffle"  # Partition N of the output of every task.
+    ONE_TO_ONE = "one_to_one"  # The output of task N.
+    BROADCAST = "broadcast"  # The output of every task.
+
+
+class Edge(Value, frozen=True):
+    """A dependency of a stage on the output of the earlier stage `source`."""
+
+    source: StageName
+    kind: EdgeKind
+
+
 class StageSpec(Value, frozen=True, omit_defaults=True):
-    """The masters' description of a stage. A `final` stage writes output; all others write block files."""
+    """A node of a job's stage graph. Attempts of a `final` stage write output files; all others write block files.
+
+    A linear job uses only the fields up to `locations`, which masters below log level 4 understand. Use `inputs`, which
+    hides the difference between the two encodings.
+    """
 
     name: StageName
-    kind: TaskKind  # MAP or REDUCE. MERGE stages are added by the masters.
+    kind: TaskKind  # MAP or REDUCE. The masters add stages of kind MERGE.
     tasks: Positive
     final: bool
-    # The upstream stage. Task N of a map stage reads only the output of upstream task N.
-    reads: StageName = StageName("")
-    # Hash of the split locations blob (first stage only). Omitted if empty, for compatibility with log level 1.
-    locations: Hash = Hash("")
+    reads: StageName = StageName("")  # The previous stage of a linear job.
+    locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits. Log level 1 lacks this field.
+    edges: tuple[Edge, ...] = ()  # Replaces `reads` in a job that is not linear.
+    first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
+    output: str = MAIN_OUTPUT  # The output that a final stage writes.
+    is_foldable: bool = False  # Skewed partitions may be split. A linear job sets only `SubmitJob.split`.
+
+    @property
+    def inputs(self) -> tuple[Edge, ...]:
+        """The incoming edges."""
+        if not self.reads:
+            return self.edges
+        return (Edge(self.reads, EdgeKind.ONE_TO_ONE if self.kind == TaskKind.MAP else EdgeKind.SHUFFLE),)
+
+    @property
+    def reads_splits(self) -> bool:
+        """True if the stage's records come from the job's input. It may still have broadcast edges."""
+        return not self.reads and (not self.edges or all(edge.kind == EdgeKind.BROADCAST for edge in self.edges))
+
+
+def is_linear(stages: Sequence[StageSpec]) -> bool:
+    """Return whether the stages use none of the fields that need log level 4."""
+    return not any(one.edges or one.first_split or one.output != MAIN_OUTPUT or one.is_foldable for one in stages)
+
+
+def check_graph(stages: Sequence[StageSpec]) -> None:
+    """Raise SpecError unless the stages of a non-linear job are a valid graph, in topological order.
+
+    The state machine applies this check, so changing its rules needs a new log level.
+    """
+    earlier: dict[StageName, StageSpec] = {}
+    partitions: dict[StageName, int] = {}  # The number of partitions that the consumers of each stage expect.
+    splits = 0
+    for stage in stages:
+        if stage.name in earlier:
+            raise SpecError(f"stage {stage.name}: found the name twice, allowed: once")
+        _check_node(stage, splits)
+        for edge in stage.edges:
+            _check_edge(stage, edge, earlier)
+            expected = stage.tasks if edge.kind == EdgeKind.SHUFFLE else 1
+            if partitions.setdefault(edge.source, expected) != expected:
+                found = f"consumers that expect {partitions[edge.source]} and {expected} partitions"
+                raise SpecError(f"stage {edge.source}: found {found}, allowed: one partitioning")
+        splits += stage.tasks if stage.reads_splits else 0
+        earlier[stage.name] = stage
+    for stage in stages:
+        if not stage.final and stage.name not in partitions:
+            raise SpecError(f"stage {stage.name}: found no consumer and no output, allowed: one of them")
+    if not any(stage.final and stage.output == MAIN_OUTPUT for stage in stages):
+        raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")
+
+
+def _check_node(stage: StageSpec, splits_before: int) -> None:
+    kinds = {edge.kind for edge in stage.edges} - {EdgeKind.BROADCAST}
+    allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE},)}
+    if stage.reads or kinds not in allowed.get(stage.kind, ()):
+        raise SpecError(
+            f"stage {stage.name}: found kind {stage.kind} with edges [{', '.join(sorted(kinds))}], allowed: a map with "
+            "input splits or one-to-one edges, or a reduce with shuffle edges"
+        )
+    if len(stage.edges) > EDGES_MAX or len(set(stage.edges)) < len(stage.edges):
+        raise SpecError(f"stage {stage.name}: found {len(stage.edges)} edges, allowed: up to {EDGES_MAX} distinct ones")
+    if stage.first_split != (splits_before if stage.reads_splits else 0) or (kinds and stage.locations):
+        raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")
+    if not _OUTPUT_NAME.fullmatch(stage.output):
+        allowed_names = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
+        raise SpecError(f"stage {stage.name}: found output {stage.output[:100]!r}, allowed: {allowed_names}")
+
+
+def _check_edge(stage: StageSpec, edge: Edge, earlier: Mapping[StageName, StageSpec]) -> None:
+    source = earlier.get(edge.source)
+    if source is None or source.final:
+        allowed = "an earlier stage that is not final"
+        raise SpecError(f"stage {stage.name}: found an edge from {edge.source[:100]}, allowed: {allowed}")
+    if edge.kind == EdgeKind.ONE_TO_ONE and source.tasks != stage.tasks:
+        raise SpecError(f"stage {stage.name}: found {stage.tasks} tasks, allowed: {source.tasks}, as in {source.name}")
 
 
 class HostRules(Value, frozen=True):
@@ -101,13 +200,13 @@ class SubmitJob(Message, frozen=True):
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
-        locations = self.stages[0].locations
-        return (self.plan, self.code, locations) if locations else (self.plan, self.code)
+        return (self.plan, self.code, *(stage.locations for stage in self.stages if stage.locations))
 
-    def located(self, locations: Hash) -> "SubmitJob":
-        """Return a copy with the given split locations, or with none for ""."""
-        first = msgspec.structs.replace(self.stages[0], locations=locations)
-        return msgspec.structs.replace(self, stages=[first, *self.stages[1:]])
+    def located(self, locations: Hash, position: int = 0) -> "SubmitJob":
+        """Return the job with these split locations for the stage at `position`. "" removes them."""
+        stages = list(self.stages)
+        stages[position] = msgspec.structs.replace(stages[position], locations=locations)
+        return msgspec.structs.replace(self, stages=stages)
 
 
 class SubmitWithBlobs(Message, frozen=True):
@@ -145,7 +244,7 @@ class JobState(StrEnum):
     KILLED = "killed"
 
 
-class StageStatus(Value, frozen=True):
+class StageStatus(Value, frozen=True, omit_defaults=True):
     name: StageName
     kind: TaskKind
     tasks: int
@@ -154,6 +253,9 @@ class StageStatus(Value, frozen=True):
     attempts: dict[str, int]  # Counts of "started", "failed", "lost", "superseded", and of each EndCause.
     # Histogram of finished attempts' durations: bucket N covers [2^(N-1), 2^N) ms.
     run_times: tuple[int, ...] = ()
+    # The next two are empty for linear jobs and in job lists, because older clients reject them.
+    edges: tuple[Edge, ...] = ()
+    output: str = ""  # The output that a final stage writes.
 
 
 NO_ACCESS_ERROR = "no_access"  # JobError kind: no worker can access a path or fetch map output.

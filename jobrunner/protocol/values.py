@@ -49,6 +49,7 @@ def parse_priority(text: str) -> Priority:
 
 
 DEFAULT_QUEUE = "default"
+MAIN_OUTPUT = "main"  # The output that every job has.
 
 
 class ResourceRequest(Value, frozen=True, omit_defaults=True):
@@ -135,7 +136,7 @@ class DenialKind(StrEnum):
 class OutputFile(Value, frozen=True, omit_defaults=True):
     """A closed and synced file written by an attempt. `file` is also its name in the final output."""
 
-    output: str  # "main", or the name of the output for bad records.
+    output: str  # The name of one of the job's outputs, or "_bad_records".
     file: str
     records: int
     bytes: int

@@ -18,6 +18,7 @@ from jobrunner.ids import JobId, RecordPosition, StageName
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
+    Edge,
     ExcludedWorker,
     ExternalLockStatus,
     JobAhead,
@@ -57,6 +58,9 @@ class StageView(View, frozen=True):
 
     `attempts` counts attempts: "started", "failed", "lost" (with their worker), "superseded" (another attempt of the
     task finished first), and each end cause. `run_s` is null until an attempt has succeeded.
+
+    `edges` lists the stages that this one reads, and `output` names the output that it writes. Both are empty in job
+    lists, and for a linear job, where each stage reads the previous one.
     """
 
     name: str
@@ -66,6 +70,8 @@ class StageView(View, frozen=True):
     running: int
     attempts: dict[str, int]
     run_s: QuartilesView | None
+    edges: tuple[Edge, ...] = ()
+    output: str | None = None
 
 
 class PhaseView(View, frozen=True):
@@ -210,8 +216,10 @@ def _time(unix_ms: int | None) -> str | None:
 
 def _stage_view(stage: StageStatus) -> StageView:
     attempts = {**dict.fromkeys(_ATTEMPT_KEYS, 0), **stage.attempts}
-    run_s = _quartiles(stage.run_times)
-    return StageView(stage.name, stage.kind, stage.tasks, stage.done, stage.running, attempts, run_s)
+    run_s, output = _quartiles(stage.run_times), stage.output or None
+    return StageView(
+        stage.name, stage.kind, stage.tasks, stage.done, stage.running, attempts, run_s, stage.edges, output
+    )
 
 
 def _quartiles(run_times: Sequence[int]) -> QuartilesView | None:

@@ -1,5 +1,6 @@
 """Messages between a worker's agent and the leader."""
 
+from collections.abc import Sequence
 from enum import StrEnum
 
 import msgspec
@@ -85,7 +86,7 @@ class MapDone(Value, tag=True, frozen=True):
     rows: Natural
     bytes: Natural
     counters: dict[str, int]
-    input_digest: Natural = 0  # Sum of the digests that it read, modulo 2^64. 0 if it read the job's input.
+    input_digest: Natural = 0  # Of the map output that it read (see `combine_digests`), or 0 if it read none.
     weights: Weights | None = None  # Set only by maps that feed reducers.
     ran_ms: Natural = 0  # Here and below: the attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
@@ -240,6 +241,8 @@ class GetWinners(Message, frozen=True):
 
 
 class Winner(Value, frozen=True):
+    """The attempt whose files are published. Partitions are numbered consecutively across a job's final stages."""
+
     partition: int
     attempt: int
     token: Token
@@ -260,6 +263,26 @@ CHAINED_MAX = 16  # Attempts that may be chained to one attempt. Their tokens di
 OLD_CHAINED_MAX = 3  # The limit supported by masters at log level 1 and by workers of that version.
 
 
+class EdgeInput(Value, frozen=True, array_like=True):
+    """The map output that an attempt reads over one edge. `version` and `share` are as in Start."""
+
+    stage: StageName
+    version: int = 0
+    share: Share | None = None
+    is_broadcast: bool = False
+
+
+def combine_digests(digests: Sequence[int]) -> int:
+    """Return the input digest of an attempt from the digests of its edges. That of a single edge is unchanged.
+
+    Each edge has its own odd weight, so the result also changes if rows move from one edge to another.
+    """
+    combined = 0
+    for digest in digests:
+        combined = (combined * 0x9E3779B97F4A7C15 + digest) & ((1 << 64) - 1)
+    return combined
+
+
 class Start(Value, tag=True, frozen=True, omit_defaults=True):
     """Run an attempt. `plan` is the hash of the blob with the JobPlan."""
 
@@ -267,13 +290,19 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     token: Token
     kind: TaskKind
     plan: Hash
-    reads: StageName = StageName("")  # The stage whose output it reads, or "" for the job's input.
+    reads: StageName = StageName("")  # In a linear job, the stage whose output it reads. See `inputs`.
     version: int = 0  # Minimum version of the upstream outputs.
     share: Share | None = None  # The part of the outputs to read. None: its own partition of every output.
     schema: str = ""  # Tables only: the schema of the tables already sealed.
     size: AttemptSize = AttemptSize()
     after: Token = Token(0)  # Start once the attempt with this token succeeds on this worker; drop otherwise.
     check: int | None = None  # The paths to check first. None: the masters are too old to understand denials.
+    edges: tuple[EdgeInput, ...] = ()  # Replaces `reads`, `version` and `share` in a job that is not linear.
+
+    @property
+    def inputs(self) -> tuple[EdgeInput, ...]:
+        """The map output that the attempt reads, in the order of its stage's edges."""
+        return (EdgeInput(self.reads, self.version, self.share),) if self.reads else self.edges
 
 
 class Stop(Value, tag=True, frozen=True):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, cast
 
@@ -10,6 +11,7 @@ import pyarrow as pa
 
 from jobrunner.commit.committer import AttemptFiles, committer_for
 from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.paths import part_name
 from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords
@@ -19,15 +21,16 @@ from jobrunner.formats.record_writers import PairWriter
 from jobrunner.formats.text import TextWriter
 from jobrunner.formats.values.batches import NoColumns, batches_of
 from jobrunner.functions.context import SharedSplit, SplitInfo, Task
+from jobrunner.ids import AttemptId
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.worker import MapOutputs, Start
+from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.runs import Run
 from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import stopwatch
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece, ShufflePlan
 from jobrunner.storage.urls import is_local, local_path
 
 
@@ -140,30 +143,54 @@ def _pair_batches(pairs: list[tuple[Any, Any]]) -> Iterator[Any]:
         raise TaskError(f"{reason}; remove @batch from the map function to process them individually") from error
 
 
-def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, scratch: Path, progress: Callable[[], None]) -> FetchedRuns:
-    """Fetch the upstream outputs that this attempt reads: its partition of each, or the share given in its Start.
+def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task) -> FetchedRuns:
+    """Fetch the map output of all edges of an attempt into memory and its scratch directory.
 
-    Creates `scratch` if necessary. Raises LostOutput, Denied or OSError.
+    The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
+    runs of broadcast edges go to `task.broadcasts` instead. Raise LostOutput, Denied or OSError.
     """
-    make_directories(scratch, levels=2)  # <job>/<slot>
-    outputs = msgspec.msgpack.decode(run.outputs.read(), type=MapOutputs)
-    share = run.start.share
-    fetched = fetch_runs(
-        outputs,
+    make_directories(Path(run.scratch), levels=2)  # <job>/<slot>
+    edges = run.start.inputs
+    if len(edges) > 1:
+        limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
+    runs, digests, size = list[Run](), [], 0
+    for edge, outputs in zip(edges, run.outputs, strict=True):
+        fetched = _fetch_edge(run, edge, outputs, limits, task.progress)
+        digests.append(fetched.input_digest)
+        size += fetched.bytes
+        if edge.is_broadcast:
+            task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
+        else:
+            runs += fetched.runs
+    stopwatch.moved("fetch", size)
+    return FetchedRuns(runs, combine_digests(digests), size)
+
+
+def _fetch_edge(
+    run: ipc.ExecuteAttempt, edge: EdgeInput, outputs: ipc.Outputs, limits: ShufflePlan, progress: Callable[[], None]
+) -> FetchedRuns:
+    share = edge.share
+    return fetch_runs(
+        msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
         share.reducer if share else run.start.attempt.partition,
         range(share.first, share.last) if share else None,
         own_directory=run.directory_id,
         blocks_root=Path(run.directory, "blocks"),
         job=run.start.attempt.job,
-        stage=run.start.reads,
+        stage=edge.stage,
         cluster_token=run.cluster_token,
         certificates=run.certificates,
-        plan=plan.shuffle,
-        scratch=scratch,
+        plan=limits,
+        scratch=Path(run.scratch),
         progress=progress,
     )
-    stopwatch.moved("fetch", fetched.bytes)
-    return fetched
+
+
+def _read_pairs(runs: Sequence[Run], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
+    for run in runs:
+        for rows in run.batches():
+            progress()
+            yield from pairs_of(rows)
 
 
 # --- task storage ----------------------------------------------------------------------------------------------------
@@ -173,15 +200,24 @@ class TaskStorage:
     """Access to an attempt's input split and output part. `run_inline` substitutes in-memory lists for these files."""
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
-        return Split(plan, plan.splits[task.partition], task, bad)
+        return Split(plan, plan.splits[plan.split_of(task.attempt_id)], task, bad)
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
-        return committer_for(plan).open_attempt(start.attempt.partition, start.attempt.attempt, start.token)
+        return committer_for(plan).open_attempt(
+            plan.output_partition(start.attempt), start.attempt.attempt, start.token
+        )
 
     def write_part(
         self, plan: JobPlan, start: Start, file: OutputWriter
     ) -> AbstractContextManager[TextWriter | PairWriter]:
-        return writing(plan.output, cast("BinaryIO", file), start.schema)
+        return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema)
 
 
 FILES = TaskStorage()
+
+
+def create_part(files: AttemptFiles, plan: JobPlan, attempt: AttemptId) -> OutputWriter:
+    """Create the part file of an attempt. In a job with several outputs, it is in its output's subdirectory."""
+    stage = plan.stage(attempt.stage)
+    name = part_name(stage.first_part + attempt.partition, plan.output_of(attempt).extension)
+    return files.create(f"{stage.output}/{name}" if plan.outputs else name, stage.output)

@@ -150,7 +150,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     cluster_token: str
     certificates: Certificates | None = None
     memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
-    outputs: Outputs = Outputs()  # The MapOutputs to read or the Winners to publish.
+    outputs: tuple[Outputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
 
 

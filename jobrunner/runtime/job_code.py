@@ -28,14 +28,13 @@ from jobrunner.storage.filesystem import preload, use_config_dir
 
 
 class StageCode(msgspec.Struct, frozen=True):
-    """The plan and functions of one stage. `final` is true if the stage writes the job's output.
+    """The plan and functions of one stage.
 
     An attempt of a `stateful` stage may leave state in its process, so the process should not be reused.
     """
 
     plan: JobPlan
     step: StepCode
-    final: bool
     stateful: bool = False
 
     def run_attempt(
@@ -48,19 +47,19 @@ class StageCode(msgspec.Struct, frozen=True):
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
         if run.start.kind is TaskKind.REDUCE:
-            return run_reduce(run, self.plan, self.step, progress, on_fetched, final=self.final, storage=storage)
+            return run_reduce(run, self.plan, self.step, progress, on_fetched, storage=storage)
         if run.start.kind is TaskKind.MERGE:
             return run_merge(run, self.plan, self.step, progress, on_fetched)
         return run_map(run, self.plan, self.step, progress, on_fetched, storage=storage)
 
 
 class JobCode(msgspec.Struct, frozen=True):
-    """A job's plan and functions. `stateful` names the stages that may leave state in their process."""
+    """A job's plan and functions. `stateful` has the positions of the stages that may leave state in their process."""
 
     plan: JobPlan
     plan_file: str
     steps: list[StepCode]
-    stateful: frozenset[str] = frozenset()
+    stateful: range = range(0)
     open_files: int = 0  # Number of files that the import left open.
 
     def for_job(self, plan_file: str) -> "JobCode":
@@ -68,13 +67,10 @@ class JobCode(msgspec.Struct, frozen=True):
         return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful)
 
     def by_stage(self) -> dict[str, StageCode]:
-        stages = {}
-        for spec in self.plan.stages:
-            step = self.plan.step_of(spec.name)
-            stages[str(spec.name)] = StageCode(
-                self.plan.for_step(step), self.steps[step], spec.final, spec.name in self.stateful
-            )
-        return stages
+        return {
+            stage.name: StageCode(self.plan, self.steps[stage.step], position in self.stateful)
+            for position, stage in enumerate(self.plan.stages)
+        }
 
 
 def load_code(code_file: str, plan_file: str) -> JobCode:
@@ -97,7 +93,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
 
         enter_files(bundle.files, code_file)
     preload([plan.output.url, *(file.url for file in plan.inputs)])
-    for input_plan in (plan.input, *plan.more_inputs):
+    for input_plan in plan.sources:
         input_formats.preload(input_plan.format)
     len(plan.splits)  # Decode the splits once, before slots are forked.
     files, directory = system.open_files(), os.getcwd() if bundle.files else ""
@@ -105,7 +101,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         steps = bundle.load()
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
-    stateful = frozenset() if bundle.reuse_processes else _stateful_stages(plan, steps)
+    stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
     code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
     if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
@@ -119,17 +115,14 @@ def load_plan(plan_file: str) -> JobPlan:
     return plan
 
 
-def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> frozenset[str]:
-    """Return the first stateful stage and all later stages, which may call methods on its values."""
-    stages: set[str] = set()
-    for spec in plan.stages:
-        step = steps[plan.step_of(spec.name)]
-        is_map = spec.kind is TaskKind.MAP
-        if stages or may_leave_state(
-            (step.map, *step.maps, step.combine, step.partition) if is_map else (step.reduce,)
-        ):
-            stages.add(str(spec.name))
-    return frozenset(stages)
+def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> range:
+    """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
+    for position, stage in enumerate(plan.stages):
+        step = steps[stage.step]
+        is_map = stage.kind is TaskKind.MAP
+        if may_leave_state((step.map, *step.maps, step.combine, step.partition) if is_map else (step.reduce,)):
+            return range(position, len(plan.stages))
+    return range(0)
 
 
 def _check_installed(names: Sequence[str]) -> None:

@@ -11,10 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain
 from operator import length_hint
-from pathlib import Path
 from typing import Any, cast
 
-from jobrunner.commit.directory.paths import part_name
 from jobrunner.errors import BadInput, JobrunnerError
 from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
@@ -28,10 +26,10 @@ from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, ready_map
 from jobrunner.planner.code_bundle import StepCode
-from jobrunner.planner.plan import JobPlan
+from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
-from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
+from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, create_part, fetch_input
 from jobrunner.runtime.reduce_task import bad_records_run, write_bad_records
 from jobrunner.runtime.user_code import (
     ProgressMeter,
@@ -47,6 +45,7 @@ from jobrunner.shuffle.kernels.groups import ReadOnce
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.timing import phase, phased, stopwatch
+from jobrunner.spec.plan_values import ShufflePlan
 
 _BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
 
@@ -65,37 +64,39 @@ def run_map(
     Raises LostOutput and propagates errors from user code and I/O.
     """
     failpoint("map.start")
-    stopwatch.begin("fetch" if run.start.reads else "map")
+    stage = plan.stage(run.start.attempt.stage)
+    stopwatch.begin("fetch" if run.outputs else "map")
     task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress)
-    if code.maps and not run.start.reads:
-        code = code.for_source(plan.source_of(run.start.attempt.partition))
+    if code.maps and stage.reads_splits:
+        code = code.for_source(plan.source_of(plan.split_of(run.start.attempt)))
     try:
-        records, input_digest = _open_input(run, plan, task, on_fetched, storage)
+        records, input_digest = _open_input(run, plan, stage, task, on_fetched, storage)
         with running(task):
             mapper = MapRunner(records, ready_map(code), task)
-            if not plan.shuffle.reducers:
+            if stage.final:
                 return _map_to_output(run, plan, mapper, input_digest, storage)
-            return _map_to_blocks(run, plan, code, mapper, input_digest)
+            return _map_to_blocks(run, plan, stage.shuffle, code, mapper, input_digest)
     finally:
         empty_directory(run.scratch)
 
 
 def _open_input(
-    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
-) -> tuple[MapInput, int]:
-    """Return the input and its digest, which is 0 unless another task wrote the input."""
+    run: ipc.ExecuteAttempt, plan: JobPlan, stage: StagePlan, task: Task, on_fetched: Callable[[], None],
+    storage: TaskStorage,
+) -> tuple[MapInput, int]:  # fmt: skip
+    """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
-    if not run.start.reads:
+    if not run.outputs:
         return storage.open_split(plan, task, bad), 0
-    scratch = Path(run.scratch)
-    fetched = fetch_input(run, plan, scratch, task.progress)
+    fetched = fetch_input(run, stage.shuffle, task)
     on_fetched()
     stopwatch.switch("map")
-    return StepOutput(fetched.runs, bad), fetched.input_digest
+    records = storage.open_split(plan, task, bad) if stage.reads_splits else StepOutput(fetched.runs, bad)
+    return records, fetched.input_digest
 
 
 def _map_to_blocks(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, mapper: "MapRunner", input_digest: int
+    run: ipc.ExecuteAttempt, plan: JobPlan, shuffle: ShufflePlan, code: StepCode, mapper: "MapRunner", input_digest: int
 ) -> MapDone:
     attempt, token = run.start.attempt, run.start.token
     writer = MapOutputWriter(
@@ -103,16 +104,16 @@ def _map_to_blocks(
         block_file(run.directory + "/blocks", attempt, token),
         attempt,
         token,
-        plan.shuffle.reducers,
-        plan.shuffle,
+        shuffle.reducers,
+        shuffle,
         combiner_of(code),
-        None if plan.shuffle.cuts is not None else code.partition,
-        sort_values=plan.shuffle.sort_values,
-        cuts=plan.shuffle.cuts,
+        None if shuffle.cuts is not None else code.partition,
+        sort_values=shuffle.sort_values,
+        cuts=shuffle.cuts,
     )
     mapper.write_to(writer)
     mapper.task.progress()
-    bad = bad_records_run(mapper.bad.lines(), plan.shuffle) if plan.input.keeps_bad_records else None
+    bad = bad_records_run(mapper.bad.lines(), shuffle) if plan.input.keeps_bad_records else None
     if writer.empty and not (bad and len(bad.rows)):  # Write no file: reducers skip outputs of 0 bytes.
         return MapDone(attempt, token, 0, 0, 0, mapper.all_counters(), input_digest)
     summary = writer.finish(mapper.counters, input_digest, bad)
@@ -126,7 +127,7 @@ def _map_to_output(
 ) -> OutputDone:
     attempt, token = run.start.attempt, run.start.token
     with storage.open_attempt(plan, run.start) as output:
-        file = output.create(part_name(attempt.partition, plan.output.extension))
+        file = create_part(output, plan, attempt)
         with mapper.locate_errors(), storage.write_part(plan, run.start, file) as writer:
             writer.write_pairs(mapper.pairs())
         describe(file, writer)

@@ -25,9 +25,10 @@ from jobrunner.functions.reducers import BadValue, BuiltinReducer
 from jobrunner.functions.user_function import BadPair, function_name, ready_function
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
-from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
+from jobrunner.runtime.inputs import FILES, TaskStorage, create_part, fetch_input
 from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
@@ -41,9 +42,15 @@ from jobrunner.shuffle.timing import phase, stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
 
 
+def _limits(plan: JobPlan, run: ipc.ExecuteAttempt) -> ShufflePlan:
+    """Return the plan of the shuffle that a reduce or merge attempt reads."""
+    start = run.start
+    return plan.stage(start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage).shuffle
+
+
 def is_bad_records_task(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
     """Return whether this attempt belongs to the extra reduce task that writes bad records."""
-    return plan.input.keeps_bad_records and run.start.attempt.partition == plan.shuffle.reducers
+    return plan.input.keeps_bad_records and run.start.attempt.partition == _limits(plan, run).reducers
 
 
 def bad_records_run(lines: Sequence[tuple[str, str]], limits: ShufflePlan) -> RowsRun:
@@ -57,19 +64,19 @@ def reduce_bad_records(
     run: ipc.ExecuteAttempt,
     plan: JobPlan,
     scratch: Path,
-    progress: Callable[[], None],
+    task: Task,
     on_fetched: Callable[[], None],
     storage: TaskStorage,
 ) -> OutputDone:
     """Write the bad records of all maps, ordered by file and position. Raises LostOutput, OSError."""
-    fetched = fetch_input(run, plan, scratch, progress)
+    fetched = fetch_input(run, _limits(plan, run), task)
     on_fetched()
     stopwatch.switch("reduce")
     attempt, token = run.start.attempt, run.start.token
     with storage.open_attempt(plan, run.start) as output:
-        rows = merge_all(fetched.runs, plan.shuffle, scratch, None)
+        rows = merge_all(fetched.runs, _limits(plan, run), scratch, None)
         write_bad_records(output, 0, (line for some in rows for _, line in pairs_of(some)))
-        progress()
+        task.progress()
         with phase("sync"):
             files = output.seal()
     return OutputDone(attempt, token, files, fetched.input_digest, stopwatch.counters("reduce"))
@@ -93,10 +100,9 @@ def run_reduce(
     progress: Callable[[], None],
     on_fetched: Callable[[], None],
     *,
-    final: bool = True,
     storage: TaskStorage = FILES,
 ) -> OutputDone | MapDone:
-    """Run a reduce attempt, calling `on_fetched` once all input is fetched. Unless `final`, another step follows.
+    """Run a reduce attempt, calling `on_fetched` once all input is fetched.
 
     Raises LostOutput and propagates errors from user code and I/O.
     """
@@ -106,13 +112,13 @@ def run_reduce(
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
     try:
         if is_bad_records_task(plan, run):
-            return reduce_bad_records(run, plan, scratch, task.progress, on_fetched, storage)
-        fetched = fetch_input(run, plan, scratch, task.progress)
+            return reduce_bad_records(run, plan, scratch, task, on_fetched, storage)
+        fetched = fetch_input(run, _limits(plan, run), task)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
         on_fetched()
         with running(task):
-            if final:
+            if plan.stage(run.start.attempt.stage).final:
                 return _reduce_to_output(run, plan, code, task, fetched, storage)
             return _reduce_to_block(run, plan, code, task, fetched, scratch)
     finally:
@@ -132,14 +138,14 @@ def run_merge(
     assert isinstance(code.reduce, BuiltinReducer)
     stopwatch.begin("fetch")
     try:
-        fetched = fetch_input(run, plan, scratch, task.progress)
+        fetched = fetch_input(run, _limits(plan, run), task)
         failpoint("merge.fetched")
         on_fetched()
         stopwatch.switch("merge")
         with name_function_in_errors(f"reduce function {function_name(code.reduce)}"):
-            batches = merge_all(_watched(fetched.runs, task), plan.shuffle, scratch, code.reduce)
+            batches = merge_all(_watched(fetched.runs, task), _limits(plan, run), scratch, code.reduce)
             path = block_path(Path(run.directory, "blocks"), attempt, token)
-            summary = write_block(path, batches, plan.shuffle, attempt, token, fetched.input_digest)
+            summary = write_block(path, batches, _limits(plan, run), attempt, token, fetched.input_digest)
         return MapDone(
             attempt,
             token,
@@ -189,10 +195,10 @@ class _RowCounter:
 def _reduce_to_output(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
 ) -> OutputDone:
-    attempt, token, limits, scratch = run.start.attempt, run.start.token, plan.shuffle, Path(run.scratch)
+    attempt, token, limits, scratch = run.start.attempt, run.start.token, _limits(plan, run), Path(run.scratch)
     current = _CurrentKey()
     with storage.open_attempt(plan, run.start) as output:
-        file = output.create(part_name(attempt.partition, plan.output.extension))
+        file = create_part(output, plan, attempt)
         with (
             name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
             current.name_in_errors(),
@@ -218,7 +224,7 @@ def _reduce_to_block(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, scratch: Path
 ) -> MapDone:
     """Write the output for the next step: a block file with one partition, ordered by key."""
-    attempt, token, limits = run.start.attempt, run.start.token, plan.shuffle
+    attempt, token, limits = run.start.attempt, run.start.token, _limits(plan, run)
     path = block_path(Path(run.directory, "blocks"), attempt, token)
     output = _RowCounter()
     current = _CurrentKey()

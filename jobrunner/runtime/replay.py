@@ -4,7 +4,7 @@ A map rereads its split, which must be unchanged. A reduce first reruns all maps
 they depend on. `run_inline` uses the same mechanism to run a whole job.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -13,9 +13,9 @@ from jobrunner.commit.committer import committer_for
 from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.planner.plan import JobPlan, blob_hash
-from jobrunner.protocol.client import StageSpec
-from jobrunner.protocol.values import Share, TaskKind
-from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
+from jobrunner.protocol.values import Share
+from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, OutputDone, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan
@@ -73,15 +73,9 @@ class LocalAttempts:
     def run(self, attempt: AttemptId, *, schema: str = "") -> MapDone | OutputDone:
         """Run an attempt after its upstream tasks. `schema` is the schema of the tables written so far."""
         spec = self._specs[attempt.stage]
-        outputs, share = "", None
-        if spec.reads:
-            source = self._specs[spec.reads]
-            one = spec.kind is TaskKind.MAP  # A map reads only the upstream task with the same partition number.
-            share = Share(0, attempt.partition, attempt.partition + 1) if one else None
-            outputs = self._run_sources(attempt, source, [attempt.partition] if one else range(source.tasks))
-        start = Start(
-            attempt, Token(len(self._done) + 1), spec.kind, blob_hash(b""), spec.reads, share=share, schema=schema
-        )
+        edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.inputs)
+        outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
+        start = Start(attempt, Token(len(self._done) + 1), spec.kind, blob_hash(b""), schema=schema, edges=edges)
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,
@@ -89,25 +83,30 @@ class LocalAttempts:
             scratch=str(self.home / "scratch"),
             directory_id=_HERE,
             cluster_token="",
-            outputs=ipc.Outputs(outputs),
+            outputs=outputs,
         )
         done = self._code[spec.name].run_attempt(run, lambda: None, lambda: None, self._storage)
         if isinstance(done, MapDone):
             self._done[attempt] = done
         return done
 
-    def _run_sources(self, reader: AttemptId, source: StageSpec, partitions: Iterable[int]) -> str:
-        """Run the given tasks of a stage unless they already ran. Return the path of their MapOutputs file."""
-        done: dict[int, MapDone] = {}
-        for partition in partitions:
+    def _edge_input(self, edge: Edge, partition: int) -> EdgeInput:
+        shares = {
+            EdgeKind.ONE_TO_ONE: Share(0, partition, partition + 1),
+            EdgeKind.BROADCAST: Share(0, 0, self._specs[edge.source].tasks),
+        }
+        return EdgeInput(edge.source, share=shares.get(edge.kind), is_broadcast=edge.kind is EdgeKind.BROADCAST)
+
+    def _run_sources(self, reader: AttemptId, edge: EdgeInput) -> ipc.Outputs:
+        """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
+        source, done = self._specs[edge.stage], dict[int, MapDone]()
+        for partition in range(edge.share.first, edge.share.last) if edge.share else range(source.tasks):
             attempt = AttemptId(reader.job, source.name, partition, 0)
             if attempt not in self._done:
                 self.log(f"{reader}: running upstream task {source.name} {partition + 1} of {source.tasks}")
                 self.run(attempt)
             done[partition] = self._done[attempt]
-        file = self.home / f"outputs-{source.name}"
-        file.write_bytes(msgspec.msgpack.encode(_map_outputs(done, source.tasks)))
-        return str(file)
+        return ipc.Outputs(data=msgspec.msgpack.encode(_map_outputs(done, source.tasks)))
 
 
 def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:

@@ -28,7 +28,7 @@ _ALLOWED = {
     "params": f"at most {PARAMS_MAX} pairs NAME=VALUE, a name being letters, digits, _ and -",
     "input_errors": "replace, strict or surrogateescape",
     "on_error": "fail, skip or keep",
-    "steps": "at least one",
+    "stages": "at least one",
     "input_format": "an input format",
     "more_inputs": "files and their format",
     "output_format": "an output format",
@@ -36,11 +36,20 @@ _ALLOWED = {
 _LIST_INDEX = re.compile(r"`\$\[(\d+)\]`")  # The index of an invalid list element in a msgspec error.
 
 
-class StepSpec(msgspec.Struct, frozen=True):
-    """The properties of a step's functions that the planner needs."""
+class StageNode(msgspec.Struct, frozen=True):
+    """A stage of a job before planning, when the numbers of tasks are not known yet."""
 
-    has_reduce: bool
+    name: str
+    step: int  # Index of the step that has its functions. A reduce stage shares the step of its first parent.
+    is_reduce: bool = False
+    parents: tuple[str, ...] = ()  # Shuffle edges for a reduce stage, and one-to-one edges for a map stage.
+    broadcasts: tuple[str, ...] = ()
+    first_source: int = 0  # A stage without parents reads the job's inputs from this one up to the next such stage's.
+    tasks: int = 0  # Of a reduce stage. 0 means the job's number of reducers.
     sort_values: bool = False
+    has_builtin_reducer: bool = False  # Its partial results can be folded, so skewed partitions can be split.
+    output: str = ""  # The output that it writes, or "" if other stages read it.
+    output_format: formats.OutputFormat | None = None  # None means the job's output format.
 
 
 class InputSpec(msgspec.Struct, frozen=True):
@@ -51,7 +60,7 @@ class InputSpec(msgspec.Struct, frozen=True):
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's steps, inputs and output. Create it with `job_spec`, which validates all fields."""
+    """A job's stages, inputs and output. Create it with `job_spec`, which validates all fields."""
 
     job: JobId
     name: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"^[^\x00-\x1f\x7f]*\Z")]
@@ -60,7 +69,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     reducers: Annotated[int, Meta(ge=0, le=REDUCERS_MAX)]  # For each step with a reduce; 0 if no step has one.
     if_exists: Literal["error", "replace"] = "error"
     params: Annotated[dict[Annotated[str, Meta(pattern=r"^[\w-]+\Z")], str], Meta(max_length=PARAMS_MAX)] = {}
-    steps: Annotated[tuple[StepSpec, ...], Meta(min_length=1)]
+    stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: formats.InputFormat = formats.Text()
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
     input_errors: Literal["replace", "strict", "surrogateescape"] = "surrogateescape"
@@ -74,7 +83,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_reduce(self) -> bool:
-        return any(step.has_reduce for step in self.steps)
+        return any(stage.is_reduce for stage in self.stages)
 
 
 def job_spec(values: dict[str, object]) -> JobSpec:

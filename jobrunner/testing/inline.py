@@ -36,7 +36,7 @@ from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.build import build_plan, input_plans
 from jobrunner.planner.code_bundle import open_code
 from jobrunner.planner.plan import JobPlan, blob_hash
-from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import OutputDone, Start
 from jobrunner.runtime.inputs import MapInput, TaskStorage
 from jobrunner.runtime.job_code import JobCode
@@ -147,17 +147,17 @@ def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
     As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py).
     """
     totals: Counter[str] = Counter()
-    schema, tables = "", {}
+    schemas, tables = dict[str, str](), dict[AttemptId, str]()
     for stage in plan.stages:
         for partition in range(stage.tasks):
             attempt = AttemptId(plan.job, stage.name, partition, 0)
-            done = attempts.run(attempt, schema=schema)
+            done = attempts.run(attempt, schema=schemas.get(stage.output, ""))
             totals.update(done.counters)
             for file in done.files if isinstance(done, OutputDone) else ():
                 if file.schema:  # The writer either widens the given schema or raises.
-                    schema = tables[attempt] = file.schema
+                    schemas[stage.output] = tables[attempt] = file.schema
     for attempt, written in tables.items():
-        if written != schema:
+        if written != (schema := schemas[plan.stage(attempt.stage).output]):
             attempts.run(msgspec.structs.replace(attempt, attempt=1), schema=schema)
     return totals
 
@@ -182,8 +182,8 @@ class _Lists(TaskStorage):
         self._takes_blocks = [takes_blocks(source.map) for source in job.sources]
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
-        blocks = self._takes_blocks[plan.source_of(task.partition)]
-        return _ListInput(self._splits[task.partition], task, bad, blocks=blocks)
+        split = plan.split_of(task.attempt_id)
+        return _ListInput(self._splits[split], task, bad, blocks=self._takes_blocks[plan.source_of(split)])
 
     def open_sample(self, task: Task, bad: BadRecords) -> MapInput:
         """Return the sample that a client would take of small files: the first records of each."""
@@ -198,7 +198,8 @@ class _Lists(TaskStorage):
         with super().write_part(plan, start, file) as writer:
             keeping = _KeepingWriter(writer)
             yield keeping
-        self.parts[start.attempt.partition] = keeping.pairs
+        if plan.stage(start.attempt.stage).output == MAIN_OUTPUT:
+            self.parts[plan.output_partition(start.attempt)] = keeping.pairs
 
 
 class _ListInput:

@@ -180,9 +180,9 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
         with contextlib.suppress(OSError):
             block_path(Path(directory.below("blocks")), attempt, start.token).unlink(missing_ok=True)
     # The agent loads no object store libraries, so output staged there is left to the job's cleanup.
-    if start.kind in (TaskKind.MAP, TaskKind.REDUCE) and plan is not None and is_local(plan.output.url):
+    if plan is not None and plan.find_stage(attempt.stage) is not None and is_local(plan.output.url):
         staging = staging_paths(plan.output.url, attempt.job)
-        staged = staging.attempt(partition=attempt.partition, attempt=attempt.attempt, token=start.token)
+        staged = staging.attempt(partition=plan.output_partition(attempt), attempt=attempt.attempt, token=start.token)
         shutil.rmtree(staged, ignore_errors=True)
 
 

@@ -10,7 +10,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAttempt, Stage, TaskState
-from jobrunner.protocol.client import OutputTotals, SubmitJob
+from jobrunner.protocol.client import EdgeKind, OutputTotals, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import CHARGED, TaskKind
 from tests.support.lock_invariants import broken_locks
@@ -189,11 +189,11 @@ def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
 def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:
     """Check that an attempt's input exists, or that it is chained to the attempt that produces it."""
     before = state.assigned.by_token.get(running.after)
-    source = job.source(stage, running.attempt.partition)
+    inputs = job.inputs_of(stage, running.attempt.partition)
     if before is not None:
         if before.session != running.session or running not in state.assigned.successors(before):
             yield f"{running.attempt} follows {before.attempt}, which is elsewhere"
-    elif job.phase == JobPhase.QUEUED or (source is not None and not source.recorded):
+    elif job.phase == JobPhase.QUEUED or not all(one.source.recorded for one in inputs):
         yield f"{running.attempt} runs too early, and follows no other attempt"
 
 
@@ -203,16 +203,15 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
         return
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
         yield f"{job.submit.job}: {job.phase} and nothing runs or can be assigned"
-    for stage in job.stages.values():
-        maps = job.stages.get(stage.spec.reads)
-        if job.phase != JobPhase.RUNNING or maps is None or stage.complete:
-            continue
-        if not maps.complete and not (maps.open_count or maps.running):
-            yield f"{job.submit.job}/{stage.spec.name}: waits for maps that nobody runs"
-        gone = [
-            partition
-            for partition in job.needed_outputs(maps.spec.name, range(len(maps.state)))
-            if maps.state_of(partition) == TaskState.DONE and maps.owner[partition] not in state.sessions.live
-        ]
-        if gone:
-            yield f"{job.submit.job}/{stage.spec.name}: needs outputs {gone} of {maps.spec.name}, which are gone"
+    for stage in job.stages.values() if job.phase == JobPhase.RUNNING else ():
+        for edge in () if stage.complete else stage.spec.inputs:
+            maps = job.stages[edge.source]
+            gone = [
+                partition
+                for partition in range(len(maps.state))
+                if maps.state_of(partition) == TaskState.DONE
+                and maps.owner[partition] not in state.sessions.live
+                and (edge.kind != EdgeKind.ONE_TO_ONE or stage.state_of(partition) != TaskState.DONE)
+            ]
+            if gone:
+                yield f"{job.submit.job}/{stage.spec.name}: needs outputs {gone} of {maps.spec.name}, which are gone"

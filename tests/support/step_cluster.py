@@ -1,12 +1,12 @@
 """A fake cluster that runs a job with several steps."""
 
 from jobrunner.ids import StageName
-from jobrunner.master.state.commands import EndSession, PutChunk, Submit
+from jobrunner.master.state.commands import GRAPH_LEVEL, EndSession, PutChunk, RaiseLevel, Submit
 from jobrunner.master.state.tasks import DIGEST_MASK, Stage
 from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import OutputFile, Share, TaskKind
-from jobrunner.protocol.worker import MapDone, OutputDone, Start, Verdict
+from jobrunner.protocol.client import StageSpec, SubmitJob, is_linear
+from jobrunner.protocol.values import OutputFile, Share, SplitRule, TaskKind
+from jobrunner.protocol.worker import MapDone, OutputDone, Start, Verdict, combine_digests
 from tests.support.fake_cluster import JOB, FakeCluster
 
 STAGES = [
@@ -20,12 +20,14 @@ STAGES = [
 class Chain(FakeCluster):
     """Two workers with a slot for every task. A task's output digest is derived from its input."""
 
-    def __init__(self, stages: list[StageSpec] = STAGES) -> None:
+    def __init__(self, stages: list[StageSpec] = STAGES, split: SplitRule | None = None) -> None:
         super().__init__()
+        if not is_linear(stages):
+            self.propose(RaiseLevel(GRAPH_LEVEL))
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
-        submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1)
+        submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1, split=split)
         self.propose(Submit(submit))
         self.run_stage("setup")
 
@@ -33,11 +35,12 @@ class Chain(FakeCluster):
         return self.state.jobs[JOB].stages[StageName(stage)]
 
     def result(self, start: Start, other: int = 0) -> MapDone | OutputDone:
-        input_digest = 0
-        if start.reads:
-            read = self.table(start.reads)
-            share = start.share or Share(0, 0, read.spec.tasks)
-            input_digest = sum(read.digest[share.first : share.last]) & DIGEST_MASK
+        digests = []
+        for edge in start.inputs:
+            read = self.table(edge.stage)
+            share = edge.share or Share(0, 0, read.spec.tasks)
+            digests.append(sum(read.digest[share.first : share.last]) & DIGEST_MASK)
+        input_digest = combine_digests(digests)
         if self.table(start.attempt.stage).spec.final:
             return OutputDone(
                 start.attempt, start.token, [OutputFile("main", "part", 1, 1, "crc32:0")], input_digest, {}

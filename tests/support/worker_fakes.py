@@ -16,7 +16,7 @@ from aiohttp import web
 from jobrunner.errors import SessionEnded, Unavailable
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.code_bundle import Bundle, StepCode, pack_code, pickle_code
-from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, blob_hash, encode_plan
+from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, JobStatus, StageSpec
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.values import OutputFile, TaskKind
@@ -101,6 +101,7 @@ class FakeJob:
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
             stages.append(StageSpec(StageName("reduce"), TaskKind.REDUCE, reducers, final=True, reads=StageName("map")))
+        shuffle = ShufflePlan(reducers, 1, 1 << 20, 16, 1024, 1 << 20, 2, 1000, "lz4")
         self.plan = JobPlan(
             job=self.id,
             name="test",
@@ -108,10 +109,9 @@ class FakeJob:
             params=params or {},
             inputs=inputs,
             splits=Splits.pack([Piece(number, 0, file.bytes)] for number, file in enumerate(inputs)),
-            stages=stages,
-            input=InputPlan(Text(), "replace", 1 << 20),
+            stages=[StagePlan(*msgspec.structs.astuple(stage), step=0, shuffle=shuffle) for stage in stages],
+            sources=(InputPlan(Text(), "replace", 1 << 20),),
             output=OutputPlan(str(self.output), "error", Text(), ".txt"),
-            shuffle=ShufflePlan(reducers, 1, 1 << 20, 16, 1024, 1 << 20, 2, 1000, "lz4"),
             attempt=AttemptPlan(timeout_ms, import_timeout_ms, log_bytes_max, tail_bytes_max, memory_bytes),
             publish_tries_max=2,
             retry_ms=10,

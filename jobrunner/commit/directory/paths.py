@@ -35,6 +35,7 @@ SUCCESS = "_SUCCESS"
 BAD_RECORDS = "_bad_records"  # Name of the output, and of its subdirectory, that holds skipped records.
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 HIDDEN_SUFFIX = ".jr"
+_SEPARATOR = "~"  # Replaces the slash in staged names. No part name contains it, so staged names cannot collide.
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
 _STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
@@ -149,16 +150,23 @@ def part_name(partition: int, extension: str) -> str:
 
 
 def is_part_name(name: str) -> bool:
-    """Return True for a single path component that does not start with `_` or `.`, optionally under `_bad_records/`."""
-    name = name.removeprefix(f"{BAD_RECORDS}/")
-    return bool(name) and "/" not in name and "\0" not in name and name[0] not in "._"
+    """Return True for a visible file name, alone or in the directory of a named output or of the bad records."""
+    components = name.split("/")
+    visible = components[1:] if components[0] == BAD_RECORDS and len(components) > 1 else components
+    is_plain = "\0" not in name and _SEPARATOR not in name and len(components) <= 2
+    return is_plain and all(component and component[0] not in "._" for component in visible)
+
+
+def _flat_name(name: str) -> str:
+    """Return a name without a slash. Bad records keep the form that older workers have staged."""
+    return name.replace("/", "-" if name.startswith(f"{BAD_RECORDS}/") else _SEPARATOR)
 
 
 def hidden_name(name: str) -> str:
     """Return a slash-free name for an output file that `*.parquet`, `*.csv*` and `part-*` do not match."""
-    return f"_{name.replace('/', '-').replace('.', '_')}{HIDDEN_SUFFIX}"
+    return f"_{_flat_name(name).replace('.', '_')}{HIDDEN_SUFFIX}"
 
 
 def staged_name(name: str, *, is_hidden: bool) -> str:
     """Return an output file's name in the attempt directory, which is flat."""
-    return hidden_name(name) if is_hidden else name.replace("/", "-")
+    return hidden_name(name) if is_hidden else _flat_name(name)

@@ -28,7 +28,7 @@ from collections.abc import Callable
 import msgspec
 
 from jobrunner.commit.directory.disk import Disk, is_directory, rename_unless_occupied
-from jobrunner.commit.directory.paths import BAD_RECORDS, PLACEHOLDER, SUCCESS, Instance, StagingPaths, staged_name
+from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, staged_name
 from jobrunner.commit.directory.staging import (
     find_instance,
     hide_replaced_output,
@@ -41,6 +41,7 @@ from jobrunner.commit.manifest import (
     decode_manifest,
     encode_manifest,
     encode_record,
+    listed_directories,
     listed_names,
     make_manifest,
 )
@@ -94,8 +95,8 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
 def find_foreign_files(path: str, disk: Disk) -> list[str]:
     """Return the files in a job output that its manifest does not list. Replacing the output would delete them."""
     listed, present = listed_names(disk.read(os.path.join(path, SUCCESS))), set(disk.list(path))
-    if BAD_RECORDS in present & listed:
-        present |= {f"{BAD_RECORDS}/{name}" for name in disk.list(os.path.join(path, BAD_RECORDS))}
+    for directory in present & listed_directories(listed):
+        present |= {f"{directory}/{name}" for name in disk.list(os.path.join(path, directory))}
     return sorted(present - listed)
 
 

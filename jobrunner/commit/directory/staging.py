@@ -11,7 +11,6 @@ import uuid
 
 from jobrunner.commit.directory.disk import Disk, is_directory, mkdir_unless_there, rename_unless_occupied
 from jobrunner.commit.directory.paths import (
-    BAD_RECORDS,
     HIDDEN_SUFFIX,
     PLACEHOLDER,
     SUCCESS,
@@ -166,9 +165,11 @@ def _hide_files(directory: str, disk: Disk) -> None:
         return
     for name in disk.list(directory):
         path = os.path.join(directory, name)
-        if name == BAD_RECORDS:
+        if name in (SUCCESS, PLACEHOLDER) or name.endswith(HIDDEN_SUFFIX):
+            continue
+        if not name.startswith("part-") and is_directory(disk.stat(path)):  # A named output, or the bad records.
             _hide_files(path, disk)
-        elif name not in (SUCCESS, PLACEHOLDER) and not name.endswith(HIDDEN_SUFFIX):
+        else:
             with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.
                 disk.rename(path, os.path.join(directory, hidden_name(name)))
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from jobrunner.commit.directory.checks import refuse_foreign_files
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
-from jobrunner.commit.directory.paths import BAD_RECORDS, staging_paths_at
+from jobrunner.commit.directory.paths import staging_paths_at
 from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
-from jobrunner.commit.manifest import listed_names
+from jobrunner.commit.manifest import listed_directories, listed_names
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import describe_lock_holder, find_lock_holder
 from jobrunner.commit.object_store.staging import inspect_store_output
@@ -111,8 +111,10 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
         )
     if current.job is not None:
         files = [path.removeprefix(f"{paths.output}/") for path in store.list_files(paths.output)]
-        present = {file if file.startswith(f"{BAD_RECORDS}/") else file.partition("/")[0] for file in files}
-        refuse_foreign_files(sorted(present - listed_names(current.data) - {ROOT}), shown)
+        listed = listed_names(current.data)
+        directories = tuple(f"{directory}/" for directory in listed_directories(listed))
+        present = {file if file.startswith(directories) else file.partition("/")[0] for file in files}
+        refuse_foreign_files(sorted(present - listed - {ROOT}), shown)
 
 
 def _check_inputs(output: str, inputs: Iterable[Any]) -> None:

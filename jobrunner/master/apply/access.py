@@ -41,7 +41,9 @@ _PUBLISH, _CLEANUP = StageName(TaskKind.PUBLISH.value), StageName(TaskKind.CLEAN
 
 def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
     """Return the job's input paths. Older clients send none, so their whole input counts as one path."""
-    return job.submit.rules.inputs or (InputPath("its input", 0, 0, job.first_stage.spec.tasks),)
+    if job.submit.rules.inputs:
+        return job.submit.rules.inputs
+    return (InputPath("its input", 0, 0, sum(stage.spec.tasks for stage in job.split_stages)),)
 
 
 def _url_of(job: JobRecord, path: int) -> str:
@@ -69,7 +71,7 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
 
 def _confirmed(job: JobRecord) -> int:
     """Return the paths that at least one worker has accessed successfully."""
-    if job.first_stage.ends.get(EndCause.DONE):
+    if any(stage.ends.get(EndCause.DONE) for stage in job.split_stages):
         return checked_paths(job, TaskKind.MAP)
     is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
     return job.exclusions.confirmed | (checked_paths(job, TaskKind.SETUP) if is_set_up else 0)
@@ -83,9 +85,9 @@ def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
     unconfirmed = checked_paths(job, TaskKind.MAP) & ~_confirmed(job)
     if spec.kind == TaskKind.SETUP:
         return Requirement(OUTPUT | unconfirmed)
-    inputs = () if spec.reads else enumerate(_inputs(job), 1)
-    paths = sum(1 << number for number, one in inputs if one.first <= partition < one.last)
-    return Requirement(paths | unconfirmed | (OUTPUT if spec.final else 0), bool(spec.reads), not spec.final)
+    inputs = enumerate(_inputs(job), 1) if spec.reads_splits else ()
+    paths = sum(1 << number for number, one in inputs if one.first <= spec.first_split + partition < one.last)
+    return Requirement(paths | unconfirmed | (OUTPUT if spec.final else 0), bool(spec.inputs), not spec.final)
 
 
 def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> bool:
@@ -100,7 +102,8 @@ def barred_workers(job: JobRecord, stage: Stage, partition: int) -> set[SessionI
 
 def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
     """Return the next partition whose requirement may differ, or the task count if there is none."""
-    bounds = () if stage.spec.reads else (bound for one in _inputs(job) for bound in (one.first, one.last))
+    inputs = _inputs(job) if stage.spec.reads_splits else ()
+    bounds = (split - stage.spec.first_split for one in inputs for split in (one.first, one.last))
     return min(stage.spec.tasks, min((bound for bound in bounds if bound > partition), default=stage.spec.tasks))
 
 

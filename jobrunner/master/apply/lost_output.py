@@ -26,7 +26,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState, merges_name
-from jobrunner.protocol.client import JobError
+from jobrunner.protocol.client import EdgeKind, JobError
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone
 
@@ -249,9 +249,9 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: S
         if partition in stage.splits:
             first, merges = stage.splits[partition]
             _rerun_lost(state, job, job.stages[merges_name(stage.spec.name)], range(first, first + merges))
-    if stage.spec.reads:
-        source = job.stages[stage.spec.reads]
-        _rerun_lost(state, job, source, partitions if stage.reads_same_partition else range(len(source.state)))
+    for edge in stage.spec.inputs:
+        source = job.stages[edge.source]
+        _rerun_lost(state, job, source, partitions if edge.kind == EdgeKind.ONE_TO_ONE else range(len(source.state)))
 
 
 def _rerun_lost(state: MasterState, job: JobRecord, source: Stage, partitions: Sequence[int]) -> None:

@@ -12,7 +12,7 @@ from copy import copy
 from traceback import walk_tb
 from typing import Any
 
-from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
+from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, SpecError, Unavailable
 from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access, lost_output, transitions
@@ -55,13 +55,14 @@ from jobrunner.master.state.commands import (
     StopMaster,
     Submit,
     TakeLock,
+    check_level,
 )
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.snapshot import index_attempts
 from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob
+from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob, check_graph, is_linear
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Verdict
@@ -237,12 +238,14 @@ def _submit(state: MasterState, command: Submit) -> Result:
     submit = command.job
     if submit.job in state.jobs:
         return True
+    check_level(submit, state.level)
     _check_submit(submit)
     missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
-    if submit.stages[0].locations:
-        state.blobs.locations(submit.stages[0].locations)  # Rejects an undecodable blob.
+    for spec in submit.stages:
+        if spec.locations:
+            state.blobs.locations(spec.locations)  # Rejects an undecodable blob.
     _reserve_output(state, submit)
     job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
     state.index_job(job)
@@ -253,6 +256,12 @@ def _submit(state: MasterState, command: Submit) -> Result:
 
 
 def _check_submit(submit: SubmitJob) -> None:
+    if not is_linear(submit.stages):
+        try:
+            check_graph(submit.stages)
+        except SpecError as error:
+            raise Refused(f"job {submit.job}: {error}") from None
+        return
     names = [spec.name for spec in submit.stages]
     if not names or len(set(names)) != len(names) or any(spec.tasks < 1 for spec in submit.stages):
         raise Refused(f"job {submit.job}: stages need distinct names and at least one task each")
@@ -350,8 +359,8 @@ def _assign(state: MasterState, command: Assign) -> Result:
         if target is None:
             continue
         job, stage = target
-        before = (placement.job, stage.spec.reads or _SETUP, placement.session)
-        after = chains.get(before, Token(0)) if placement.is_chained else Token(0)
+        before = (placement.job, stage.spec.reads or _SETUP, placement.session)  # Only linear jobs are chained.
+        after = chains.get(before, Token(0)) if placement.is_chained and not stage.spec.edges else Token(0)
         if placement.job not in open_stages:
             open_stages[placement.job] = job.open_stages()
         if stage.state_of(placement.partition) != TaskState.OPEN or placement.partition in job.held_back(stage):

@@ -32,23 +32,24 @@ from jobrunner.spec.column_types import merge_schemas
 # terminates. Nothing is published until it does.
 
 
-def widen_schema(job: JobRecord, item: OutputDone) -> bool:
-    """Widen the job's schema to cover an attempt's tables. Return False if the schemas are incompatible."""
+def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> bool:
+    """Widen the schema of the stage's output for an attempt's tables. Return False if no schema fits all tables."""
     for file in item.files:
-        if file.schema and file.schema != job.schema:
-            merged = merge_schemas(job.schema, file.schema)
+        schema = job.schema_of(stage)
+        if file.schema and file.schema != schema:
+            merged = merge_schemas(schema, file.schema)
             if merged is None:
                 return False
-            job.has_mixed_schemas |= bool(job.schema)
-            job.schema = merged
+            job.has_mixed_schemas |= bool(schema)
+            job.schemas[stage.spec.output] = merged
     return True
 
 
-def explain_misfit(job: JobRecord, item: OutputDone) -> str:
+def explain_misfit(schema: str, item: OutputDone) -> str:
     """Return the error message for tables that `widen_schema` rejected."""
-    misfit = next(file for file in item.files if file.schema and merge_schemas(job.schema, file.schema) is None)
+    misfit = next(file for file in item.files if file.schema and merge_schemas(schema, file.schema) is None)
     return (
-        f"{misfit.file} has keys and values of types {misfit.schema}, other parts {job.schema}: a table has one type a "
+        f"{misfit.file} has keys and values of types {misfit.schema}, other parts {schema}: a table has one type a "
         "column; give values of one type, or use output_format = jsonl"
     )
 
@@ -63,19 +64,21 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     job.has_mixed_schemas, job.is_counted = False, True
     id, reopened = job.submit.job, []
     for stage in job.final_stages():
-        winners = state.locks.winners[id, stage.spec.name]
+        winners, schema = state.locks.winners[id, stage.spec.name], job.schema_of(stage)
         narrow = {
             partition: winner.attempt
             for partition, winner in winners.items()
-            if any(file.schema not in ("", job.schema) for file in winner.files)
+            if any(file.schema not in ("", schema) for file in winner.files)
         }
+        if not narrow:  # The narrow tables belong to another final stage.
+            continue
         for partition in narrow:
             job.add_written(winners[partition].files, -1)
         state.locks.unseal(id, stage.spec.name, narrow)
         for partition, attempt in narrow.items():
             stage.revoke(partition, attempt, state.locks.next_token())  # A late duplicate report must not win.
             stage.move(partition, TaskEvent.OUTPUT_LOST)
-        cause = f"{len(narrow)} of {stage.spec.tasks} parts had another schema than {job.schema}"
+        cause = f"{len(narrow)} of {stage.spec.tasks} parts had another schema than {schema}"
         job.add_event(state.at_ms, "written again", cause=cause)
         reopened.append((stage, list(narrow)))
     job.version += 1
@@ -196,8 +199,9 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
     if not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
-    if not widen_schema(job, item):
-        state.fail_job(job, JobError("schema", explain_misfit(job, item), str(item.attempt.task), str(item.attempt)))
+    if not widen_schema(job, stage, item):
+        message = explain_misfit(job.schema_of(stage), item)
+        state.fail_job(job, JobError("schema", message, str(item.attempt.task), str(item.attempt)))
         return Verdict.GONE
     sealed = SealedOutput(item.attempt.attempt, item.token, reporter, item.files, item.input_digest)
     state.locks.seal(item.attempt.job, item.attempt.stage, partition, sealed)
@@ -228,13 +232,7 @@ def _count(
 
 def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone | BlockOffer) -> bool:
     """Return whether the input that an attempt read matches the currently recorded upstream output."""
-    source = job.source(stage, item.attempt.partition)
-    if source is None:
-        return item.input_digest == 0
-    share = job.share(stage, item.attempt.partition)
-    if share is not None:
-        return source.digest_of(share.first, share.last) == item.input_digest
-    return source.recorded == source.spec.tasks and source.digest_sum == item.input_digest
+    return job.input_digest(stage, item.attempt.partition) == item.input_digest
 
 
 def _reject_old_input(state: MasterState, job: JobRecord, stage: Stage, item: OutputDone | MapDone) -> None:
@@ -256,7 +254,7 @@ def _end_map(state: MasterState, job: JobRecord, stage: Stage, reporter: Session
         return Verdict.GONE
     if stage.state_of(partition) == TaskState.DONE:
         return Verdict.ACCEPTED if stage.done_token[partition] == item.token else Verdict.LOST
-    if stage.spec.reads and not _input_is_current(job, stage, item):
+    if stage.spec.inputs and not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
     if not _record_output(state, job, stage, reporter, item):
@@ -280,7 +278,7 @@ def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
         return stage.done_token[partition] == block.token and stage.owner[partition] == session
     if stage.done_token[partition] and stage.digest[partition] != block.digest:
         return False
-    if stage.spec.reads and not _input_is_current(job, stage, block):
+    if stage.spec.inputs and not _input_is_current(job, stage, block):
         return False
     return _record_output(state, job, stage, session, block)
 
@@ -392,7 +390,7 @@ def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: Ses
     If so, the record or the function is at fault and a retry would fail too. With several workers, the earlier failure
     must come from a different one. Tasks that read map output have no record position; their message contains the key.
     """
-    if item.cause != EndCause.EXCEPTION or (item.place is None and not stage.spec.reads):
+    if item.cause != EndCause.EXCEPTION or (item.place is None and stage.spec.reads_splits):
         return False
     here = state.address_of(reporter) if len(state.sessions.live) > 1 else None
     return any(

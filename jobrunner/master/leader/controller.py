@@ -127,9 +127,10 @@ def _count_ending(command: EndAttempts, job: JobRecord, stage: Stage) -> int:
 def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
     """Return the stages that become runnable when `stage` completes."""
     if stage.spec.kind == TaskKind.SETUP:
-        opened = [first for first in job.stages.values() if not first.spec.reads]
+        opened = [first for first in job.stages.values() if not first.spec.inputs]
         return [first for first in opened if first.open_count] if job.phase == JobPhase.QUEUED else []
-    return job.readers(stage.spec.name) if job.phase == JobPhase.RUNNING else []
+    readers = job.readers(stage.spec.name) if job.phase == JobPhase.RUNNING else []
+    return [one for one in readers if all(parent is stage or parent.complete for parent in job.parents(one))]
 
 
 # --- controller ------------------------------------------------------------------------------------------------------

@@ -18,9 +18,11 @@ from jobrunner.master.apply.access import paths_to_check
 from jobrunner.master.state.commands import HOSTS_LEVEL
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
+from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
     OLD_CHAINED_MAX,
+    EdgeInput,
     Ended,
     Forget,
     HeldAttempt,
@@ -36,6 +38,7 @@ from jobrunner.protocol.worker import (
 Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
 
+_NO_INPUT = EdgeInput(StageName(""))
 _START_BYTES = 256  # Size of a Start without its schema.
 RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
 PREDECESSOR_MS_MAX = 200  # Chained attempts are revoked once their predecessor has run this long.
@@ -110,7 +113,7 @@ class WorkerReconciler(msgspec.Struct):
                     drops.setdefault((EndCause.PREEMPTED, "the attempt before it takes long"), []).append(token)
             elif running.after and self._is_stalled(state, running):
                 drops.setdefault((EndCause.PREEMPTED, "the worker does not begin it"), []).append(token)
-            elif held.ready or not _input_gone(state, running):
+            elif held.ready or not _input_gone(state, running, has_begun=held.running):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
@@ -136,6 +139,7 @@ class WorkerReconciler(msgspec.Struct):
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)
+            items_max -= len(start.edges)
             items_max -= len(start.schema.encode()) // _START_BYTES  # A large schema counts as several items.
             if items and len(items) >= items_max:
                 break
@@ -163,26 +167,36 @@ def _token_of(running: AssignedAttempt) -> Token:
     return running.token
 
 
-def _input_gone(state: MasterState, running: AssignedAttempt) -> bool:
+def _input_gone(state: MasterState, running: AssignedAttempt, *, has_begun: bool) -> bool:
+    """Return whether an attempt cannot read its input until lost output is recomputed.
+
+    Output locations are served only for complete stages. An attempt that has not begun may be waiting for them, and
+    must not keep the slot that the recomputation needs.
+    """
     job = state.jobs[running.attempt.job]
     stage = job.stage(running.attempt.stage)
-    return stage is not None and job.input_lost(stage, running.attempt.partition)
+    if stage is None or not stage.spec.inputs:
+        return False
+    return job.input_lost(stage, running.attempt.partition) or not (has_begun or job.inputs_complete(stage))
 
 
 def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
     job = state.jobs[running.attempt.job]
     stage = job.stage(running.attempt.stage)
     assert stage is not None
-    source = job.source(stage, running.attempt.partition)
-    reads, version = (source.spec.name, source.version) if source is not None else (StageName(""), 0)
-    share = job.share(stage, running.attempt.partition)
-    schema = job.schema if stage.spec.final else ""
+    edges = tuple(
+        EdgeInput(one.source.spec.name, one.source.version, one.share, one.kind == EdgeKind.BROADCAST)
+        for one in job.inputs_of(stage, running.attempt.partition)
+    )
+    linear, edges = (edges[0], ()) if stage.spec.reads else (_NO_INPUT, edges)
     after = running.after if state.assigned.follows(running) else Token(0)
     check = (
         paths_to_check(job, running.kind, running.session, is_first=is_first) if state.level >= HOSTS_LEVEL else None
     )
-    plan, size = job.submit.plan, running.size
-    return Start(running.attempt, running.token, running.kind, plan, reads, version, share, schema, size, after, check)
+    return Start(
+        running.attempt, running.token, running.kind, job.submit.plan, linear.stage, linear.version, linear.share,
+        job.schema_of(stage), running.size, after, check, edges,
+    )  # fmt: skip
 
 
 def _drop_above(sent: dict[Key, int], received: int) -> None:

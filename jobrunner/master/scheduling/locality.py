@@ -23,17 +23,19 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for
 from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.spec.plan_values import DataHost
 
 _OUTPUTS_MAX = 10_000  # Larger stages are spread over many workers and too expensive to scan.
+_Sources = tuple[JobId, tuple[StageName, ...]]  # The stages that shuffle into a task.
 
 
 class InputLocator:
     """A leader-local cache of where task inputs are stored."""
 
     def __init__(self) -> None:
-        self._holders: dict[tuple[JobId, StageName], tuple[int, SessionId]] = {}  # Tagged with the stage's version.
+        self._holders: dict[_Sources, tuple[int, SessionId]] = {}  # Tagged with the stage's version.
         self._hosts: HostDirectory | None = None
 
     def hosts(self, state: MasterState) -> "HostDirectory":
@@ -45,16 +47,18 @@ class InputLocator:
 
     def nearest(self, job: JobRecord, stage: Stage, partition: int) -> SessionId:
         """Return the worker that stores more than half of a task's input, or 0. The worker may no longer be live."""
-        source = job.source(stage, partition)
-        if source is None:
+        inputs = [one for one in job.inputs_of(stage, partition) if one.kind != EdgeKind.BROADCAST]
+        sources = [one.source for one in inputs]
+        if not inputs:
             return SessionId(0)
-        if stage.reads_same_partition:
-            return SessionId(source.owner[partition] if partition < len(source.owner) else 0)
-        key = job.submit.job, source.spec.name
+        if inputs[0].kind == EdgeKind.ONE_TO_ONE:
+            outputs = [(one.bytes[partition], one.owner[partition]) for one in sources if partition < len(one.owner)]
+            return SessionId(max(outputs)[1] if outputs else 0)
+        key = job.submit.job, tuple(source.spec.name for source in sources)
         version, holder = self._holders.get(key, (-1, SessionId(0)))
-        if version != source.version:
-            holder = _main_holder(source)
-            self._holders[key] = source.version, holder
+        if version != (current := sum(source.version for source in sources)):
+            holder = _main_holder(sources)
+            self._holders[key] = current, holder
         return holder
 
     def keep_only(self, jobs: Container[JobId]) -> None:
@@ -64,12 +68,13 @@ class InputLocator:
             self._hosts.keep_only(jobs)
 
 
-def _main_holder(source: Stage) -> SessionId:
-    """Return the worker that stores more than half of a stage's output bytes, or 0."""
+def _main_holder(sources: list[Stage]) -> SessionId:
+    """Return the worker that stores more than half of the bytes of these stages' output, or 0."""
     held: dict[int, int] = {}
-    if len(source.owner) <= _OUTPUTS_MAX:
-        for owner, size in zip(source.owner, source.bytes, strict=True):
-            held[owner] = held.get(owner, 0) + size
+    if sum(len(source.owner) for source in sources) <= _OUTPUTS_MAX:
+        for source in sources:
+            for owner, size in zip(source.owner, source.bytes, strict=True):
+                held[owner] = held.get(owner, 0) + size
     most = max(held, key=lambda owner: (held[owner], owner), default=0)
     return SessionId(most if most and 2 * held[most] > sum(held.values()) else 0)
 
@@ -118,7 +123,7 @@ class HostDirectory:
         self._version = -1
         self._keys: dict[SessionId, list[str]] = {}
         self._workers: dict[str, list[SessionId]] = {}  # By host key.
-        self._windows: dict[JobId, MapWindow] = {}
+        self._windows: dict[tuple[JobId, StageName], MapWindow] = {}
         self.has_several = False  # The workers span more than one host.
 
     def follow(self, state: MasterState) -> None:
@@ -137,11 +142,13 @@ class HostDirectory:
     def workers_on(self, host: DataHost) -> list[SessionId]:
         return sorted({id for key in host_keys(host.name, host.address) for id in self._workers.get(key, ())})
 
-    def maps_by_worker(self, job: JobRecord, locations: SplitLocations) -> dict[SessionId, list[list[int]]]:
+    def maps_by_worker(
+        self, job: JobRecord, stage: Stage, locations: SplitLocations
+    ) -> dict[SessionId, list[list[int]]]:
         """Return the lists of the job's MapWindow for each worker that has any."""
-        window = self._windows.get(job.submit.job)
-        if window is None or not window.is_current(job.first_stage):
-            window = self._windows[job.submit.job] = MapWindow(job.first_stage, locations)
+        window = self._windows.get((job.submit.job, stage.spec.name))
+        if window is None or not window.is_current(stage):
+            window = self._windows[job.submit.job, stage.spec.name] = MapWindow(stage, locations)
         if window.by_worker is None:
             window.by_worker = {}
             for host, partitions in window.by_host.items():
@@ -151,22 +158,22 @@ class HostDirectory:
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the windows of all other jobs."""
-        self._windows = {id: window for id, window in self._windows.items() if id in jobs}
+        self._windows = {key: window for key, window in self._windows.items() if key[0] in jobs}
 
 
 class DataLocalMaps:
     """Map placement for one job during one tick."""
 
     def __init__(
-        self, state: MasterState, job: JobRecord, hosts: HostDirectory, capacity: WorkerCapacity,
+        self, state: MasterState, job: JobRecord, stage: Stage, hosts: HostDirectory, capacity: WorkerCapacity,
         fitting: FittingWorkers, failures: Failures,
     ) -> None:  # fmt: skip
         self._state, self._job, self._hosts, self._capacity, self._fitting = state, job, hosts, capacity, fitting
         self._failures = failures
         self._placed: set[int] = set()
-        stage = self._stage = job.first_stage
+        self._stage = stage
         self._locations = state.blobs.locations(stage.spec.locations)
-        self._local = hosts.maps_by_worker(job, self._locations)
+        self._local = hosts.maps_by_worker(job, stage, self._locations)
         self._free = [
             (capacity.free[id] - capacity.slots_of[id], id) for id in self._local.keys() & capacity.free.keys()
         ]

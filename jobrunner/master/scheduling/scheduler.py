@@ -40,7 +40,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, line_of
 from jobrunner.master.state.resources import fits_any, needs_more
 from jobrunner.master.state.tasks import Stage
-from jobrunner.protocol.client import SubmitJob
+from jobrunner.protocol.client import SubmitJob, is_linear
 from jobrunner.protocol.values import ResourceRequest, TaskKind
 from jobrunner.protocol.worker import CHAINED_MAX, OLD_CHAINED_MAX
 
@@ -66,6 +66,8 @@ _FEW_REDUCES = 3
 
 def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: bool) -> bool:
     """Return whether a job's tasks can run as one chain on a worker. Each task must take a single slot."""
+    if not is_linear(job.stages):  # A chained attempt waits for exactly one other.
+        return False
     tasks = [spec.tasks for spec in job.stages]
     few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
     reduces_max = min(max(few, free_slots), CHAINED_MAX) if level >= TINY_JOBS_LEVEL else OLD_CHAINED_MAX
@@ -195,7 +197,7 @@ class Placer:
         self._fitting = FittingWorkers(state, capacity, lambda job: memory.is_overdue(job, now))
         self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_more`.
         self._tasks: dict[JobId, OpenTasks] = {}
-        self._data_local: dict[JobId, DataLocalMaps] = {}
+        self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
         self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
         self._with_short: set[SessionId] = set()  # Workers for which `_runs_short` is known to be true.
@@ -311,6 +313,8 @@ class Placer:
         id, holds = job.submit.job, False
         while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
             assert tasks.stage is not None
+            if tasks.stage.spec.locations:  # `next` has advanced to this stage.
+                return self._place_map(job, tasks, None, most)
             name = tasks.stage.spec.name
             needs, failed = (
                 self._fitting.resource_request_of(job, tasks.stage, partition),
@@ -383,6 +387,8 @@ class Placer:
         failing = self._failures.count_of(id)
         while places and (partition := tasks.next(wanted)) is not None:
             assert tasks.stage is not None
+            if tasks.stage.spec.locations:  # `next` has advanced to this stage.
+                return bool(self._place_map(job, tasks, places, inf))
             if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
                 tasks.passed += 1
                 continue
@@ -390,7 +396,7 @@ class Placer:
             refuses = None
             if failed is not None or job.exclusions.has_any:
                 refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
-            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.reads else None
+            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.inputs else None
             session = places.take(refuses, first=nearest)
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
@@ -406,15 +412,15 @@ class Placer:
 
     def _place_map(self, job: JobRecord, tasks: OpenTasks, places: LeastLoaded | None, most: float) -> int:
         """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
-        id, name = job.submit.job, job.first_stage.spec.name
-        maps = self._data_local.get(id)
+        assert tasks.stage is not None
+        id, stage, name = job.submit.job, tasks.stage, tasks.stage.spec.name
+        maps = self._data_local.get((id, name))
         if maps is None:
             from jobrunner.master.scheduling.locality import DataLocalMaps  # Not needed on single-host clusters.
 
             hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
-            maps = self._data_local[id] = DataLocalMaps(
-                self._state, job, hosts, self._capacity, self._fitting, failures
-            )
+            maps = DataLocalMaps(self._state, job, stage, hosts, self._capacity, self._fitting, failures)
+            self._data_local[id, name] = maps
         taken = maps.take(places, most)
         if maps.is_exhausted:
             tasks.leave_stage()
@@ -468,7 +474,7 @@ class Placer:
 
         A job or queue that could exceed its slot limit gets its slots in fair-share order instead.
         """
-        if job.stages and job.stages[0].locations and self._locator.hosts(self._state).has_several:
+        if any(spec.locations for spec in job.stages) and self._locator.hosts(self._state).has_several:
             return  # The map should run on the host that stores its input.
         set_up, capacity = self.placements[-1], self._capacity
         is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
@@ -523,6 +529,6 @@ class Placer:
 
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
         """Return the workers on the hosts of the job's first split, which may have access when others do not."""
-        blob = job.first_stage.spec.locations
+        blob = next((stage.spec.locations for stage in job.split_stages if stage.spec.locations), None)
         hosts = self._state.blobs.locations(blob).of(0) if blob else []
         return {id for host in hosts for id in self._locator.hosts(self._state).workers_on(host)}

@@ -25,7 +25,6 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskState
-from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import HeldAttempt
 
 SLOW_FACTOR = 2.0
@@ -166,10 +165,10 @@ class StragglerFinder:
 
 def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
     """Return a partition's size relative to the average if it is known to be large, otherwise 1.0."""
-    maps = job.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
-    if maps is None or maps.sizes is None or partition in stage.splits:
+    sizes = job.partition_sizes(stage)
+    if sizes is None or partition in stage.splits:
         return 1.0
-    return max(1.0, maps.sizes.bytes.get(partition, 0) * stage.spec.tasks / max(1, maps.sizes.total_bytes))
+    return max(1.0, sizes.bytes.get(partition, 0) * stage.spec.tasks / max(1, sizes.total_bytes))
 
 
 def _budget_left(job: JobRecord) -> int:

@@ -20,6 +20,7 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
 from jobrunner.master.state.commands import (
+    GRAPH_LEVEL,
     HOSTS_LEVEL,
     TINY_JOBS_LEVEL,
     AnyCommand,
@@ -35,6 +36,7 @@ from jobrunner.master.state.commands import (
     PutChunk,
     RegisterSession,
     Submit,
+    check_level,
     job_at_level,
 )
 from jobrunner.master.state.model import MasterState
@@ -71,6 +73,7 @@ from jobrunner.protocol.client import (
     TransferLeadership,
     Transferred,
     WaitJob,
+    is_linear,
 )
 from jobrunner.protocol.cluster import (
     AddMaster,
@@ -360,16 +363,19 @@ class Requests:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
         if message.job not in self._master.state.jobs:
             self._check_new(message)
-        if name := message.stages[0].locations:
+        for spec in (spec for spec in message.stages if spec.locations):
             from jobrunner.protocol.locations import check_locations  # Unused on single-host clusters.
 
-            for data in filter(None, (blobs.get(name), self._master.state.blobs.get(name))):
-                check_locations(data, splits=message.stages[0].tasks)
+            for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.get(spec.locations))):
+                check_locations(data, splits=spec.tasks)
         if guard := message.guard or self._master.settings.output.guard:
             from jobrunner.external_locks.address import check_external_lock  # Lazy: rarely needed.
 
             check_external_lock(guard, message.output)
             message = msgspec.structs.replace(message, guard=guard)
+        check_level(message, max(controller.level, self._master.state.level))
+        if self._master.state.level < GRAPH_LEVEL and not is_linear(message.stages):
+            raise Unavailable("the masters are raising their log level")
         message = job_at_level(message, self._master.state.level)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)
         existing: bool = await self._propose_with_follow_ups(controller, command)
@@ -545,7 +551,8 @@ def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int)
                 blobs += found
                 budget -= size
             continue
-        request = (start.attempt.job, start.kind is TaskKind.PUBLISH, start.reads, start.version)
+        versions = tuple((edge.stage, edge.version) for edge in start.inputs)
+        request = (start.attempt.job, start.kind is TaskKind.PUBLISH, versions)
         if request not in seen and budget >= _RESPONSE_BYTES:
             seen.add(request)
             answer = _first_response(state, start)
@@ -559,8 +566,8 @@ def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | 
     """Return the response to the attempt's first request, if it is small."""
     job = start.attempt.job
     try:
-        if start.reads:
-            outputs = jobs.map_outputs(state, job, start.reads, start.version, bytes_max=_RESPONSE_BYTES)
+        if len(inputs := start.inputs) == 1:  # An instruction carries at most one response for each attempt.
+            outputs = jobs.map_outputs(state, job, inputs[0].stage, inputs[0].version, bytes_max=_RESPONSE_BYTES)
             return None if outputs.more else outputs
         if start.kind is TaskKind.PUBLISH:
             winners = jobs.winners(state, job, bytes_max=_RESPONSE_BYTES)

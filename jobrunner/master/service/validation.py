@@ -26,7 +26,17 @@ from jobrunner.master.state.commands import Kill
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, merges_name
-from jobrunner.protocol.client import GetAttempts, KillJob, ListJobs, PutBlob, StageSpec, SubmitJob, SubmitWithBlobs
+from jobrunner.protocol.client import (
+    GetAttempts,
+    KillJob,
+    ListJobs,
+    PutBlob,
+    StageSpec,
+    SubmitJob,
+    SubmitWithBlobs,
+    check_graph,
+    is_linear,
+)
 from jobrunner.protocol.cluster import AddMaster, DrainWorker
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, TaskKind, Weights
 from jobrunner.protocol.worker import (
@@ -113,14 +123,19 @@ def kills_of_invalid_jobs(state: MasterState) -> Iterator[Kill]:
 
 def _check_stages(job: SubmitJob) -> None:
     reserved = {*COMMIT_KINDS, *(merges_name(spec.name) for spec in job.stages)}
-    for position, spec in enumerate(job.stages):
+    for spec in job.stages:
         _check_form("stage", spec.name, _STAGE_NAME, "up to 32 letters, digits, and _ . -")
         if spec.name in reserved:
             raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
-        _check_stage(spec, job.stages[position - 1] if position else None, is_last=spec is job.stages[-1])
+        _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
+    if not is_linear(job.stages):
+        check_graph(job.stages)
+        return
+    for position, spec in enumerate(job.stages):
+        _check_linear_stage(spec, job.stages[position - 1] if position else None, is_last=spec is job.stages[-1])
 
 
-def _check_stage(spec: StageSpec, before: StageSpec | None, *, is_last: bool) -> None:
+def _check_linear_stage(spec: StageSpec, before: StageSpec | None, *, is_last: bool) -> None:
     """Check that a stage continues a pipeline of maps and reduces, whose last stage writes the output."""
     if spec.kind != TaskKind.MAP and (spec.kind != TaskKind.REDUCE or before is None):
         raise SpecError(f"stage {spec.name}: found kind {spec.kind}, allowed: map, or reduce after another stage")
@@ -128,7 +143,6 @@ def _check_stage(spec: StageSpec, before: StageSpec | None, *, is_last: bool) ->
         raise SpecError(f"stage {spec.name}: each stage must read the one before it, and only the last one is final")
     if before is not None and spec.kind == TaskKind.MAP and spec.tasks != before.tasks:
         raise SpecError(f"stage {spec.name}: found {spec.tasks} tasks, allowed: {before.tasks}, as in {before.name}")
-    _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
 
 
 def _check_job_with_blobs(message: SubmitWithBlobs) -> None:
@@ -211,9 +225,10 @@ def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
     """Drop the weights of a map output if they are invalid. They are only a hint for balancing reduces."""
     if item.weights is None:
         return item
-    readers = [spec for spec in job.submit.stages if spec.reads == item.attempt.stage] if job is not None else []
+    stages = job.submit.stages if job is not None else []
+    readers = [spec for spec in stages if any(edge.source == item.attempt.stage for edge in spec.inputs)]
     # A job that keeps bad records has an extra partition for them, and is never split.
-    partitions = readers[0].tasks + (job.submit.split is None) if job is not None and readers else 0
+    partitions = min(spec.tasks for spec in readers) + (job.submit.split is None) if job is not None and readers else 0
     return item if _are_valid(item.weights, partitions) else replace(item, weights=None)
 
 

@@ -6,12 +6,12 @@ clock and are for display only.
 
 import msgspec
 
-from jobrunner.errors import LogTooNew
+from jobrunner.errors import LogTooNew, Refused
 from jobrunner.external_locks.table import ExternalLockResponse
 from jobrunner.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.protocol.client import SubmitJob
+from jobrunner.protocol.client import SubmitJob, is_linear
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
@@ -19,11 +19,12 @@ from jobrunner.spec.settings import NotificationEvent
 
 # The highest log level that this version supports. A change needs a new level if older versions would not recognize a
 # command or would apply it differently. The leader raises the level once all masters support it.
-LEVEL = 3
+LEVEL = 4
 LOCATIONS_LEVEL = 2  # Adds `StageSpec.locations`.
 TINY_JOBS_LEVEL = 2  # Adds PutAndSubmit, and allows more than three attempts to be chained to one predecessor.
 LATE_KILL_LEVEL = 2  # A job that is killed while committing ends as killed instead of failed.
 HOSTS_LEVEL = 3  # The masters track each host's access to paths, and all retries are bounded.
+GRAPH_LEVEL = 4  # From this level on, the stages of a job may be any DAG, and may write several outputs.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -83,6 +84,15 @@ def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
         job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
     is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
     return job.located(Hash("")) if is_too_new else job
+
+
+def check_level(job: SubmitJob, level: int) -> None:
+    """Raise Refused for a job that masters of this log level cannot run."""
+    if level < GRAPH_LEVEL and not is_linear(job.stages):
+        raise Refused(
+            f"job {job.job}: a branching stage graph or a named output needs log level {GRAPH_LEVEL}, but the cluster "
+            f"is at level {level}: upgrade all masters, and keep them running until the level is raised"
+        )
 
 
 class Kill(Command, frozen=True):

@@ -17,10 +17,12 @@ from jobrunner.master.state.job_lifecycle import (
     next_phase,
     public_state,
 )
-from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState, merges_name, reduces_name
+from jobrunner.master.state.tasks import COMMIT_KINDS, PartitionSizes, Stage, TaskState, merges_name, reduces_name
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
+    Edge,
+    EdgeKind,
     HistoryEvent,
     JobError,
     JobState,
@@ -29,7 +31,7 @@ from jobrunner.protocol.client import (
     SubmitJob,
 )
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
-from jobrunner.protocol.worker import Denial
+from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.spec.file_counts import too_many_bad_records
 
 # --- exclusions -------------------------------------------------------------------------------------------------------
@@ -196,6 +198,29 @@ class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
 TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
 
 
+class TaskInput(msgspec.Struct, frozen=True):
+    """The map output that one task reads over one edge. `share` None: its own partition of every output."""
+
+    source: Stage
+    kind: EdgeKind
+    share: Share | None = None
+
+    @property
+    def is_available(self) -> bool:
+        """False while some of this output is lost and being recomputed."""
+        if self.kind == EdgeKind.ONE_TO_ONE and self.share is not None:
+            return self.source.state_of(self.share.first) == TaskState.DONE
+        return self.source.complete
+
+    @property
+    def digest(self) -> int | None:
+        """The digest of the recorded output, or None if some of it is not recorded."""
+        source, share = self.source, self.share
+        if share is not None and self.kind != EdgeKind.BROADCAST:
+            return source.digest_of(share.first, share.last)
+        return source.digest_sum if source.recorded == source.spec.tasks else None
+
+
 class JobRecord(msgspec.Struct):
     """A job's state. `stages` run user functions; each of `commit_stages` is one task on the output directory."""
 
@@ -211,8 +236,9 @@ class JobRecord(msgspec.Struct):
     workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
     version: int = 0
     story: JobEventLog = msgspec.field(default_factory=JobEventLog)
-    schema: str = ""  # The narrowest schema that covers all sealed tables, or "" if there are none.
-    has_mixed_schemas: bool = False  # The schema of some sealed table differs from `schema`.
+    # For each output with tables, the narrowest schema that holds the values of all its sealed tables.
+    schemas: dict[str, str] = msgspec.field(default_factory=dict)
+    has_mixed_schemas: bool = False  # Some sealed table has a narrower schema than its output.
     is_counted: bool = False  # All partitions were sealed once, so the counters of rewritten ones are ignored.
     submitted_ms: int = 0  # On the masters' clock. `submit` has the client's timestamp.
     unsuccessful_count: int = 0  # Total number of attempts added to `unsuccessful`.
@@ -240,14 +266,14 @@ class JobRecord(msgspec.Struct):
         return is_cleaned_up(self.phase)
 
     @property
-    def first_stage(self) -> Stage:
-        """The maps that read the job's input."""
-        return next(iter(self.stages.values()))
+    def split_stages(self) -> list[Stage]:
+        """The stages that read the job's input."""
+        return [stage for stage in self.stages.values() if stage.spec.reads_splits]
 
     @property
     def awaits_first_task(self) -> bool:
         """Return whether the job is set up but has never had a task assigned."""
-        return self.phase == JobPhase.RUNNING and not self.first_stage.started
+        return self.phase == JobPhase.RUNNING and not any(stage.started for stage in self.stages.values())
 
     @property
     def running_count(self) -> int:
@@ -283,6 +309,10 @@ class JobRecord(msgspec.Struct):
     def final_stages(self) -> list[Stage]:
         return [stage for stage in self.stages.values() if stage.spec.final]
 
+    def schema_of(self, stage: Stage) -> str:
+        """Return the schema of the output that a stage writes, or "" if it has no sealed table."""
+        return self.schemas.get(stage.spec.output, "") if stage.spec.final else ""
+
     def all_sealed(self) -> bool:
         return all(stage.complete for stage in self.final_stages())
 
@@ -290,16 +320,25 @@ class JobRecord(msgspec.Struct):
     def may_commit(self) -> bool:
         return self.all_sealed() and not self.lacks_lock
 
+    def parents(self, stage: Stage) -> list[Stage]:
+        """Return the source of each of a stage's edges."""
+        return [self.stages[edge.source] for edge in stage.spec.inputs]
+
+    def edges_from(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
+        """Return the consumer and kind of each edge from a stage. Merges and reduces both read the map output."""
+        if reduces := self.reduces_of(name):
+            return [(reduces, EdgeKind.SHUFFLE)]
+        return [(one, edge.kind) for one in self.stages.values() for edge in one.spec.inputs if edge.source == name]
+
     def readers(self, name: StageName) -> list[Stage]:
-        """Return the stages that read this stage's output. Merges and reduces both read the map output."""
-        reduces = self.reduces_of(name)
-        return [reduces] if reduces else [stage for stage in self.stages.values() if stage.spec.reads == name]
+        """Return the stages that read this stage's output, each once."""
+        return list({stage.spec.name: stage for stage, _ in self.edges_from(name)}.values())
 
     def dependents(self, name: StageName) -> list[Stage]:
         """Return the stages that depend on this stage's output, directly or transitively."""
         depends = {name: None}
         for other, stage in self.stages.items():
-            if stage.spec.reads in depends:
+            if any(edge.source in depends for edge in stage.spec.inputs):
                 depends[other] = None
         return [self.stages[other] for other in depends if other != name]
 
@@ -313,52 +352,80 @@ class JobRecord(msgspec.Struct):
         reduces = self.reduces_of(name)
         if reduces is not None:
             return any(reduces.state_of(partition) != TaskState.DONE for partition in reduces.splits)
-        return any(not stage.complete for stage in self.readers(name) if stage.spec.kind != TaskKind.MERGE)
+        return bool(self._unfinished_edges(name))
+
+    def _unfinished_edges(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
+        """Return the edges from a stage whose consumers have unfinished tasks.
+
+        The merges of a linear job do not count: once their reduces are done, the job commits and they are revoked.
+        """
+        edges = ((stage, kind) for stage, kind in self.edges_from(name) if not stage.complete)
+        return [(stage, kind) for stage, kind in edges if stage.spec.kind != TaskKind.MERGE or stage.spec.edges]
 
     def needed_outputs(self, name: StageName, partitions: Iterable[int]) -> list[int]:
         """Filter a stage's partitions to those whose output an unfinished task may still read."""
         if not self.output_needed(name):
             return []
-        readers = [stage for stage in self.readers(name) if stage.reads_same_partition]
-        return [p for p in partitions if all(stage.state_of(p) != TaskState.DONE for stage in readers)]
+        edges = self._unfinished_edges(name)
+        if any(kind != EdgeKind.ONE_TO_ONE for _, kind in edges):
+            return list(partitions)
+        return [p for p in partitions if any(stage.state_of(p) != TaskState.DONE for stage, _ in edges)]
 
     def input_lost(self, stage: Stage, partition: int) -> bool:
         """Return whether part of this task's input was lost and is being recomputed."""
-        source = self.source(stage, partition)
-        if source is None:
-            return False
-        return source.state_of(partition) != TaskState.DONE if stage.reads_same_partition else not source.complete
+        return not all(one.is_available for one in self.inputs_of(stage, partition))
 
-    def source(self, stage: Stage, partition: int) -> Stage | None:
-        """Return the stage whose output a task reads, or None if the task reads the job's input."""
-        if partition in stage.splits:
-            return self.stages[merges_name(stage.spec.name)]
-        return self.stages[stage.spec.reads] if stage.spec.reads else None
+    def input_digest(self, stage: Stage, partition: int) -> int | None:
+        """Return the digest over all edges that a valid result of a task has, or None if some input is not recorded."""
+        digests = []
+        for one in self.inputs_of(stage, partition):
+            if (digest := one.digest) is None:
+                return None
+            digests.append(digest)
+        return combine_digests(digests)
 
-    def share(self, stage: Stage, partition: int) -> Share | None:
-        """Return the part of its source that a task reads, or None for the default: its partition of every output."""
+    def inputs_of(self, stage: Stage, partition: int) -> list[TaskInput]:
+        """Return the map output that a task reads, in the order of its stage's edges."""
+        return [self._input_of(stage, partition, edge) for edge in stage.spec.inputs]
+
+    def _input_of(self, stage: Stage, partition: int, edge: Edge) -> TaskInput:
+        source = self.stages[edge.source]
+        if edge.kind == EdgeKind.ONE_TO_ONE:
+            return TaskInput(source, edge.kind, Share(0, partition, partition + 1))
+        if edge.kind == EdgeKind.BROADCAST:
+            return TaskInput(source, edge.kind, Share(0, 0, source.spec.tasks))
         if partition in stage.splits:
             first, merges = stage.splits[partition]
-            return Share(0, first, first + merges)
-        if stage.reads_same_partition:
-            return Share(0, partition, partition + 1)
+            return TaskInput(self.stages[merges_name(stage.spec.name)], edge.kind, Share(0, first, first + merges))
         reduces = self.reduces_of(stage.spec.name)
         if reduces is None:
-            return None
+            return TaskInput(source, edge.kind)
         split, position, merges = reduces.split_of(partition)
-        maps = self.stages[stage.spec.reads].spec.tasks
-        return Share(split, maps * position // merges, maps * (position + 1) // merges)
+        maps = source.spec.tasks
+        return TaskInput(source, edge.kind, Share(split, maps * position // merges, maps * (position + 1) // merges))
+
+    def shuffle_parents(self, stage: Stage) -> list[Stage]:
+        """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
+        edges = stage.spec.inputs if stage.spec.kind == TaskKind.REDUCE else ()
+        return [self.stages[edge.source] for edge in edges if edge.kind == EdgeKind.SHUFFLE]
+
+    def partition_sizes(self, stage: Stage) -> PartitionSizes | None:
+        """Return the sizes of a reduce stage's partitions over all its shuffle edges, or None if they are unknown."""
+        known = [maps.sizes for maps in self.shuffle_parents(stage) if maps.sizes is not None]
+        return PartitionSizes.combine(known) if len(known) > 1 else next(iter(known), None)
 
     def split_skewed(self, maps: Stage) -> None:
         """Add merge stages for the skewed partitions of a complete map stage.
 
         Reduce stages that have already started are not split, because they read the map output directly.
+        A stage with several shuffle edges is not split either, because a merge reads only one.
         """
         rule, sizes = self.submit.split, maps.sizes
         if rule is None or sizes is None:
             return
-        for reduces in list(self.stages.values()):
-            if reduces.spec.reads != maps.spec.name or reduces.spec.kind != TaskKind.REDUCE or reduces.started:
+        for reduces in self.readers(maps.spec.name):
+            spec, parents = reduces.spec, self.shuffle_parents(reduces)
+            if len(parents) != 1 or parents[0] is not maps or reduces.started or (spec.edges and not spec.is_foldable):
                 continue
             name = merges_name(reduces.spec.name)
             splits = sizes.splits(rule, partitions=reduces.spec.tasks, maps=maps.spec.tasks)
@@ -366,7 +433,8 @@ class JobRecord(msgspec.Struct):
                 continue
             reduces.splits = splits
             count = sum(merges for _, merges in splits.values())
-            merges = Stage(StageSpec(name, TaskKind.MERGE, count, final=False, reads=maps.spec.name))
+            edges = tuple(edge for edge in spec.edges if edge.kind == EdgeKind.SHUFFLE)
+            merges = Stage(StageSpec(name, TaskKind.MERGE, count, final=False, reads=spec.reads, edges=edges))
             before = list(self.stages.items())
             self.stages.clear()
             for other, stage in before:
@@ -378,7 +446,7 @@ class JobRecord(msgspec.Struct):
 
     def inputs_complete(self, stage: Stage) -> bool:
         """Return whether all of a stage's input is available. Until then, none of its tasks is assigned."""
-        return not stage.spec.reads or self.stages[stage.spec.reads].complete
+        return all(self.stages[edge.source].complete for edge in stage.spec.inputs)
 
     def held_back(self, stage: Stage) -> Collection[int]:
         """Return the split partitions of a stage that are still waiting for their merges."""
@@ -404,10 +472,10 @@ class JobRecord(msgspec.Struct):
     def next_tasks(self, stage: Stage, count: int) -> list[int]:
         """Return up to `count` tasks to start next, largest partition first where sizes are known."""
         held = self.held_back(stage)
-        maps = self.stages.get(stage.spec.reads) if stage.spec.kind == TaskKind.REDUCE else None
-        if maps is None or maps.sizes is None or count <= 0:
+        sizes = self.partition_sizes(stage)
+        if sizes is None or count <= 0:
             return stage.next_open(count, held)
-        known = (p for p in maps.sizes.largest() if 0 <= p < stage.spec.tasks and p not in held)
+        known = (p for p in sizes.largest() if 0 <= p < stage.spec.tasks and p not in held)
         large = [p for p in known if stage.state_of(p) == TaskState.OPEN][:count]
         return large + stage.next_open(count - len(large), {*held, *large})
 

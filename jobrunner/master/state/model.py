@@ -541,9 +541,9 @@ class MasterState:
         self.locks.release_path(job.submit.output, job.submit.job)
         self.service.names.unreserve(OUTPUT_PREFIX + job.submit.output, job.submit.job, self.at_ms)
         for stage in job.stages.values():
-            maps = job.stages.get(stage.spec.reads)
-            if maps is not None and maps.sizes is not None and stage.spec.kind == TaskKind.REDUCE:
-                maps.sizes.keep_shown(stage.spec.tasks)
+            for maps in job.shuffle_parents(stage):
+                if maps.sizes is not None:
+                    maps.sizes.keep_shown(stage.spec.tasks)
         self.guards.finish(job.submit.job)
         job.losses, job.exclusions = {}, job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)

@@ -36,6 +36,7 @@ from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionS
 from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
+from jobrunner.protocol.values import MAIN_OUTPUT
 
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
@@ -89,7 +90,7 @@ class _Job(_Part, frozen=True):
     workers_used: list[SessionId]
     version: int
     story: SavedEventLog
-    schema: str
+    schema: str  # Of the main output.
     has_mixed_schemas: bool
     is_counted: bool
     submitted_ms: int
@@ -103,6 +104,12 @@ class _JobWithHosts(_Job, frozen=True):
 
     exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
     losses: TaskLosses = msgspec.field(default_factory=dict)
+
+
+class _JobWithOutputs(_JobWithHosts, frozen=True):
+    """Written only if a named output has a schema, because masters below log level 4 reject this field."""
+
+    schemas: dict[str, str] = {}
 
 
 class _Lock(_Part, frozen=True):
@@ -156,7 +163,7 @@ class _State(_Part, frozen=True):
 
 _encoder = BigIntegerEncoder()
 _state_decoder = msgspec.msgpack.Decoder(_State, strict=False)
-_job_decoder = msgspec.msgpack.Decoder(_JobWithHosts, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_JobWithOutputs, strict=False)
 
 
 class SnapshotEncoder:
@@ -224,9 +231,13 @@ def _job(job: JobRecord) -> _Job:
         [_stage(stage) for stage in job.commit_stages.values()], job.counters, job.error, job.finished_ms,
         job.cleanup_error, job.unsuccessful, list(job.workers_used), job.version,
         SavedEventLog(job.story.ordinary, job.story.notable, job.story.count),
-        job.schema, job.has_mixed_schemas, job.is_counted, job.submitted_ms, job.unsuccessful_count, job.written,
-        job.lacks_lock,
+        job.schemas.get(MAIN_OUTPUT, ""), job.has_mixed_schemas, job.is_counted, job.submitted_ms,
+        job.unsuccessful_count, job.written, job.lacks_lock,
     )  # fmt: skip
+    if job.schemas.keys() - {MAIN_OUTPUT}:
+        return _JobWithOutputs(
+            **msgspec.structs.asdict(saved), exclusions=job.exclusions, losses=job.losses, schemas=job.schemas
+        )
     if not job.has_host_records:
         return saved
     return _JobWithHosts(**msgspec.structs.asdict(saved), exclusions=job.exclusions, losses=job.losses)
@@ -302,14 +313,15 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
             state.assigned.job_cleaned_up(id, job.workers_used)
 
 
-def _restore_job(saved: _JobWithHosts) -> JobRecord:
+def _restore_job(saved: _JobWithOutputs) -> JobRecord:
     return JobRecord(
         submit=saved.submit, phase=saved.phase, stages={one.spec.name: _restore_stage(one) for one in saved.stages},
         commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
         error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
         unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
         story=JobEventLog(saved.story.ordinary, saved.story.notable, saved.story.count),
-        schema=saved.schema, has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
+        schemas=saved.schemas or ({MAIN_OUTPUT: saved.schema} if saved.schema else {}),
+        has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
         submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
         lacks_lock=saved.lacks_lock, exclusions=saved.exclusions, losses=saved.losses,
     )  # fmt: skip

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
 from enum import IntEnum
 from heapq import heappop, heappush
 from itertools import islice
@@ -84,6 +84,20 @@ class PartitionSizes(msgspec.Struct):
             self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
         if len(self.bytes) > 2 * _PARTITIONS_KEPT or len(self.keys) > 2 * _KEYS_KEPT:
             self._keep_largest(_PARTITIONS_KEPT, _KEYS_KEPT)
+
+    @classmethod
+    def combine(cls, parents: Sequence[PartitionSizes]) -> PartitionSizes:
+        """Return the sums over the stages that shuffle into one reduce stage."""
+        total = cls(total_bytes=sum(one.total_bytes for one in parents))
+        for one in parents:
+            for partition, size in one.bytes.items():
+                total.bytes[partition] = total.bytes.get(partition, 0) + size
+                total.rows[partition] = total.rows.get(partition, 0) + one.rows[partition]
+            for key, rows in one.keys.items():
+                total.keys[key] = total.keys.get(key, 0) + rows
+        usual = [one.usual for one in parents if one.usual is not None]
+        total.usual = sum(usual) if usual else None
+        return total
 
     def _keep_largest(self, partitions: int, keys: int) -> None:
         self.bytes = {partition: self.bytes[partition] for partition in self.largest()[:partitions]}
@@ -238,11 +252,6 @@ class Stage(msgspec.Struct):
     # Run time histogram of finished attempts, as in StageStatus.
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
-
-    @property
-    def reads_same_partition(self) -> bool:
-        """Return whether task N reads only the output of upstream task N, as the maps of a later step do."""
-        return self.spec.kind == TaskKind.MAP and bool(self.spec.reads)
 
     @property
     def open_count(self) -> int:

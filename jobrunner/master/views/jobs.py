@@ -26,6 +26,7 @@ from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for
 from jobrunner.protocol.client import (
     ClusterEventLog,
+    EdgeKind,
     GetClusterEvents,
     GetHistory,
     JobError,
@@ -36,10 +37,11 @@ from jobrunner.protocol.client import (
     ListJobs,
     StageStatus,
     WorkerInfo,
+    is_linear,
     without_phases,
 )
 from jobrunner.protocol.cluster import Draining
-from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, TaskKind, WorkerLoad
+from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, WorkerLoad
 from jobrunner.protocol.views import Changes, JobChange, StageChange
 from jobrunner.protocol.worker import CHAINED_MAX, BlockOwner, MapOutputs, Winner, Winners
 
@@ -123,6 +125,7 @@ def job_status(
         message = f"{error.message} (and cleanup was abandoned: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
     cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
+    with_graph = not (in_list or is_linear(job.submit.stages))
     return JobStatus(
         job.submit.job,
         job.submit.name,
@@ -131,7 +134,7 @@ def job_status(
         job.submit.output,
         job.submit.submitted_ms,
         job.finished_ms,
-        [_stage_status(state, stage) for stage in job.stages.values()],
+        [_stage_status(state, stage, with_graph=with_graph) for stage in job.stages.values()],
         dict(sorted(job.counters.items())),
         error,
         job.cleaned_up,
@@ -175,7 +178,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     return msgspec.structs.replace(status, counters={OMITTED: len(status.counters)})
 
 
-def _stage_status(state: MasterState, stage: Stage) -> StageStatus:
+def _stage_status(state: MasterState, stage: Stage, *, with_graph: bool) -> StageStatus:
     attempts = dict(stage.ends)
     attempts["started"] = stage.started
     attempts["lost"] = stage.ends.get(EndCause.LOST_WORKER, 0)
@@ -184,16 +187,17 @@ def _stage_status(state: MasterState, stage: Stage) -> StageStatus:
     running = len(stage.running)
     if stage.spec.tasks <= CHAINED_MAX:
         running -= sum(map(state.assigned.follows, stage.running.values()))
-    return StageStatus(stage.spec.name, stage.spec.kind, stage.spec.tasks, stage.done, running, attempts,
-                       tuple(stage.run_times))  # fmt: skip
+    spec = stage.spec
+    edges, output = (spec.edges, spec.output if spec.final else "") if with_graph else ((), "")
+    return StageStatus(spec.name, spec.kind, spec.tasks, stage.done, running, attempts, tuple(stage.run_times), edges,
+                       output)  # fmt: skip
 
 
 def _skew(job: JobRecord) -> JobSkew | None:
     """Return the skew of the first reduce stage with known sizes."""
     for stage in job.stages.values():
-        for maps in job.stages.values():
-            if stage.spec.reads == maps.spec.name and stage.spec.kind == TaskKind.REDUCE and maps.sizes is not None:
-                return maps.sizes.shown(stage.spec.tasks, stage.splits)
+        if (sizes := job.partition_sizes(stage)) is not None:
+            return sizes.shown(stage.spec.tasks, stage.splits)
     return None
 
 
@@ -278,7 +282,7 @@ def _task_now(state: MasterState, job: JobRecord, task: TaskId) -> str:
     if job.ended:
         return f"never finished: the job is {job.state}"
     if not job.inputs_complete(stage):
-        maps = job.stages[stage.spec.reads]
+        maps = next(parent for parent in job.parents(stage) if not parent.complete)
         return f"waits for all of {maps.spec.name}: {maps.done} of {maps.spec.tasks} are done"
     if task.partition in job.held_back(stage):
         return "split: waits for its merges"
@@ -311,7 +315,7 @@ def map_outputs(
     owners = {id: place for place, id in enumerate(dict.fromkeys(stage.owner[rows]))}
     owner_column = list(map(owners.__getitem__, stage.owner[rows]))
     sessions = [state.sessions.live.get(SessionId(id)) for id in owners]
-    if None in sessions and not any(reader.reads_same_partition for reader in job.readers(name)):
+    if None in sessions and not any(kind == EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
         raise Refused(f"map output of {job_id}/{name} is gone: no partition needs it any more", job=job_id)
     return MapOutputs(
         stage.version,
@@ -343,12 +347,13 @@ def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: in
 
 
 def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[Winner]:
+    first = 0  # The job-wide number of the stage's first partition.
     for stage in job.final_stages():
         sealed = state.locks.winners[job.submit.job, stage.spec.name]
-        for partition in range(min(offset, stage.spec.tasks), stage.spec.tasks):
+        for partition in range(max(0, offset - first), stage.spec.tasks):
             winner = sealed[partition]
-            yield Winner(partition, winner.attempt, Token(winner.token), winner.files)
-        offset = max(0, offset - stage.spec.tasks)
+            yield Winner(first + partition, winner.attempt, Token(winner.token), winner.files)
+        first += stage.spec.tasks
 
 
 # --- the cluster ------------------------------------------------------------------------------------------------------

@@ -196,7 +196,8 @@ def _progress(job: JobRecord, wanted: str) -> str:
         if stage.complete:
             continue
         if not job.inputs_complete(stage):
-            parts.append(f"{stage.spec.name}: waits for {stage.spec.reads}")
+            missing = dict.fromkeys(parent.spec.name for parent in job.parents(stage) if not parent.complete)
+            parts.append(f"{stage.spec.name}: waits for {' and '.join(missing)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
         text += f" ({len(stage.extra)} of them slow, with a speculative attempt)" if stage.extra else ""

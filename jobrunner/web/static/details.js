@@ -162,12 +162,21 @@ const rest = (rows, shown, noun, show) => rows.length > shown.length
 export function output({ job, parts, files }, put) {
   if (!parts?.length) return nothing;
   const shown = parts.slice(0, files ?? BARS_MAX);
-  const stage = job.stages.at(-1).name;
+  const finals = job.stages.filter((stage) => stage.output);
+  // Partitions are numbered consecutively across the stages that write outputs.
+  const attemptOf = (part) => {
+    let task = part.partition;
+    for (const stage of finals) {
+      if (task < stage.tasks) return `${stage.name}/${task}/${part.attempt}`;
+      task -= stage.tasks;
+    }
+    return `${job.stages.at(-1).name}/${task}/${part.attempt}`;
+  };
   return section("Output", html`
     <table class="rows"><thead><tr><th>File</th><th class="number">Records</th><th class="number">Size</th><th>Attempt</th></tr></thead>
       <tbody>${shown.map((part) => html`
         <tr><td><code>${part.name}</code></td><td class="number">${count(part.records)}</td><td class="number">${bytes(part.bytes)}</td>
-          <td><a href=${href({ job: job.id, attempt: `${stage}/${part.partition}/${part.attempt}` })}>${stage}/${part.partition}/${part.attempt}</a></td></tr>`)}</tbody></table>${rest(parts, shown, "file", () => put({ files: Infinity }))}`, job.output);
+          <td><a href=${href({ job: job.id, attempt: attemptOf(part) })}>${attemptOf(part)}</a></td></tr>`)}</tbody></table>${rest(parts, shown, "file", () => put({ files: Infinity }))}`, job.output);
 }
 
 const STORY_MAX = 24;

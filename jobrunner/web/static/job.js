@@ -142,12 +142,19 @@ const flow = (job, now) => facts([
   ["But", job.not_promised.join("; ")],
 ]);
 
+// A stage's edges and output. Linear jobs have neither, because the order of the rows shows them.
+function links(stage) {
+  const sources = stage.edges.map((edge) => (edge.kind === "broadcast" ? `${edge.source} (broadcast)` : edge.source));
+  const text = [sources.length && `reads ${sources.join(", ")}`, stage.output && `writes ${stage.output}`].filter(Boolean).join("; ");
+  return text ? html` <small>${text}</small>` : "";
+}
+
 const stages = (job) => html`
   <table class="stages">
     <thead><tr><th>Stage</th><th>Progress</th><th class="number">Done</th><th class="number">Running</th>
       <th class="number">Failed</th><th class="number">Lost</th><th class="number">Median</th></tr></thead>
     <tbody>${job.stages.map((stage) => html`
-      <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}</th>
+      <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}${links(stage)}</th>
         <td>${bar(stage.done, stage.tasks, stage.running)}</td>
         <td class="number">${count(stage.done)} of ${count(stage.tasks)}</td>
         <td class="number">${count(stage.running)}</td>

@@ -23,6 +23,8 @@ from jobrunner.protocol.worker import (
     Ended,
     Failed,
     Forget,
+    GetMapOutputs,
+    GetWinners,
     HeldAttempt,
     Instruct,
     MapDone,
@@ -114,6 +116,13 @@ def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
 def outputs_here(start: Start, done: MapDone, owner: BlockOwner) -> MapOutputs:
     """Build the MapOutputs that a master would return for `start`, whose only input is the local output `done`."""
     return MapOutputs(start.version, [owner], [0], [done.attempt.attempt], [done.token], [done.digest], [done.bytes])
+
+
+def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
+    """Return the requests whose responses an attempt needs before it can run."""
+    if start.kind is TaskKind.PUBLISH:
+        return [GetWinners(start.attempt.job)]
+    return [GetMapOutputs(start.attempt.job, edge.stage, edge.version) for edge in start.inputs]
 
 
 # --- attempts --------------------------------------------------------------------------------------------------------
@@ -548,7 +557,7 @@ class Attempts:
         owner, size = attempt.owner if user else None, attempt.start.size
         slots_max = self.slots_max if user else self.commit_slots_max
         choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
-        if not choice.idle and attempt.start.reads and (queued := self._queue(attempt)):
+        if not choice.idle and attempt.start.inputs and (queued := self._queue(attempt)):
             return queued  # Queueing is faster than forking a new slot.
         actions = [action for idle in choice.to_evict for action in self._kill(idle, "evicted for another job")]
         if not choice.has_capacity:

@@ -18,6 +18,7 @@ import msgspec
 from jobrunner.clock import update_median
 from jobrunner.ids import JobId, SlotOwner, StageName, Token
 from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.client import is_linear
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
 from jobrunner.protocol.worker import CHAINED_MAX, Ended, HeldAttempt, Start
 
@@ -176,7 +177,7 @@ class PrefetchPolicy:
         """
         if start.kind is TaskKind.REDUCE and self._queue_max:
             return SMALL_JOB_QUEUE_MAX if self._maps_us.get(start.attempt.job, SMALL_JOB_US) < SMALL_JOB_US else 0
-        if start.kind is not TaskKind.MAP or start.reads:
+        if start.kind is not TaskKind.MAP or start.inputs:
             return 0
         median = self._median_us.get((start.attempt.job, start.attempt.stage), self._first_us)
         return 0 if median > SHORT_US else min(self._queue_max, int(QUEUE_US / max(median, 1.0)))
@@ -244,7 +245,7 @@ _UNUSED_S = 5.0  # Idle timeout for shared slots.
 def is_tiny(plan: JobPlan) -> bool:
     """Return whether a job has one map and few enough reduces to be assigned as a single chain."""
     tasks = [stage.tasks for stage in plan.stages]
-    return tasks[0] == 1 and max(tasks) <= CHAINED_MAX
+    return tasks[0] == 1 and max(tasks) <= CHAINED_MAX and is_linear(plan.stages)
 
 
 class SlotOwners:

@@ -359,7 +359,8 @@ class Agent:
             if is_known and len(self._idle_owners()) < _IDLE_MAX:
                 await self._import_modules(start, plan)
                 if self._pool.can_fork(owner := self._owners.owner(plan)):
-                    self.perform(self._core.expect(owner, plan.stages[0].tasks))
+                    first_tasks = sum(stage.tasks for stage in plan.stages if not stage.inputs)
+                    self.perform(self._core.expect(owner, first_tasks))
 
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job, owner = start.attempt.job, self._owners.owner(plan)

@@ -9,6 +9,7 @@ Small artifacts are piggybacked on the instruction instead.
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -16,7 +17,6 @@ import msgspec
 from jobrunner.errors import Unavailable
 from jobrunner.ids import Hash, JobId, SessionId
 from jobrunner.planner.plan import JobPlan, blob_hash, decode_plan
-from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
     GetMapOutputs,
@@ -30,7 +30,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.rpc.client import MasterClient
 from jobrunner.runtime.ipc import Outputs
 from jobrunner.spec.settings import Settings
-from jobrunner.worker.core.attempts import outputs_here
+from jobrunner.worker.core.attempts import outputs_here, requests_of
 from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob
 
 T = TypeVar("T")
@@ -69,22 +69,20 @@ class ArtifactCache:
         """Return the path of a blob, fetching it if necessary."""
         return await self._once(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
-    def cached_outputs(self, start: Start) -> Outputs | None:
-        """Return the result of `outputs` if it needs no fetch, else None."""
-        key = _outputs_key(start)
-        return Outputs() if key is None else self._outputs.get(key)
+    def cached_outputs(self, start: Start) -> tuple[Outputs, ...] | None:
+        """Return the result of `outputs` if it is cached, else None."""
+        try:
+            return tuple(self._outputs[_key_of(request)] for request in requests_of(start))
+        except KeyError:
+            return None
 
-    async def outputs(self, start: Start) -> Outputs:
-        """Return the MapOutputs that the attempt reads, or the Winners that it publishes, if any."""
-        key = _outputs_key(start)
-        if key is None:
-            return Outputs()
-        job = start.attempt.job
-        if start.reads:
-            request: GetMapOutputs | GetWinners = GetMapOutputs(job, start.reads, start.version)
-        else:
-            request = GetWinners(job)
-        return await self._once(self._outputs, key, lambda: self._fetch_outputs(key, request))
+    async def outputs(self, start: Start) -> tuple[Outputs, ...]:
+        """Return the MapOutputs of each edge of an attempt, or the Winners that it publishes."""
+        found = []
+        for request in requests_of(start):
+            key = _key_of(request)
+            found.append(await self._once(self._outputs, key, partial(self._fetch_outputs, key, request)))
+        return tuple(found)
 
     def keep_piggyback(self, message: Instruct) -> None:
         """Cache the artifacts piggybacked on an instruction. After a disk error, they are fetched later."""
@@ -94,13 +92,14 @@ class ArtifactCache:
                 if ("blob", name) not in self._files:
                     self._files[("blob", name)] = keep_blob(self._directory, name, blob)
             for start in message.items:
-                if isinstance(start, Start) and start.token in message.answers and (key := _outputs_key(start)):
-                    self._outputs[key] = self._keep_outputs(key, message.answers[start.token])
+                if isinstance(start, Start) and start.token in message.answers:
+                    for key in map(_key_of, requests_of(start)[:1]):
+                        self._outputs[key] = self._keep_outputs(key, message.answers[start.token])
 
     def keep_source(self, start: Start, done: MapDone, session: SessionId, address: str) -> None:
         """Cache the location of an attempt's locally produced input. After a disk error, it is fetched later."""
-        key, owner = _outputs_key(start), BlockOwner(session, self._directory.uuid, address)
-        if key is not None:
+        owner = BlockOwner(session, self._directory.uuid, address)
+        for key in map(_key_of, requests_of(start)[:1]):
             with contextlib.suppress(OSError):
                 self._outputs[key] = self._keep_outputs(key, outputs_here(start, done, owner))
 
@@ -157,13 +156,10 @@ class ArtifactCache:
             del self._fetching[key]
 
 
-def _outputs_key(start: Start) -> Key | None:
-    """Return the key of the outputs that an attempt needs, or None."""
-    if start.reads:
-        return ("outputs", start.attempt.job, start.reads, str(start.version))
-    if start.kind is TaskKind.PUBLISH:
-        return ("winners", start.attempt.job)
-    return None
+def _key_of(request: GetMapOutputs | GetWinners) -> Key:
+    if isinstance(request, GetWinners):
+        return ("winners", request.job)
+    return ("outputs", request.job, request.stage, str(request.version))
 
 
 def _rows(response: msgspec.Struct) -> int:

@@ -38,7 +38,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
         elif start.kind is TaskKind.PUBLISH:
-            committer.publish(msgspec.msgpack.decode(run.outputs.read(), type=Winners, strict=False))
+            committer.publish(msgspec.msgpack.decode(run.outputs[0].read(), type=Winners, strict=False))
         elif start.kind is TaskKind.RETRACT:
             outcome = committer.retract()
         else:
@@ -107,8 +107,8 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
-    spec = next((spec for spec in plan.stages if spec.name == start.attempt.stage), None)
-    files = [piece.file for piece in plan.splits[start.attempt.partition]] if spec and not spec.reads else []
+    spec = plan.find_stage(start.attempt.stage)
+    files = [piece.file for piece in plan.splits[plan.split_of(start.attempt)]] if spec and spec.reads_splits else []
     if isinstance(error, InputChanged):
         changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])

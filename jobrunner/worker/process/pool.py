@@ -303,7 +303,7 @@ class Pool:
         slot = self._slots[number]
         slot.output.add_attempt(make_log)
         slot.attempts.send(run)
-        if slot.output.attempts > 1 and not run.start.reads:  # Short maps: poll to read reports in batches.
+        if slot.output.attempts > 1 and not run.outputs:  # Short maps: poll to read reports in batches.
             slot.link.listen(False)
             if self._poll_timer is None:
                 self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)

@@ -133,7 +133,7 @@ class SlotProcess:
         self._plan = self._code.plan
         if refusal := _refuse_without_access(start, self._plan):
             return refusal
-        stage = self._stages[start.reads if start.kind is TaskKind.MERGE else start.attempt.stage]
+        stage = self._stages[start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage]
         self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
         may_share = not self._spent and is_tiny(stage.plan)
         count_before = _count_threads_and_children() if may_share else 0

@@ -69,6 +69,7 @@ from jobrunner.web.routes import StreamResult, TextResponse
 from tests.faults.fuzz.master import SETTINGS, FuzzedMaster, through_wire
 from tests.faults.fuzz.values import ExtremeValues, Live, variants
 from tests.support.master_invariants import check_state
+from tests.support.stage_graphs import GRAPHS
 
 REQUESTS = [kind for kind in variants(AnyMessage) if kind in FuzzedMaster().requests._handlers]
 COMMANDS = variants(AnyCommand)
@@ -93,6 +94,7 @@ def live_values(state: MasterState) -> Live:
             live[AttemptId] += [AttemptId(id, stage.spec.name, *row) for row in enumerate(stage.last_attempt[:4])]
     live[TaskId] = [attempt.task for attempt in live[AttemptId]]
     live["job", str], live["stage", str] = live[JobId], live[StageName]
+    live["output", str] = ["main", "side", "/out"]
     live["name", str] = live["key", str] = [*state.service.names.locks, "x"]
     live["partition", int] = live["worker", int] = live["lowest", int] = live["ticket", int] = [0, 1, 2]
     return live
@@ -139,10 +141,13 @@ class HonestPeers:
             kind, tasks = (TaskKind.MAP, tasks) if letter == "m" else (TaskKind.REDUCE, 3)
             name, reads = kind + "2" * (number > 1 or letters[:number] == "m" == letter), stages and stages[-1].name
             stages.append(client.StageSpec(StageName(name), kind, tasks, number == len(letters) - 1, reads or ""))
+        if is_graph := rng.random() < 0.3:
+            stages = rng.choice(list(GRAPHS.values()))(3, 3)
         id, blobs = job_id_from_number(self._count), {blob_hash(data): data for data in (b"plan", b"code", located)}
         rules = client.HostRules((InputPath("/a", 0, 0, 1), InputPath("s3://b", 1, 0, 3)), rng.choice((2, 8)), 0, 0)
         job = client.SubmitJob(id, "job", f"/out/{id}", blob_hash(b"plan"), blob_hash(b"code"), stages, 3, 1, "user",
-                               split=SplitRule(2, 1, 4) if letters == "mr" else None, hosts=rules)  # fmt: skip
+                               split=SplitRule(2, 1, 4) if letters == "mr" or is_graph else None,
+                               hosts=rules)  # fmt: skip
         return client.SubmitWithBlobs(job.located(blob_hash(located)) if rng.random() < 0.3 else job, blobs)
 
     def _end(self, running: AssignedAttempt) -> msgspec.Struct:
@@ -150,7 +155,7 @@ class HonestPeers:
         job = self._master.state.jobs[attempt.job]
         stage = job.stage(attempt.stage)
         assert stage is not None
-        source, digest = job.source(stage, attempt.partition), 0  # Every output has the digest 0.
+        inputs, digest = job.inputs_of(stage, attempt.partition), 0  # Every output has the digest 0.
         counters = {"n": rng.choice((1, 2**64 - 1, -(2**63))), "jobrunner.phase.map.read.us": 5}
         weights = Weights((PartitionWeight(0, 900, 9), PartitionWeight(1, 10, 1)), (KeyWeight("'a'", 9),))
         item: worker.Ended
@@ -159,14 +164,14 @@ class HonestPeers:
         elif rng.random() < 0.06:
             denial = worker.Denial(rng.randrange(3), rng.choice(list(DenialKind)), "is not mounted")
             item = worker.Failed(attempt, token, EndCause.NO_ACCESS, "no access", denials=(denial,))
-        elif source is not None and rng.random() < 0.1:
-            lost = [AttemptId(attempt.job, source.spec.name, 0, 0)]
+        elif inputs and rng.random() < 0.1:
+            lost = [AttemptId(attempt.job, rng.choice(inputs).source.spec.name, 0, 0)]
             return worker.ReportLostOutput(running.session, attempt, lost, rng.choice(list(worker.LossKind)))
         elif running.kind in COMMIT_KINDS:
             item = worker.CommitTaskDone(attempt, token, "withdrawn" if job.phase == JobPhase.RETRACTING else "done")
         elif stage.spec.final:
             schema = rng.choice(("", '["int","str"]', '["null","str"]'))
-            files = [OutputFile("main", f"part-{attempt.partition}", 1, 10, "crc32:0", schema=schema)]
+            files = [OutputFile(stage.spec.output, f"part-{attempt.partition}", 1, 10, "crc32:0", schema=schema)]
             item = worker.OutputDone(attempt, token, files, digest, counters, ran_ms=20)
         elif rng.random() < 0.1:
             block = worker.BlockOffer(attempt, token, digest, 10, 910, counters, weights=weights)

@@ -11,13 +11,16 @@ import pytest
 
 from jobrunner.cluster.run_directory import killed_runs
 from jobrunner.commit.committer import ObjectStoreCommitter
-from jobrunner.errors import CommitRefused, StorageFailed
+from jobrunner.commit.object_store.checks import check_store_output
+from jobrunner.commit.reader import verify_output
+from jobrunner.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.ids import job_id_from_number
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
 from tests.support.commit_fixtures import prepare, run_job
+from tests.support.graph_jobs import check_sales_output, sales_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.servers import KEY, SECRET, StoreServer
 
@@ -138,3 +141,18 @@ def test_next_run_deletes_staged_files_of_killed_run(
 
     assert len(files(store, path)) == 3 and not store.uploads(path)
     assert "jobrunner gc" not in said
+
+
+def test_named_outputs_are_committed_verified_and_replaced(store: ObjectStore, shell: Shell, tmp_path: Path) -> None:
+    url = "s3://test/commands/named"
+    sales_job(tmp_path / "in").run(output=url, masters=1, reducers=1)
+    check_sales_output(url)
+    assert "3 parts" in shell.run("verify", url)
+    store.put("test/commands/named/totals/stray", b"x")
+    assert verify_output(url).problems == ["totals/stray is not in the manifest"]
+    with pytest.raises(SpecError, match="totals/stray"):
+        check_store_output(url, "replace", ())
+    store.delete("test/commands/named/totals/stray")
+    run_job(make_commit(store, 2, path="test/commands/named"), 1)
+    assert [name for name in files(store, "test/commands/named") if not name.startswith("_")] == ["part-00000.txt"]
+    assert verify_output(url).problems == []

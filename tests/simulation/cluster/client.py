@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import takewhile
 from random import Random
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
@@ -14,7 +16,7 @@ from zlib import crc32
 import msgspec
 
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused
-from jobrunner.ids import Hash, JobId, StageName
+from jobrunner.ids import AttemptId, Hash, JobId, StageName, TaskId
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import (
     GetJob,
@@ -35,6 +37,7 @@ from jobrunner.spec.plan_values import DataHost
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.raft.world import MS
+from tests.support.stage_graphs import GRAPHS
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
@@ -58,6 +61,7 @@ class SimJob:
     replace: bool = False  # May replace another job's output.
     empty: float = 0.0  # Fraction of maps with empty output.
     is_located: bool = False
+    graph: str = ""  # A key of GRAPHS, or "" for a linear job.
 
     def hosts(self, partition: int) -> list[DataHost]:
         """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
@@ -65,9 +69,13 @@ class SimJob:
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
         return ([], replicas, [DataHost("w0", is_private=True)])[number % 3] if self.is_located else []
 
+    def locations(self, stage: StageSpec) -> bytes:
+        splits = range(stage.first_split, stage.first_split + stage.tasks) if stage.reads_splits else ()
+        return encode_locations(map(self.hosts, splits))
+
     @property
-    def locations(self) -> bytes:
-        return encode_locations(map(self.hosts, range(self.maps)))
+    def blobs(self) -> list[bytes]:
+        return [CODE, self.plan, *filter(None, map(self.locations, self.stages))]
 
     @property
     def map_only(self) -> bool:
@@ -87,8 +95,10 @@ class SimJob:
         """Number of stages of a two-step job (3 if the second step is map-only), or 0 for a one-step job."""
         return 3 + crc32(b"chain" + self.id.encode()) % 2 if self.reduces and crc32(self.id.encode()) % 3 == 1 else 0
 
-    @property
+    @cached_property
     def stages(self) -> list[StageSpec]:
+        if self.graph:
+            return GRAPHS[self.graph](self.maps, self.reduces)
         if self.map_only:
             return [StageSpec(MAP, TaskKind.MAP, self.maps, final=True)]
         if not self.chained:
@@ -103,13 +113,20 @@ class SimJob:
             for name, kind, reads in zip(names, kinds, (StageName(""), *names), strict=False)
         ]
 
-    def schema_of(self, partition: int) -> str:
-        """Return the schema inferred from one partition's values, or "" if the job writes text."""
+    def schema_of(self, output: str, partition: int) -> str:
+        """Return the schema that a partition's own values need, or "" for text. No schema fits two outputs."""
         is_table = crc32(b"table" + self.id.encode()) % 2
-        return f'["str","{("null", "int", "float")[partition % 3]}"]' if is_table else ""
+        types = ("null", "int", "float") if output == "main" else ("null", "str", "str")
+        return f'["str","{types[partition % 3]}"]' if is_table else ""
 
-    def is_final(self, stage: StageName) -> bool:
-        return any(spec.final for spec in self.stages if spec.name == stage)
+    def stage(self, name: StageName) -> StageSpec | None:
+        """Return a submitted stage, or None for a merge or commit stage."""
+        return next((spec for spec in self.stages if spec.name == name), None)
+
+    def output_partition(self, task: AttemptId | TaskId) -> int:
+        """Return the job-wide number of a final task's partition."""
+        earlier = takewhile(lambda spec: spec.name != task.stage, self.stages)
+        return sum(spec.tasks for spec in earlier if spec.final) + task.partition
 
     def made(self, stage: StageName, partition: int, input_digest: int) -> int:
         """Return the output digest of a task in a later stage, which depends on its input digest."""
@@ -144,12 +161,15 @@ class SimJob:
 
     def submit(self, submitted_ms: int) -> SubmitJob:
         inputs = tuple(InputPath(f"/in{number}", number, number, number + 1) for number in range(self.maps))
-        return SubmitJob(
+        submit = SubmitJob(
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.faults_max,
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
             needs=self.needs, hosts=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             **self.sharing,
-        ).located(blob_hash(self.locations) if self.locations else Hash(""))  # fmt: skip
+        )  # fmt: skip
+        for position, blob in enumerate(map(self.locations, self.stages)):
+            submit = submit.located(blob_hash(blob), position) if blob else submit
+        return submit
 
 
 class SimClient(Actor):
@@ -182,10 +202,10 @@ class SimClient(Actor):
         Half of the jobs send their blobs with the submission instead.
         """
         if crc32(b"blobs" + job.id.encode()) % 2:
-            self._submit(job, {blob_hash(data): data for data in filter(None, (CODE, job.plan, job.locations))})
+            self._submit(job, {blob_hash(data): data for data in job.blobs})
             return
         pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
-        for data in filter(None, (CODE, job.plan, job.locations)):
+        for data in job.blobs:
             cut = len(data) // 2
             pieces += [
                 PutBlob(blob_hash(data), 0, len(data), data[:cut]),

@@ -105,6 +105,7 @@ class Load:
     sharing: float = 0.3
     holds: int = 6  # Maximum steps of work under a lock.
     guarded: float = 0.0  # Fraction of jobs with an external lock.
+    graphs: float = 0.0  # Fraction of jobs whose stages are not linear, if the log level allows them.
 
     @classmethod
     def draw(cls, rng: Random) -> "Load":
@@ -113,7 +114,7 @@ class Load:
             empty=rng.choice((0.0, 0.2, 1.0)), users=rng.choice(((0, 0), (3, 5), (3, 5), (3, 5))),
             locks=rng.choice((("a",), ("a", "b", "output:/out0"), ("a", "b", "output:/out0"))),
             delays_ms=rng.choice(((0, 150), (0, 150), (150,))), locking=rng.choice((0.3, 0.55, 0.8)),
-            sharing=rng.choice((0.0, 0.3)), holds=rng.choice((2, 6)),
+            sharing=rng.choice((0.0, 0.3)), holds=rng.choice((2, 6)), graphs=0.35,
         )  # fmt: skip
         if rng.random() < 0.3:
             drawn = replace(drawn, **TINY)  # type: ignore[arg-type]

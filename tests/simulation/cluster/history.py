@@ -29,9 +29,10 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.resources import size_at
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.master.state.tasks import Stage
+from jobrunner.protocol.client import EdgeKind, JobState, JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
-from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict
+from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
 from tests.simulation.raft.history import Broken
 from tests.support.master_invariants import check_state
 
@@ -54,6 +55,12 @@ def state_bytes(state: MasterState) -> bytes:
 
 def _has_followers(state: MasterState, session: SessionId) -> bool:
     return any(map(state.assigned.follows, state.attempts.get(session, {}).values()))
+
+
+def _recorded_input(job: JobRecord, stage: Stage, partition: int) -> int:
+    """Return the digest of a task's recorded input, independently of the masters. Simulated merges preserve sums."""
+    sources = [(job.stages[edge.source], edge.kind == EdgeKind.ONE_TO_ONE) for edge in stage.spec.inputs]
+    return combine_digests([source.digest[partition] if is_one else source.digest_sum for source, is_one in sources])
 
 
 class _Parts:
@@ -248,47 +255,44 @@ class ControlHistory:
         if gone and len(won) != sum(table.spec.tasks for table in job.final_stages()):
             raise Broken(f"{gone} lost their winners, and {len(won)} partitions had one")
         for task in gone:
-            if self._schemas.pop(task) in ("", job.schema):
-                raise Broken(f"{task} lost its winner, whose table had the schema {job.schema} of all")
+            schema = job.schema_of(job.stages[task.stage])
+            if self._schemas.pop(task) in ("", schema):
+                raise Broken(f"{task} lost its winner, whose table had the schema {schema} of all")
             self._rewritten.add(self._winners.pop(task))
             self._world.mark("table written again")
 
     def _check_winners(self, state: MasterState, job: JobRecord) -> None:
-        input_digest = set()
-        if job.schema and not job.ended:
+        if job.schemas and not job.ended:
             self._check_rewritten(state, job)
         for table in job.final_stages():
             winners = state.locks.winners.get((job.submit.job, table.spec.name), {})
+            schema = job.schema_of(table)
             for partition, claim in winners.items():
                 task = TaskId(job.submit.job, table.spec.name, partition)
                 if self._winners.setdefault(task, claim.token) != claim.token:
                     raise Broken(f"{task} was won by token {self._winners[task]}, and now by {claim.token}")
                 self._schemas[task] = claim.files[0].schema
-                if job.phase in _COMMITTED and self._schemas[task] != job.schema:
-                    raise Broken(f"{task} is published with the schema {self._schemas[task]}, others with {job.schema}")
+                if job.phase in _COMMITTED and self._schemas[task] != schema:
+                    raise Broken(f"{task} is published with the schema {self._schemas[task]}, others with {schema}")
                 if claim.token in self._refused and not job.cleaned_up:
                     raise Broken(f"{task}: token {claim.token} won after its worker was told to delete its files")
-                input_digest.add(0 if table.reads_same_partition else claim.input_digest)
-                if table.reads_same_partition and claim.input_digest != job.stages[table.spec.reads].digest[partition]:
-                    raise Broken(f"{task} was made of other output than {table.spec.reads} is recorded to have made")
+                if claim.input_digest != _recorded_input(job, table, partition):
+                    raise Broken(f"{task} is made of output that no longer counts")
         self._check_chain(job)
         sealed = sum(1 for task in self._winners if task.job == job.submit.job)
         counted = sum(len(state.locks.winners.get((job.submit.job, t.spec.name), {})) for t in job.final_stages())
         if sealed != counted:
             raise Broken(f"{job.submit.job}: {sealed} partitions had a winner, {counted} have one")
-        if len(input_digest) > 1:
-            raise Broken(f"{job.submit.job}: its partitions were made of different map outputs: {sorted(input_digest)}")
 
     def _check_chain(self, job: JobRecord) -> None:
         """Check that each step's recorded output derives from the recorded output of the preceding steps."""
-        for table in job.stages.values() if self._world.job(job.submit.job).chained else ():
-            if table.spec.final or not table.spec.reads:
+        for table in job.stages.values():
+            if table.spec.final or not table.spec.inputs or table.spec.kind == TaskKind.MERGE:
                 continue
-            source = job.stages[table.spec.reads]
             for partition in range(len(table.state)):
                 if not table.done_token[partition]:
                     continue
-                read = source.digest[partition] if table.reads_same_partition else source.digest_sum
+                read = _recorded_input(job, table, partition)
                 wanted = self._world.job(job.submit.job).made(table.spec.name, partition, read)
                 if table.digest[partition] != wanted:
                     raise Broken(
@@ -308,7 +312,11 @@ class ControlHistory:
         if job.phase in _COMMITTED:
             if id not in published:
                 raise Broken(f"{id} is {job.phase}, and nothing is published")
-            parts = tuple((task.partition, token) for task, token in sorted(self._winners.items()) if task.job == id)
+            submitted = self._world.job(id)
+            won = ((submitted.output_partition(task), token) for task, token in self._winners.items() if task.job == id)
+            parts = tuple(sorted(won))
+            if submitted.graph:
+                self._world.mark(f"graph committed: {submitted.graph}")
             if published[id] != parts:
                 raise Broken(f"{id}: published {published[id]}, won {parts}")
             if job.counters.get("parts") != len(parts):
@@ -363,9 +371,11 @@ class ControlHistory:
                     task, token = TaskId(id, name, partition), table.done_token[partition]
                     if token and self._outputs.setdefault(task, token) != token:
                         self._outputs[task] = token
+                        if sum(one.spec.kind != TaskKind.MERGE for one in job.readers(name)) > 1:
+                            self._world.mark("lost output of a shared parent recomputed")
                         self._world.mark(
                             "lost output of a later step made again"
-                            if table.spec.reads
+                            if table.spec.inputs
                             else "lost map output made again"
                         )
 

@@ -156,8 +156,8 @@ class DiskOutputs(Outputs):
         if id not in self.published and self._job_at(path) == id:
             if self._decided(id) not in (JobPhase.COMMITTING, JobPhase.RETRACTING):
                 raise Broken(f"{id}: published while {self._decided(id)}")
-            parts = decode_manifest(self._shared.read(f"{path}/_SUCCESS"), where=path).parts
-            self.published[id], self._at[path] = tuple((part.partition, part.token) for part in parts), id
+            parts = decode_manifest(self._shared.read(f"{path}/_SUCCESS"), where=path).all_parts
+            self.published[id], self._at[path] = tuple(sorted((part.partition, part.token) for part in parts)), id
         newest = self._at.get(path)
         if newest is not None and self._job_at(path) != newest:
             if newest not in _jobs_below(self._shared.root):

@@ -8,14 +8,14 @@ import logging
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
 import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter
-from jobrunner.ids import Epoch, SessionId, Token
+from jobrunner.ids import Epoch, SessionId, StageName, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.locks.table import LockTable, PackedWinners
 from jobrunner.master.apply import access, lost_output, state_machine, transitions
@@ -28,6 +28,7 @@ from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import OutputDone, Verdict
 from jobrunner.spec.settings import LimitsSection, SessionSection, Settings, WorkerSection
@@ -86,6 +87,8 @@ CHAINS = Profile(
     Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
+# The same for jobs whose stages are not linear.
+GRAPHS = replace(CHAINS, load=Load(jobs=(8, 8), maps=(2, 3), reduces=(2, 3), empty=0, users=(0, 0), graphs=1.0))
 # More concurrent jobs than the workers have capacity for.
 MORNING = Profile(
     ControlFaults(worker_crashes=1, worker_pauses=1, loss=0.05),
@@ -140,7 +143,7 @@ def finding(seed: int, profile: Profile) -> str | None:
             seed, faults=faults, load=profile.load, cluster=profile.cluster,
             members=profile.members, hosts=profile.hosts,
         )  # fmt: skip
-        world.level = LEVEL if profile.hosts else world.level
+        world.level = LEVEL if profile.hosts or profile is GRAPHS else world.level
         world.play_all(profile.play_ms * MS)
         world.finish((30_000 if profile.hosts else 6_000) * MS)
     except Exception as error:
@@ -363,6 +366,25 @@ def no_task_is_blamed_for_a_lost_worker(patch: Patch) -> None:
     patch.setattr(lost_output, "_count_loss", lambda state, session, attempts: None)
 
 
+def only_first_consumer_needs_output(patch: Patch) -> None:
+    """Lost output of a shared parent is not recomputed once its first consumer has finished with it."""
+    right = JobRecord.edges_from
+    patch.setattr(JobRecord, "edges_from", lambda self, name: right(self, name)[:1])
+
+
+def broadcast_edge_is_no_dependency(patch: Patch) -> None:
+    """A stage keeps results that it computed from broadcast output that has since been replaced."""
+
+    def dependents(self: JobRecord, name: StageName) -> list[Stage]:
+        found = [name]
+        for other, stage in self.stages.items():
+            if any(edge.source in found and edge.kind != EdgeKind.BROADCAST for edge in stage.spec.inputs):
+                found.append(other)
+        return [self.stages[other] for other in found[1:]]
+
+    patch.setattr(JobRecord, "dependents", dependents)
+
+
 MUTANTS = {
     one.apply.__name__: one
     for one in (
@@ -384,6 +406,8 @@ MUTANTS = {
         Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=10),
         Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS),
         Mutant(downstream_keeps_stale_results, "no longer counts", CHAINS),
+        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=2),
+        Mutant(broadcast_edge_is_no_dependency, "no longer counts", GRAPHS),
         Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
         Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
         Mutant(

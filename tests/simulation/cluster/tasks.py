@@ -26,6 +26,7 @@ from jobrunner.protocol.worker import (
     OutputDone,
     Start,
     Winners,
+    combine_digests,
 )
 from jobrunner.spec.column_types import merge_schemas
 from tests.simulation.raft.world import MS
@@ -41,8 +42,9 @@ RAISES = (EndCause.EXCEPTION, EndCause.EXCEPTION, EndCause.STORAGE)
 class Run:
     """One attempt in a slot."""
 
-    def __init__(self, worker: SimWorker, slot: Slot, start: Start, answer: msgspec.Struct | None) -> None:
-        self._worker, self._slot, self._start, self._answer = worker, slot, start, answer
+    def __init__(self, worker: SimWorker, slot: Slot, start: Start, answers: list[msgspec.Struct | None]) -> None:
+        self._worker, self._slot, self._start, self._answers = worker, slot, start, answers
+        self._digests: list[int] = []  # Of the edges that it has read.
         self._world = worker.world
         self._life = worker.life
         self.token = start.token
@@ -56,11 +58,10 @@ class Run:
             return
         if world.hosts.is_deadly(attempt):
             self._after(world.task_us(), self._kill_worker)
-        elif kind is TaskKind.MAP and not self._start.reads:
+        elif kind is TaskKind.MAP and not self._start.inputs:
             self._after(world.task_us(is_map=True), self._map)
         elif not self.is_step:
-            first = self._start.share.first if self._start.share else 0
-            self._after(world.task_us() // 2, lambda: self._read(first, 0))
+            self._after(world.task_us() // 2, self._read_edge)
         else:
             steps: dict[TaskKind, Callable[[], str]] = {
                 TaskKind.SETUP: lambda: self._outputs.set_up(attempt.job),
@@ -145,21 +146,24 @@ class Run:
 
     # --- map, merge and reduce ---------------------------------------------------------------------------------------
 
-    def _map(self) -> None:
-        start, world = self._start, self._world
-        if not world.hosts.sees_split(self._worker.name, start.attempt.job, start.attempt.partition):
-            if not self._is_denied(EndCause.INPUT_CHANGED, 2 << start.attempt.partition):
+    def _map(self, input_digest: int = 0) -> None:
+        start, world, job = self._start, self._world, self._world.job(self._start.attempt.job)
+        stage = job.stage(start.attempt.stage)
+        assert stage is not None
+        split = stage.first_split + start.attempt.partition
+        if not world.hosts.sees_split(self._worker.name, job.id, split):
+            if not self._is_denied(EndCause.INPUT_CHANGED, 2 << split):
                 self._raise(EndCause.INPUT_CHANGED)
             return
-        if world.job(start.attempt.job).map_only:
-            self._seal(0)
+        if stage.final or stage.inputs:
+            (self._seal if stage.final else self._leave)(input_digest)
             return
-        digest = world.job(start.attempt.job).digest(start.attempt.partition, start.token, world.rng)
+        digest = job.digest(split, start.token, world.rng)
         rows, size = (1, 10) if digest else (0, 0)
         if not digest:
             world.mark("map output of no bytes")
         self._worker.blocks[start.token] = BlockOffer(start.attempt, start.token, digest, rows, size)
-        weights = Weights((PartitionWeight(0, size, rows),)) if world.job(start.attempt.job).split and size else None
+        weights = Weights((PartitionWeight(0, size, rows),)) if job.split and size else None
         self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
 
     def _merge(self, input_digest: int) -> None:
@@ -179,20 +183,35 @@ class Run:
         self._worker.blocks[start.token] = BlockOffer(attempt, start.token, digest, 1, 10, input_digest=input_digest)
         self._ended(MapDone(attempt, start.token, digest, 1, 10, {}, input_digest))
 
+    def _read_edge(self) -> None:
+        """Start to fetch the next edge. After the last one, run the task."""
+        start = self._start
+        if len(self._digests) < len(start.inputs):
+            share = start.inputs[len(self._digests)].share
+            self._read(share.first if share else 0, 0)
+            return
+        self._say(lambda: self._worker.fetched(start.token))
+        stage = self._world.job(start.attempt.job).stage(start.attempt.stage)
+        if stage is None:
+            done = self._merge
+        else:
+            done = self._map if stage.reads_splits else self._seal if stage.final else self._leave
+        self._after(self._world.task_us() // 2, lambda: done(combine_digests(self._digests)))
+
     def _read(self, partition: int, input_digest: int) -> None:
         """Fetch the map outputs one at a time."""
-        outputs = self._answer
+        edge, outputs = self._start.inputs[len(self._digests)], self._answers[len(self._digests)]
         assert isinstance(outputs, MapOutputs)
-        share = self._start.share
-        if partition == (share.last if share else len(outputs.owner)):
-            self._say(lambda: self._worker.fetched(self._start.token))
-            final = self._world.job(self._start.attempt.job).is_final(self._start.attempt.stage)
-            done = self._merge if self._start.kind is TaskKind.MERGE else self._seal if final else self._leave
-            self._after(self._world.task_us() // 2, lambda: done(input_digest))
+        if partition == (edge.share.last if edge.share else len(outputs.owner)):
+            self._digests.append(input_digest)
+            self._read_edge()
             return
         owner = outputs.owners[outputs.owner[partition]]
+        attempt = AttemptId(self._start.attempt.job, edge.stage, partition, outputs.attempt[partition])
+        if not owner.address:  # Its worker was lost while no task needed it.
+            self._lost(attempt, LossKind.MISSING)
+            return
         source = self._world.worker_of(owner.directory)
-        attempt = AttemptId(self._start.attempt.job, self._start.reads, partition, outputs.attempt[partition])
         if not self._world.reaches(self._worker, source):
             self._world.hosts.hinder(attempt.job, self._worker.name, source.name)
             self._after(30 * MS, lambda: self._lost(attempt, LossKind.UNREACHABLE))
@@ -214,21 +233,23 @@ class Run:
         self._say(lambda: self._worker.cannot_read(self._start, [attempt], kind))
 
     def _seal(self, input_digest: int) -> None:
-        start = self._start
-        if not self._outputs.stage(start.attempt, start.token):
+        start, job = self._start, self._world.job(self._start.attempt.job)
+        stage, partition = job.stage(start.attempt.stage), job.output_partition(start.attempt)
+        assert stage is not None
+        if not self._outputs.stage(msgspec.structs.replace(start.attempt, partition=partition), start.token):
             if not self._is_denied(EndCause.STORAGE, 1 << OUTPUT_PATH):
                 self._world.control.no_stage(start.attempt)
                 self._raise(EndCause.STORAGE)
             return
-        schema = self._world.job(start.attempt.job).schema_of(start.attempt.partition)
-        file = OutputFile("main", f"part-{start.attempt.partition}", input_digest % 97, start.token, "crc32:0")
+        schema = job.schema_of(stage.output, partition)
+        file = OutputFile(stage.output, f"part-{partition}", input_digest % 97, start.token, "crc32:0")
         files = [msgspec.structs.replace(file, schema=merge_schemas(start.schema, schema) or "")]
         self._ended(OutputDone(start.attempt, start.token, files, input_digest, {"parts": 1}))
 
     # --- commit steps ------------------------------------------------------------------------------------------------
 
     def _move_old(self) -> None:
-        job, winners = self._world.job(self._start.attempt.job), self._answer
+        job, winners = self._world.job(self._start.attempt.job), self._answers[0]
         assert isinstance(winners, Winners)
         if self._world.rng.random() < self._world.faults.refusals:
             self._world.mark("publication refused")
@@ -251,9 +272,9 @@ class Run:
             return ""
 
     def _publish(self) -> str:
-        assert isinstance(self._answer, Winners)
+        assert isinstance(self._answers[0], Winners)
         job = self._world.job(self._start.attempt.job)
-        return self._outputs.publish(job.id, job.output, self._answer)
+        return self._outputs.publish(job.id, job.output, self._answers[0])
 
     def _step(self, step: Callable[[], str]) -> None:
         world, start = self._world, self._start

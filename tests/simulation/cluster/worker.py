@@ -41,7 +41,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
-from jobrunner.worker.core.attempts import outputs_here
+from jobrunner.worker.core.attempts import outputs_here, requests_of
 from jobrunner.worker.core.slots import PrefetchPolicy
 from tests.simulation.cluster.client import GIB
 from tests.simulation.cluster.network import Actor, Caller
@@ -120,7 +120,7 @@ class SimWorker(Actor):
         )
         self.caller = Caller(self)
         self.slots: dict[int, Slot] = {}
-        self._answers: dict[tuple[str, ...], msgspec.Struct] = {}
+        self._answers: dict[GetMapOutputs | GetWinners, msgspec.Struct] = {}
         self._early: deque[Instruct] = deque(maxlen=64)
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
         self._todo: deque[todo.Action] = deque()
@@ -351,7 +351,7 @@ class SimWorker(Actor):
                 self.world.control.started(self.name, start)
                 if source is not None:
                     owner = BlockOwner(self.core.session, self.directory, self.name)
-                    self._answers[_answer_key(start)] = outputs_here(start, source, owner)
+                    self._answers[requests_of(start)[0]] = outputs_here(start, source, owner)
                 if start.after:
                     self.world.mark("follower begun")
                 self.later(self.world.rng.randint(0, 5 * MS), lambda: self._prepare(start))
@@ -360,7 +360,7 @@ class SimWorker(Actor):
             case todo.RunAttempt(number, start, gpus):
                 slot = self.slots[number]
                 self._check_size(slot, start, gpus)
-                slot.give(Run(self, slot, start, self._answers.get(_answer_key(start))))
+                slot.give(Run(self, slot, start, [self._answers.get(one) for one in requests_of(start)]))
                 if slot.queue:
                     self.world.mark("attempt prefetched")
             case todo.Recall(number):
@@ -393,21 +393,18 @@ class SimWorker(Actor):
 
     def _prepare(self, start: Start) -> None:
         """Fetch the attempt's prerequisites, retrying until they arrive or the attempt is withdrawn."""
-        key = _answer_key(start)
+        question = next((one for one in requests_of(start) if one not in self._answers), None)
         if not self.core.knows(start.token):
             return
-        if not key or key in self._answers:
+        if question is None:
             self.perform(self.core.prepared(start.token, self.world.attempt_timeout_s, _owner(start)))
             if start.kind is TaskKind.SETUP:
                 self.perform(self.core.expect(_owner(start), 2))
             return
-        question: msgspec.Struct = GetWinners(start.attempt.job)
-        if start.reads:
-            question = GetMapOutputs(start.attempt.job, start.reads, start.version)
 
         def answered(answer: msgspec.Struct) -> None:
             assert isinstance(answer, MapOutputs | Winners)
-            self._answers[key] = answer
+            self._answers[question] = answer
             self._prepare(start)
 
         def refused(error: JobrunnerError) -> None:
@@ -423,12 +420,15 @@ class SimWorker(Actor):
             self.blocks.pop(start.token, None)
         if start.kind is TaskKind.MERGE:
             return
-        self.world.outputs.at(self.name).delete(start.attempt, start.token)
+        partition = self.world.job(start.attempt.job).output_partition(start.attempt)
+        self.world.outputs.at(self.name).delete(
+            msgspec.structs.replace(start.attempt, partition=partition), start.token
+        )
 
     def _forget(self, job: JobId) -> None:
         for token in [token for token, block in self.blocks.items() if block.attempt.job == job]:
             del self.blocks[token]
-        for key in [key for key in self._answers if key[1] == job]:
+        for key in [key for key in self._answers if key.job == job]:
             del self._answers[key]
 
     # --- from its slots ----------------------------------------------------------------------------------------------
@@ -457,12 +457,3 @@ class SimWorker(Actor):
 def _owner(start: Start) -> SlotOwner:
     """Return the slot's owner. Half of the jobs share slots, like tiny jobs with the same code."""
     return Hash("shared") if zlib.crc32(start.attempt.job.encode()) % 2 else start.attempt.job
-
-
-def _answer_key(start: Start) -> tuple[str, ...]:
-    """Return the key of the request that this attempt must send to the leader, or () if there is none."""
-    if start.reads:
-        return ("outputs", start.attempt.job, start.reads, str(start.version))
-    if start.kind is TaskKind.PUBLISH:
-        return ("winners", start.attempt.job)
-    return ()

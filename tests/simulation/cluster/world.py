@@ -8,13 +8,14 @@
 Call `play_all`, then `finish`, which heals all faults: every job must then end and be cleaned up within a time bound.
 """
 
+import dataclasses
 from collections.abc import Callable
 from random import Random
 
 from msgspec.structs import replace
 
 from jobrunner.ids import JobId, job_id_from_number
-from jobrunner.master.state.commands import LOCATIONS_LEVEL
+from jobrunner.master.state.commands import GRAPH_LEVEL, LOCATIONS_LEVEL
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.spec.settings import Settings
 from tests.simulation.cluster.client import SimClient, SimJob
@@ -31,6 +32,7 @@ from tests.simulation.cluster.sinks import SimSinks
 from tests.simulation.cluster.worker import SimWorker
 from tests.simulation.raft.history import Broken
 from tests.simulation.raft.world import MS, Node, RaftWorld
+from tests.support.stage_graphs import GRAPHS
 
 PLAY_US = 4_000 * MS
 BOUND_US = 20_000 * MS
@@ -207,6 +209,11 @@ class ControlWorld(RaftWorld):
             fickle=rng.random() < self._control_faults.fickle, faults_max=rng.choice((2, 4)),
             replace=rng.random() < 0.6, empty=load.empty, is_located=self.level >= LOCATIONS_LEVEL,
         )  # fmt: skip
+        draw = Random(f"graph {job.id}")  # Separate, so that linear jobs are the same with and without graphs.
+        if self.level >= GRAPH_LEVEL and draw.random() < load.graphs:
+            job = dataclasses.replace(
+                job, graph=draw.choice(list(GRAPHS)), maps=max(2, job.maps), reduces=job.reduces or 2
+            )
         self._jobs[job.id] = job
         return job
 

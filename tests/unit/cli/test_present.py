@@ -35,6 +35,8 @@ def test_status_json_matches_contract() -> None:
                 "running": 2,
                 "attempts": {"started": 4, "failed": 1, "lost": 0, "superseded": 0, "exception": 1},
                 "run_s": None,
+                "edges": [],
+                "output": None,
             }
         ],
         "skew": None,

@@ -93,7 +93,7 @@ def test_sampling_accepts_every_valid_map_function(tmp_path: Path, job: Job) -> 
     lines = [f"{i:03}" for i in range(300)]
     (tmp_path / "in").write_text("".join(f"{line}\n" for line in lines))
     request = make_request(job, input=tmp_path / "in", output=tmp_path / "out", reducers=3)
-    cuts = prepare(job, request, resolve_settings(None), slots=lambda: 2).plan.shuffle.cuts
+    cuts = prepare(job, request, resolve_settings(None), slots=lambda: 2).plan.stages[0].shuffle.cuts
     assert cuts == [encode_key("100"), encode_key("200")]
     assert run_inline(job, lines, reducers=3) == [(line, 1) for line in lines]
 

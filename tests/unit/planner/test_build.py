@@ -1,15 +1,18 @@
 """Building a plan and a SubmitJob from a JobSpec and a listing."""
 
+from pathlib import Path
+
 import msgspec
 import pytest
 
+from jobrunner import Job, Step, Sum
 from jobrunner.errors import SpecError
 from jobrunner.ids import job_id_from_number
 from jobrunner.planner.build import BuiltJob, build_job
 from jobrunner.planner.plan import blob_hash, decode_plan
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import SplitRule, TaskKind
-from jobrunner.spec.job import StepSpec, job_spec
+from jobrunner.spec.job import job_spec
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
 from jobrunner.storage.listing import Listing
@@ -21,10 +24,11 @@ def built(
     code: bytes = b"code",
     sizes: tuple[int, ...] = (250, 0),
     settings: Settings | None = None,
-    steps: tuple[StepSpec, ...] = (),
+    steps: tuple[Step, ...] = (),
     foldable: bool = False,
     slots: int = 0,
 ) -> BuiltJob:
+    reduce = Sum() if foldable else max
     spec = job_spec(
         {
             "job": job_id_from_number(9),
@@ -32,7 +36,7 @@ def built(
             "inputs": ("in",),
             "output": "out",
             "reducers": reducers,
-            "steps": steps or (StepSpec(has_reduce=reducers > 0),),
+            "stages": Job(steps=steps or [Step(map=len, reduce=reduce if reducers else None)]).stages,
             "params": {"b": "2", "a": "1"},
         }
     )
@@ -46,7 +50,6 @@ def built(
         hash_version=1,
         submitted_ms=5,
         user="u",
-        has_builtin_reducer=foldable,
         slots=slots,
     )
 
@@ -63,13 +66,13 @@ def test_map_only_job_seals_one_part_per_map() -> None:
     """The maps write the final output; a reduce stage with zero tasks would never complete."""
     job = built(reducers=0)
     assert job.submit.stages == [StageSpec("map", TaskKind.MAP, 3, final=True)]
-    assert job.plan.shuffle.reducers == 0
+    assert job.plan.stages[0].shuffle.reducers == 0
 
 
 def test_steps_are_chained_and_last_one_is_final() -> None:
     """Each map of a later step reads the output of one upstream task, so the task counts must match."""
-    both, only_map = StepSpec(has_reduce=True), StepSpec(has_reduce=False)
-    job = built(steps=(only_map, both, StepSpec(has_reduce=True, sort_values=True), only_map))
+    both, only_map = Step(map=len, reduce=max), Step(map=len)
+    job = built(steps=(only_map, both, Step(map=len, reduce=max, sort_values=True), only_map))
     assert job.submit.stages == [
         StageSpec("1-map", TaskKind.MAP, 3, final=False),
         StageSpec("2-map", TaskKind.MAP, 3, final=False, reads="1-map"),
@@ -78,10 +81,10 @@ def test_steps_are_chained_and_last_one_is_final() -> None:
         StageSpec("3-reduce", TaskKind.REDUCE, 2, final=False, reads="3-map"),
         StageSpec("4-map", TaskKind.MAP, 2, final=True, reads="3-reduce"),
     ]
-    shuffles = [job.plan.for_step(step).shuffle for step in range(4)]
+    shuffles = [stage.shuffle for stage in job.plan.stages if stage.kind is TaskKind.MAP]
     assert [shuffle.reducers for shuffle in shuffles] == [1, 2, 2, 0]
     assert [shuffle.sort_values for shuffle in shuffles] == [False, False, True, False]
-    assert [job.plan.step_of(stage.name) for stage in job.submit.stages] == [0, 1, 1, 2, 2, 3]
+    assert [stage.step for stage in job.plan.stages] == [0, 1, 1, 2, 2, 3]
 
 
 def test_blobs_match_hashes_in_submit() -> None:
@@ -138,5 +141,18 @@ def test_partition_is_split_only_if_slots_would_idle(slots: int, rule: SplitRule
 def test_buffers_fit_in_attempt_memory(attempt_bytes: int, buffer_bytes: int) -> None:
     """With default buffers, any attempt would exceed a small memory limit."""
     plan = built(settings=Settings(attempt=AttemptSection(memory_bytes=attempt_bytes))).plan
-    assert plan.shuffle.buffer_bytes_max == buffer_bytes
-    assert plan.shuffle.fetch_bytes_max == min(buffer_bytes, 48 << 20)
+    assert plan.stages[0].shuffle.buffer_bytes_max == buffer_bytes
+    assert plan.stages[0].shuffle.fetch_bytes_max == min(buffer_bytes, 48 << 20)
+
+
+def test_plan_of_client_from_before_stage_graphs_is_upgraded() -> None:
+    """Workers are upgraded before clients. The file has three steps and two inputs."""
+    plan = decode_plan((Path(__file__).parents[2] / "data" / "linear.plan").read_bytes())
+    assert [(one.name, one.step, one.shuffle.reducers, one.shuffle.sort_values) for one in plan.stages] == [
+        ("1-map", 0, 3, False),
+        ("1-reduce", 0, 3, False),
+        ("2-map", 1, 1, False),
+        ("3-map", 2, 3, True),
+        ("3-reduce", 2, 3, True),
+    ]
+    assert [type(plan.input_of(file).format).__name__ for file in (0, 1)] == ["Text", "Csv"]

@@ -9,7 +9,6 @@ import random
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -24,6 +23,7 @@ from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.planner.code_bundle import StepCode
+from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, Start
 from jobrunner.runtime import ipc
@@ -106,9 +106,13 @@ class Case:
             fetch_timeout_ms=1_000, compression="lz4", cuts=self.cuts,
         )  # fmt: skip
         output, words = OutputPlan("", "error", Text(), ".txt"), InputPlan(Text(), "strict", 1 << 20)
-        return SimpleNamespace(
-            params={}, inputs=inputs, splits=splits, output=output, shuffle=shuffle, source_of=lambda _: 0,
-            input=words, input_of=lambda _: words,
+        maps = StagePlan(StageName("map"), TaskKind.MAP, len(splits), not self.reducers, step=0, shuffle=shuffle)
+        reduces = StagePlan(
+            StageName("reduce"), TaskKind.REDUCE, self.reducers, True, maps.name, step=0, shuffle=shuffle
+        )
+        return JobPlan(
+            JobId("j-x"), output, inputs, 1, 1, "test", Hash(""), {}, Splits.pack(splits), [maps, reduces], (words,),
+            AttemptPlan(1, 1, 1, 1),
         )  # fmt: skip
 
     def run(self) -> None:
@@ -121,7 +125,7 @@ class Case:
             start = Start(id, Token(self._token), kind, Hash(""), StageName(reads), share=how.get("share"))
             directory, scratch = str(self.home), str(self.home / "scratch")
             run = ipc.ExecuteAttempt(
-                start, "", directory, scratch, "here", "", outputs=ipc.Outputs(how.get("outputs", ""))
+                start, "", directory, scratch, "here", "", outputs=(ipc.Outputs(how["outputs"]),) if reads else ()
             )
             return function(run, plan, code, lambda: None, lambda: None)
 
@@ -164,7 +168,7 @@ class Output(io.BytesIO):
 
     records = 0
 
-    def create(self, name: str) -> "Output":
+    def create(self, name: str, output: str) -> "Output":
         return self
 
     def seal(self) -> list[Any]:

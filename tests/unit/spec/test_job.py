@@ -4,7 +4,7 @@ import pytest
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import job_id_from_number
-from jobrunner.spec.job import StepSpec, job_spec
+from jobrunner.spec.job import StageNode, job_spec
 
 GOOD: dict[str, object] = {
     "job": job_id_from_number(7),
@@ -12,7 +12,7 @@ GOOD: dict[str, object] = {
     "inputs": ("a.txt",),
     "output": "out",
     "reducers": 2,
-    "steps": (StepSpec(has_reduce=True),),
+    "stages": (StageNode("map", 0), StageNode("reduce", 0, True, ("map",), output="main")),
 }
 
 
@@ -58,7 +58,7 @@ def test_error_names_invalid_field_and_allowed_values(key: str, value: object, l
 
 def test_map_only_job_rejects_reducers() -> None:
     """Otherwise `--reducers 4` on a map-only job would be silently ignored."""
-    maps = (StepSpec(has_reduce=False),) * 2
-    assert job_spec({**GOOD, "steps": maps, "reducers": 0}).reducers == 0
+    maps = (StageNode("map", 0, output="main"),)
+    assert job_spec({**GOOD, "stages": maps, "reducers": 0}).reducers == 0
     with pytest.raises(SpecError, match="reducers: found 4, allowed: none"):
-        job_spec({**GOOD, "steps": maps, "reducers": 4})
+        job_spec({**GOOD, "stages": maps, "reducers": 4})

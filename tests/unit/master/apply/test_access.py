@@ -115,13 +115,13 @@ class Hosts(FakeCluster):
         number, task, job = self.number(session), start.attempt, self.state.jobs[start.attempt.job]
         lacking = [PATHS.index(path) for path in self.lacks.get(number, ())]
         checked = [path for path in lacking if (start.check or 0) >> path & 1]
-        needed = {1 + (task.partition >= job.first_stage.spec.tasks // 2)} if start.kind is TaskKind.MAP else {0}
+        needed = {1 + (task.partition >= job.stages[MAP].spec.tasks // 2)} if start.kind is TaskKind.MAP else {0}
         if denied := checked or [path for path in lacking if path in needed]:
             denials = tuple(Denial(path, self.kind, "is not mounted") for path in denied)
             cause = EndCause.NO_ACCESS if checked else EndCause.STORAGE
             del self.held[session][start.token]
             self.report(session, Failed(task, start.token, cause, "no access", denials=denials))
-        elif start.reads and not job.first_stage.complete:
+        elif start.reads and not job.stages[MAP].complete:
             pass  # It waits for the map output.
         elif start.reads and (lost := self._unreachable(number, job)):
             del self.held[session][start.token]
@@ -133,7 +133,7 @@ class Hosts(FakeCluster):
                 self.leader.reported(session, [MapDone(task, start.token, 0, 0, 0, {})], 10**6, self.now)
 
     def _unreachable(self, reader: int, job: JobRecord) -> list[AttemptId]:
-        maps = job.first_stage
+        maps = job.stages[MAP]
         owners = enumerate(self.number(SessionId(owner)) for owner in maps.owner)
         lost = [partition for partition, owner in owners if owner != reader and not self.reaches(reader, owner)]
         return [AttemptId(job.submit.job, MAP, partition, maps.done_attempt[partition]) for partition in lost]
@@ -410,7 +410,7 @@ def test_repeatedly_vanishing_map_output_fails_job() -> None:
         cluster.step(but=lambda start: bool(start.reads))
         for session, start in cluster.running("reduce")[:1]:
             del cluster.held[session][start.token]
-            lost = AttemptId(JOB, MAP, 0, cluster.record.first_stage.done_attempt[0])
+            lost = AttemptId(JOB, MAP, 0, cluster.record.stages[MAP].done_attempt[0])
             cluster.propose(LoseOutput(start.attempt, [lost], LossKind.MISSING))
     error = cluster.status.error
     assert error is not None and "missing 8 times, last on worker 0 (10.0.0.0:7200)" in error.message

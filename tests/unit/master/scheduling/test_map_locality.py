@@ -82,7 +82,7 @@ def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs
     assert located.state.assigned.slots.jobs == plain.state.assigned.slots.jobs
     for session, start in located.running("map"):
         host, splits = HOSTS[located.workers.index(session)], splits_of[start.attempt.job]
-        waiting = located.state.jobs[start.attempt.job].first_stage.next_open(len(splits))
+        waiting = located.state.jobs[start.attempt.job].stages[MAP].next_open(len(splits))
         assert host in splits[start.attempt.partition] or not any(host in splits[other] for other in waiting)
 
 
@@ -96,7 +96,7 @@ def test_nearly_all_maps_are_local_across_windows_and_leader_changes(
     cluster.begin([rng.sample(HOSTS, 2) for _ in range(150)], needs=needs)
     for number in range(150):
         cluster.settle()
-        assert len(cluster.state.jobs[JOB].first_stage.state) <= number + 12 + 32
+        assert len(cluster.state.jobs[JOB].stages[MAP].state) <= number + 12 + 32
         cluster.finish(*rng.choice(cluster.running("map")))
         if number == 70:
             cluster.state = decode_state(encode_state(cluster.state))

@@ -1,0 +1,49 @@
+"""Stage graphs as masters see them, for the simulator, the fuzzer and unit tests."""
+
+from jobrunner.ids import StageName
+from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
+from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
+
+SHUFFLE, ONE_TO_ONE, BROADCAST = EdgeKind.SHUFFLE, EdgeKind.ONE_TO_ONE, EdgeKind.BROADCAST
+
+
+def stage(name: str, tasks: int, *edges: tuple[str, EdgeKind], output: str = "", first_split: int = 0) -> StageSpec:
+    """Return a reduce stage if there is a shuffle edge, else a map stage."""
+    is_reduce = any(kind is SHUFFLE for _, kind in edges)
+    return StageSpec(
+        StageName(name), TaskKind.REDUCE if is_reduce else TaskKind.MAP, tasks, final=bool(output),
+        edges=tuple(Edge(StageName(source), kind) for source, kind in edges), first_split=first_split,
+        output=output or MAIN_OUTPUT, is_foldable=is_reduce,
+    )  # fmt: skip
+
+
+def diamond(splits: int, reduces: int) -> list[StageSpec]:
+    return [
+        stage("source", splits),
+        stage("left", splits, ("source", ONE_TO_ONE)),
+        stage("right", splits, ("source", ONE_TO_ONE)),
+        stage("join", reduces, ("left", SHUFFLE), ("right", SHUFFLE), output="main"),
+    ]
+
+
+def broadcast_join(splits: int, reduces: int) -> list[StageSpec]:
+    """Return two stages that read splits, of which there must be at least two. Two stages write the same output."""
+    return [
+        stage("small", 1),
+        stage("large", splits - 1, ("small", BROADCAST), first_split=1),
+        stage("copy", 1, ("small", ONE_TO_ONE), output="main"),
+        stage("totals", reduces, ("large", SHUFFLE), ("small", BROADCAST), output="main"),
+    ]
+
+
+def two_outputs(splits: int, reduces: int) -> list[StageSpec]:
+    """Return two reduce stages that share a shuffle."""
+    return [
+        stage("source", splits),
+        stage("sums", reduces, ("source", SHUFFLE)),
+        stage("side", reduces, ("source", SHUFFLE), output="side"),
+        stage("shares", reduces, ("sums", ONE_TO_ONE), ("sums", BROADCAST), output="main"),
+    ]
+
+
+GRAPHS = {graph.__name__: graph for graph in (diamond, broadcast_join, two_outputs)}

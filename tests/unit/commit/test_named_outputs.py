@@ -1,0 +1,98 @@
+"""Several outputs below one root: one manifest and one commit, on a disk and on each kind of object store."""
+
+from pathlib import Path
+
+import pytest
+
+from jobrunner import SpecError, open_output
+from jobrunner.api.input_check import check_directories
+from jobrunner.commit.committer import OutputCommitter
+from jobrunner.commit.directory.checks import check_output
+from jobrunner.commit.manifest import decode_manifest
+from jobrunner.commit.reader import verify_output
+from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
+from jobrunner.errors import StorageFailed
+from jobrunner.failpoints import arm
+from jobrunner.ids import Token
+from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.storage.listing import list_sources
+from jobrunner.storage.object_store import Kind
+from tests.support import commit_fixtures
+from tests.support.stores import jobs as store_jobs
+from tests.support.stores.fakes import FakeStore
+
+# One attempt writes all three. Replacing each slash by a dash would give the last two the same staged name.
+FILES = ("main/part-00000.txt", "a/b-part-00000.txt", "a-b/part-00000.txt")
+
+
+def stage_files(commit: OutputCommitter, names: tuple[str, ...] = FILES) -> Winners:
+    commit.set_up()
+    with commit.open_attempt(0, 0, 7) as files:
+        for name in names:
+            files.create(name, name.partition("/")[0]).write(f"{name}\n".encode(), 1)
+        return Winners([Winner(0, 0, Token(7), files.seal())], {})
+
+
+def publish(output: Path, number: int = 1, names: tuple[str, ...] = FILES) -> OutputCommitter:
+    commit = commit_fixtures.make_commit(output, number, if_exists="replace")
+    commit.publish(stage_files(commit, names))
+    return commit
+
+
+def test_open_output_reads_one_output_and_verify_checks_all(tmp_path: Path) -> None:
+    output = tmp_path / "out"
+    publish(output).clean_up()
+    assert list(open_output(output).lines()) == [FILES[0]]
+    assert list(open_output(output, name="a-b").lines()) == [FILES[2]]
+    with pytest.raises(SpecError, match="name: found 'b', allowed: main, a-b, a"):
+        open_output(output, name="b")
+    assert (verify_output(str(output)).problems, verify_output(str(output)).parts) == ([], 3)
+    (output / FILES[1]).rename(output / "a" / "stray")
+    assert verify_output(str(output)).problems == [f"{FILES[1]} is missing", "a/stray is not in the manifest"]
+    with pytest.raises(SpecError, match="a/stray"):
+        check_output(str(output), "replace", ())
+
+
+def test_replaced_outputs_are_hidden_from_globs_at_publication(tmp_path: Path) -> None:
+    publish(tmp_path / "out").clean_up()
+    publish(tmp_path / "out", 2, FILES[:2])
+    assert sorted(tmp_path.rglob("*.txt")) == sorted(tmp_path / "out" / name for name in FILES[:2])
+
+
+def test_root_of_several_outputs_is_refused_as_input(tmp_path: Path) -> None:
+    publish(tmp_path / "out").clean_up()
+    with pytest.raises(SpecError, match="out/main"):
+        check_directories(list_sources([[str(tmp_path / "out")]]), refuses=True)
+    assert len(check_directories(list_sources([[str(tmp_path / "out" / "main")]]), refuses=True).files) == 1
+
+
+def interrupt_publication(commit: OutputCommitter) -> None:
+    winners = stage_files(commit)
+    arm("commit.move.one=error")
+    try:
+        with pytest.raises(StorageFailed):
+            commit.publish(winners)
+    finally:
+        arm("")
+
+
+def test_recover_finishes_interrupted_publication_on_disk(tmp_path: Path) -> None:
+    output = tmp_path / "out"
+    interrupt_publication(commit_fixtures.make_commit(output))
+    assert not output.exists()
+    assert [one.outcome for one in recover(str(output))] == [RecoveryOutcome.PUBLISHED]
+    assert [(output / name).read_text() for name in FILES] == [f"{name}\n" for name in FILES]
+    assert verify_output(str(output)).ok
+
+
+@pytest.mark.parametrize("kind", ["multipart", "move", "manifest"])
+def test_recover_finishes_interrupted_publication_on_store(kind: Kind) -> None:
+    store, root = FakeStore(kind), store_jobs.OUTPUT
+    commit = store_jobs.make_commit(store)
+    interrupt_publication(commit)
+    assert store.head(f"{root}/_SUCCESS") is None
+    assert [one.outcome for one in StoreOutput(commit.paths.url, root, store).recover()] == [RecoveryOutcome.PUBLISHED]
+    manifest = decode_manifest(store.read(f"{root}/_SUCCESS")[0], where=root)
+    assert [part.name for part in manifest.parts] == [FILES[0]]
+    found = {part.name: store.read(f"{root}/{part.path or part.name}")[0] for part in manifest.files}
+    assert found == {name: f"{name}\n".encode() for name in FILES}

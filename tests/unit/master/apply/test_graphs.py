@@ -1,0 +1,111 @@
+"""Stage graphs on the masters: validation, log levels, readiness, and recomputation of lost output."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from jobrunner.errors import Refused, SpecError, Unavailable
+from jobrunner.master.state.commands import GRAPH_LEVEL
+from jobrunner.planner.plan import blob_hash
+from jobrunner.protocol.client import StageSpec, SubmitJob, SubmitWithBlobs, check_graph
+from jobrunner.protocol.values import EndCause, PartitionWeight, SplitRule, Weights
+from jobrunner.protocol.worker import HeldAttempt, MapDone, Verdict, WorkerHeartbeat
+from tests.faults.fuzz.master import FuzzedMaster
+from tests.support.fake_cluster import JOB
+from tests.support.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
+from tests.support.step_cluster import Chain
+
+SOURCE = stage("a", 2)
+
+
+@pytest.mark.parametrize(
+    ("stages", "message"),
+    [
+        ([SOURCE, stage("b", 2, ("b", ONE_TO_ONE), output="main")], "stage b: found an edge from b"),
+        ([stage("a", 2, output="main"), stage("b", 2, ("a", SHUFFLE), output="main")], "that is not final"),
+        ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", ONE_TO_ONE), output="main")], "found kind reduce with edges"),
+        ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", BROADCAST), output="main")], "expect 2 and 1 partitions"),
+        ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", SHUFFLE), output="main")], "distinct"),
+        ([SOURCE, stage("b", 2, ("a", BROADCAST), output="main")], "stage b: its splits must follow"),
+        ([SOURCE, stage("b", 2, ("a", SHUFFLE), output="side")], "none that writes the output 'main'"),
+    ],
+)
+def test_invalid_graph_is_refused_by_stage(stages: list[StageSpec], message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        check_graph(stages)
+
+
+def test_graph_is_refused_until_all_masters_are_upgraded() -> None:
+    master, blob = FuzzedMaster(GRAPH_LEVEL - 1), blob_hash(b"blob")
+    request = SubmitWithBlobs(SubmitJob(JOB, "job", "/out", blob, blob, diamond(2, 2), 1, 1), {blob: b"blob"})
+    master.tick()
+    with pytest.raises(Refused, match="needs log level 4, but the cluster is at level 3: upgrade all masters"):
+        asyncio.run(master.requests.answer(request))
+    master.controller.level = GRAPH_LEVEL
+    with pytest.raises(Unavailable):  # Clients retry this.
+        asyncio.run(master.requests.answer(request))
+    master.tick()
+    asyncio.run(master.requests.answer(request))
+    assert JOB in master.state.jobs
+
+
+def test_stage_waits_for_all_parents() -> None:
+    cluster = Chain(diamond(2, 2))
+    cluster.end("source")
+    cluster.end("left")
+    assert cluster.end("join") == []
+    cluster.end("right")
+    assert cluster.end("join") == [Verdict.WON] * 2
+
+
+@pytest.mark.parametrize("parent", ["left", "right"])
+def test_input_digest_covers_every_edge(parent: str) -> None:
+    cluster = Chain(diamond(2, 2))
+    for name in ("source", "left", "right"):
+        cluster.end(name)
+    cluster.tick()
+    cluster.tick()
+    session, start = cluster.running("join")[0]
+    cluster.table(parent).digest[0] += 1
+    stale = cluster.result(start)
+    cluster.table(parent).digest[0] -= 1
+    assert cluster.report(session, stale) == Verdict.LOST
+
+
+def test_shared_parent_is_recomputed_for_its_unfinished_consumer_only() -> None:
+    cluster = Chain(two_outputs(4, 2))
+    for name in ("source", "sums", "shares"):
+        cluster.end(name)
+    cluster.lose(0)
+    assert cluster.end("source") == [Verdict.ACCEPTED] * 2
+    cluster.end("side")
+    assert cluster.state.jobs[JOB].all_sealed()
+    assert (cluster.table("sums").started, cluster.table("shares").started) == (2, 2)
+
+
+def test_only_foldable_consumer_of_skewed_shuffle_is_split() -> None:
+    stages = [replace(one, is_foldable=one.name == "sums") for one in two_outputs(4, 2)]
+    cluster = Chain(stages, split=SplitRule(2, 1, 2))
+    cluster.tick()
+    cluster.tick()
+    for session, start in cluster.running("source"):
+        done = cluster.result(start)
+        assert isinstance(done, MapDone)
+        cluster.report(session, replace(done, weights=Weights((PartitionWeight(0, 10, 1),))))
+    assert list(cluster.state.jobs[JOB].stages) == ["source", "sums-parts", "sums", "side", "shares"]
+
+
+def test_attempt_that_waits_for_locations_gives_up_its_slot() -> None:
+    """Locations are served only once the parent is complete again, and recomputing the parent needs a slot."""
+    cluster = Chain([stage("a", 2), stage("b", 2, ("a", ONE_TO_ONE), output="main")])
+    cluster.end("a")
+    cluster.tick()
+    cluster.tick()
+    session, start = next(one for one in cluster.running("b") if one[0] == cluster.sessions[1])
+    cluster.lose(0)
+    for _ in range(3):
+        held = [HeldAttempt(start.token, running=False)]
+        cluster.leader.on_heartbeat(WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), 0)
+        cluster.tick(beats=False)
+    assert cluster.table("b").ends[EndCause.LOST_INPUT] == 1
