@@ -59,8 +59,8 @@ def test_cut_points_are_deterministic() -> None:
         for _ in range(2):
             request = make_request(job, input=name, output=f"{name}-out", reducers=4)
             plans.append(prepare(job, request, resolve_settings(None), slots=lambda: 2).plan)
-        cuts = plans[0].shuffle.cuts
-        assert cuts is not None and cuts == plans[1].shuffle.cuts
+        cuts = plans[0].stages[0].shuffle.cuts
+        assert cuts is not None and cuts == plans[1].stages[0].shuffle.cuts
         assert [int(cut[1:]) // 1_000 for cut in cuts] == pytest.approx([12, 25, 37], abs=1)
 
 
