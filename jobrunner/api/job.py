@@ -16,11 +16,11 @@ from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min,
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.spec.formats import InputFormat, OutputFormat, Text, input_format, output_format
-from jobrunner.spec.job import StageNode
 from jobrunner.words import WordCounter
 
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobResult
+    from jobrunner.spec.job import StageNode
     from jobrunner.spec.settings import Settings
 
 # --- per-task resource requests: CPUs, memory and GPUs ---------------------------------------------------------------
@@ -217,7 +217,7 @@ class Job:
     gpus: int | None = None
     reuse_processes: bool = False
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
-    _graph: tuple[StageNode, ...] = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
+    _graph: "tuple[StageNode, ...]" = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
 
     def __post_init__(self) -> None:
         read_resource_request(self.cpus, self.memory, self.gpus)
@@ -291,10 +291,12 @@ class Job:
         return (only,)
 
     @property
-    def stages(self) -> tuple[StageNode, ...]:
+    def stages(self) -> "tuple[StageNode, ...]":
         """The job's stage graph, in topological order. Each step is a map stage, and a reduce stage if it has one."""
         if self._graph:
             return self._graph
+        from jobrunner.spec.job import StageNode  # Workers import Job too, and do not need this.
+
         steps, stages = self.chain, list[StageNode]()
         for number, step in enumerate(steps):
             prefix = f"{number + 1}-" if len(steps) > 1 else ""
@@ -362,8 +364,10 @@ class Job:
         )
 
 
-def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) -> StageNode:
+def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) -> "StageNode":
     """Return the reduce stage of `step`, whose index among the job's steps is `number`."""
+    from jobrunner.spec.job import StageNode
+
     is_builtin = isinstance(step.reduce, BuiltinReducer)
     return StageNode(name, number, True, parents, sort_values=step.sort_values, has_builtin_reducer=is_builtin)
 
