@@ -14,7 +14,7 @@ trap 'rm -rf "$work"' EXIT
 # From a copy, so that no earlier build adds files to the wheel.
 mkdir "$work/tree"
 cd "$root"
-cp -R LICENSE README.md conf docs examples jobrunner pyproject.toml tests "$work/tree"
+cp -R LICENSE ./*.md conf docs examples jobrunner pyproject.toml tests "$work/tree"
 cd "$work/tree"
 "$uv" venv --quiet --python "$python" "$work/venv"
 export VIRTUAL_ENV=$work/venv
