@@ -7,7 +7,9 @@
 #     --address jobrunner-master-2.jobrunner-masters:7100
 #   kubectl create secret generic jobrunner --from-file files/cluster.toml --from-file files/cluster.json \
 #     --from-file files/token --from-file tls/ca.pem --from-file tls/cert.pem --from-file tls/key.pem
-# The image needs jobrunner and your jobs' dependencies. Input and output must be accessible to every worker: use an
+# Build the image in the repository root, and add your jobs' dependencies as conf/Dockerfile describes:
+#   docker build -f conf/Dockerfile -t registry.example/jobrunner:latest .
+# Input and output must be accessible to every worker: use an
 # object store, or a volume that is mounted at the same path in every pod.
 apiVersion: v1
 kind: Service
@@ -41,6 +43,7 @@ spec:
         podAntiAffinity: # One master per node, so losing a node loses at most one master.
           requiredDuringSchedulingIgnoredDuringExecution:
             - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: { app: jobrunner-master } } }
+      securityContext: { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: master
           image: registry.example/jobrunner:latest
@@ -77,6 +80,7 @@ spec:
   template:
     metadata: { labels: { app: jobrunner-worker } }
     spec:
+      securityContext: { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: worker
           image: registry.example/jobrunner:latest

@@ -31,6 +31,7 @@ NOT_RUN = {  # Command prefixes and reasons. tests/unit/test_documentation.py ch
     "python3 -m venv .venv-test": "the test command itself",
     "pip install '.[": "the tests' own environment has these extras",
     "sudo ": "changes this machine",
+    "docker ": "needs a Docker engine",
     "kubectl ": "needs Kubernetes",
 }
 SIGPIPE = 141  # The exit status of `sort` when `head` closes the pipe.
