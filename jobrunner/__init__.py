@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from jobrunner.api.async_client import AsyncClient
     from jobrunner.api.client import Client
     from jobrunner.api.handle import JobHandle, JobResult
-    from jobrunner.api.job import Job, Step
+    from jobrunner.api.job import Input, Job, Step
     from jobrunner.api.locks import AsyncLock, Lock
     from jobrunner.commit.reader import Output, open_output
     from jobrunner.errors import (

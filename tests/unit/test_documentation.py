@@ -5,6 +5,7 @@ tests/integration/stores and tests/integration/ray.
 """
 
 import os
+import pkgutil
 import re
 import shlex
 import tomllib
@@ -18,7 +19,7 @@ from typer.testing import CliRunner
 from jobrunner.cli.app import make_app
 from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, ROOT, blocks, commands, is_run
 
-ALL_PAGES = [*PAGES, *sorted((ROOT / "tests").glob("**/README.md"))]
+ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
 
 
 @pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -42,6 +43,19 @@ def test_introductory_job_matches_example_file(page: Path) -> None:
     shown = next(text for language, text in blocks(page) if language == "python")
     example = (ROOT / "examples/wordcount.py").read_text().splitlines()
     assert [line for line in shown.splitlines() if line not in example and not line.startswith(("def ", '"""'))] == []
+
+
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md"])
+def test_paths_and_names_in_developer_pages_exist(page: str) -> None:
+    text = (ROOT / page).read_text()
+    paths = re.findall(r"(?<![\w./])(?:jobrunner|tests|docs|conf|examples|\.ci|\.github)/[\w./-]*[\w/]", text)
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+    for path in re.findall(r"`(\w+/[\w/]+\.py)`", text):
+        assert (ROOT / path).exists() or (ROOT / "jobrunner" / path).exists(), path
+    not_code = {"pyproject.toml", "uv.lock", "output.guard", "settings.output.probe_ms", "state.level"}
+    for name in set(re.findall(r"`([a-z_]+(?:\.\w+)+)`", text)) - not_code:
+        pkgutil.resolve_name(f"jobrunner.{name}")
 
 
 def shell_lines() -> list[tuple[Path, str]]:
