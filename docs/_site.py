@@ -95,7 +95,10 @@ def render(source: Path, pending: list[Path]) -> str:
 
 def api_reference() -> str:
     """Return a page with one mkdocstrings directive per public name."""
-    lines = ["# Python API", "All names on this page are [stable](changelog.md#stability)."]
+    lines = [
+        "# Python API",
+        "The public classes and functions. The changelog states [what is stable](changelog.md#stability).",
+    ]
     for module in (jobrunner, jobrunner.testing):
         lines += [f"## {module.__name__}", *(f"::: {module.__name__}.{name}" for name in module.__all__)]
     return "\n\n".join(lines)
@@ -103,7 +106,7 @@ def api_reference() -> str:
 
 def cli_reference(command: Any, parent: Any = None, name: str = "jobrunner") -> Iterator[str]:
     """Yield the `--help` output of a command and its subcommands."""
-    context = command.context_class(command, parent, name, terminal_width=90, **command.context_settings)
+    context = command.context_class(command, parent, name, terminal_width=78, **command.context_settings)
     depth = len(context.command_path.split())
     yield f"{'#' * depth} {context.command_path}\n" if parent else "# Command line\n"
     yield f"```text\n{command.get_help(context)}\n```\n"
