@@ -341,6 +341,14 @@ def open_files() -> set[tuple[int, int]]:
     return found
 
 
+def initial_environment() -> dict[str, str]:
+    """Return the environment that this process was started with."""
+    if not LINUX:
+        return dict(psutil.Process().environ())
+    entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+    return {name: value for name, _, value in (entry.partition("=") for entry in entries if entry)}
+
+
 def loaded_library(name: str) -> str | None:
     """Return the path of a loaded shared library, such as "libhdfs". The fallback always returns None."""
     lines = Path("/proc/self/maps").read_text().splitlines() if LINUX else []

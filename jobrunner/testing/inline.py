@@ -9,8 +9,8 @@ import logging
 import random
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ import numpy.random
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
 from jobrunner.api.prepare import HASH_VERSION, check, make_request
-from jobrunner.api.shipping.pickling import pack_job, step_codes, tasks_in_this_process
+from jobrunner.api.shipping.pickling import pack_snapshot, snapshot_of, step_codes
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.errors import Fatal, SpecError
@@ -28,6 +28,7 @@ from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.text import as_pair
 from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.object_reuse import copy_if_mutable
+from jobrunner.functions import local_classes
 from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
@@ -37,17 +38,18 @@ from jobrunner.planner.build import build_plan, input_plans
 from jobrunner.planner.code_bundle import open_code
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
-from jobrunner.protocol.worker import OutputDone, Start
+from jobrunner.protocol.worker import MapDone, OutputDone, Start
 from jobrunner.runtime.inputs import MapInput, TaskStorage
 from jobrunner.runtime.job_code import JobCode
 from jobrunner.runtime.loading.side_files import files_here
-from jobrunner.runtime.random_numbers import draw_seeds
+from jobrunner.runtime.random_numbers import advance_generators, draw_seeds, generators_borrowed
 from jobrunner.runtime.replay import LocalAttempts
 from jobrunner.spec.file_counts import too_many_bad_records
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.listing import Listing
+from jobrunner.testing.rollback import Checkpoint
 
 logger = logging.getLogger(__name__)
 
@@ -81,19 +83,29 @@ def run_inline(
     counters: A dict to which the job's user-defined counters are added.
 
     Exceptions from the functions propagate, as do the errors that would reject or fail the job in a real run.
-    Unlike on a cluster, all tasks share this process's globals. The state of random generators is preserved.
+    As on a cluster, each task starts from the current globals and closures, and the caller does not see its changes.
     """
     splits = _cut_splits(job, records, max(1, mappers))
-    packed = pack_job(job, bytes_max=_SETTINGS.limits.job_bytes_max, advances=False)
+    snapshot = snapshot_of(job)
+    packed = pack_snapshot(job, snapshot, bytes_max=_SETTINGS.limits.job_bytes_max)
     lists = _Lists([split for _, split in splits], job)
+    local_classes.register(snapshot.classes)
+    isolated = Checkpoint(snapshot).isolated
     with (
         _random_state_kept(),
-        tasks_in_this_process(job),
+        generators_borrowed(snapshot.generators.values()),
         files_here(open_code(packed).files),
         tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
     ):
-        plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
-        totals = _run_all(LocalAttempts(JobCode(plan, "", step_codes(job)), Path(home), storage=lists), plan)
+        with isolated():
+            plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
+        attempts = LocalAttempts(JobCode(plan, "", step_codes(job)), Path(home), storage=lists)
+        with isolated() if job.reuse_processes else nullcontext():
+            totals = _run_all(attempts.run if job.reuse_processes else isolated()(attempts.run), plan)
+    if changed := snapshot.changed_values():
+        warning = "%s: run_inline cannot undo a task's changes to this object, so later tasks saw them; use Job.run()"
+        logger.warning(warning, ", ".join(changed))
+    advance_generators(snapshot.values())
     if message := too_many_bad_records(totals, plan.input.bad_records_max):
         raise Fatal(message)
     for warning in unread_warnings(totals):
@@ -141,7 +153,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
     return msgspec.structs.replace(plan, seeds=draw_seeds())
 
 
-def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
+def _run_all(run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> Counter[str]:
     """Run all tasks stage by stage and return the counter totals.
 
     As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py).
@@ -151,14 +163,14 @@ def _run_all(attempts: LocalAttempts, plan: JobPlan) -> Counter[str]:
     for stage in plan.stages:
         for partition in range(stage.tasks):
             attempt = AttemptId(plan.job, stage.name, partition, 0)
-            done = attempts.run(attempt, schema=schemas.get(stage.output, ""))
+            done = run(attempt, schema=schemas.get(stage.output, ""))
             totals.update(done.counters)
             for file in done.files if isinstance(done, OutputDone) else ():
                 if file.schema:  # The writer either widens the given schema or raises.
                     schemas[stage.output] = tables[attempt] = file.schema
     for attempt, written in tables.items():
         if written != (schema := schemas[plan.stage(attempt.stage).output]):
-            attempts.run(msgspec.structs.replace(attempt, attempt=1), schema=schema)
+            run(msgspec.structs.replace(attempt, attempt=1), schema=schema)
     return totals
 
 

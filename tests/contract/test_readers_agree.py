@@ -7,7 +7,8 @@ import csv
 import io
 import itertools
 import json
-from collections.abc import Callable, Iterator
+import pickle
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -86,29 +87,28 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
     batches = (some for piece in pieces for some in open_batches(words, files, [piece], {}).batches())
     assert exactly(rows_of(batches)) == expected
 
-    seen: list[Any] = []
+    def report(values: Iterable[Any]) -> pa.Table:
+        pickled = [pickle.dumps(exactly(value)) for value in values]
+        return pa.table({"key": pa.array([0] * len(pickled), pa.int64()), "value": pa.array(pickled, pa.binary())})
 
     def one(record: Any) -> Iterator[Any]:
-        seen.append(record)
-        yield len(seen), record
+        yield 0, record
 
     def later(pair: Any) -> Iterator[Any]:
-        seen.append(pair[1])
-        yield 0, 0
+        yield 0, pickle.dumps(exactly(pair[1]))
 
     @batch
-    def many(some: pa.RecordBatch) -> None:
-        seen.extend(rows_of(iter([some])))
+    def many(some: pa.RecordBatch) -> pa.Table:
+        return report(rows_of(iter([some])))
 
     @batch
-    def many_later(some: pa.RecordBatch) -> None:
-        seen.extend(row["value"] for row in rows_of(iter([some])))
+    def many_later(some: pa.RecordBatch) -> pa.Table:
+        return report(row["value"] for row in rows_of(iter([some])))
 
     ways: list[tuple[Callable[..., Any], ...]] = [(many,), (one, later), (one, many_later)]
     for way in ways:
-        run_inline(Job(steps=[Step(map=function) for function in way]), records, mappers=1)
-        assert exactly(seen[len(records) * (len(way) - 1) :]) == expected, way
-        seen.clear()
+        pairs = run_inline(Job(steps=[Step(map=function) for function in way]), records, mappers=1)
+        assert [pickle.loads(data) for _, data in pairs] == expected, way
     return records
 
 

@@ -19,7 +19,6 @@ from jobrunner.api.job import Job, Step
 from jobrunner.api.shipping.local_modules import find_modules, is_installed
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.errors import SpecError
-from jobrunner.functions import local_classes
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.planner.code_bundle import (
     Bundle,
@@ -30,19 +29,30 @@ from jobrunner.planner.code_bundle import (
     pack_code,
     pickle_code,
 )
-from jobrunner.runtime.random_numbers import advance_generators, generators_borrowed
+from jobrunner.runtime.random_numbers import advance_generators
 
 _KEYS = ("map", "reduce", "combine", "partition")
 _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
-def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advances: bool = True) -> bytes:
+def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> bytes:
     """Serialize the job's functions and everything they ship with. The blob and the plan share the `bytes_max` limit.
 
-    With `advances`, the job's global random generators are advanced afterwards, so that its next run gets different
-    numbers. Raises SpecError naming any unpicklable function or global, or oversized files.
+    The job's global random generators are advanced afterwards, so that its next run gets different numbers.
+    Raises SpecError naming any unpicklable function or global, or oversized files.
     """
-    snapshot = JobSnapshot(step_codes(job), job._module)
+    snapshot = snapshot_of(job)
+    packed = pack_snapshot(job, snapshot, bytes_max=bytes_max, plan_bytes=plan_bytes)
+    advance_generators(snapshot.values())
+    return packed
+
+
+def snapshot_of(job: Job) -> JobSnapshot:
+    return JobSnapshot(step_codes(job), job._module)
+
+
+def pack_snapshot(job: Job, snapshot: JobSnapshot, *, bytes_max: int, plan_bytes: int = 0) -> bytes:
+    """Serialize a job as `pack_job` does, without side effects."""
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -68,19 +78,7 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0, advance
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
         raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; {too_large(bytes_max)}")
-    if advances:
-        advance_generators(snapshot.values())
     return packed
-
-
-@contextlib.contextmanager
-def tasks_in_this_process(job: Job) -> Iterator[None]:
-    """Set up this process to run the job's tasks, as loading the bundle does on a worker."""
-    snapshot = JobSnapshot(step_codes(job), job._module)
-    local_classes.register(snapshot.classes)
-    with generators_borrowed(snapshot.generators.values()):
-        yield
-    advance_generators(snapshot.values())
 
 
 def _side_files(job: Job, bytes_max: int) -> list[SideFile]:

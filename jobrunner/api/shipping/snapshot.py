@@ -49,6 +49,7 @@ from jobrunner.runtime.loading.fingerprint import (
     operations,
 )
 from jobrunner.runtime.loading.importing import is_main_guard
+from jobrunner.runtime.loading.process_settings import read_settings
 from jobrunner.runtime.loading.restore import Place
 from jobrunner.runtime.random_numbers import global_generator, global_generator_name
 
@@ -92,7 +93,7 @@ class JobSnapshot(Fingerprinter):
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
         self.used: set[str] = set()  # Modules reachable from the steps, which may exclude `home`.
-        self._steps, self._home = steps, home
+        self.steps, self._home = steps, home
         self._reading: _Value | None = None
         self._holders: dict[int, tuple[Any, _Value]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
@@ -104,7 +105,7 @@ class JobSnapshot(Fingerprinter):
         self.classes: list[type] = []
         self._shapes: list[bytes] = []
         self._functions: dict[int, FunctionType] = {}
-        self._names: dict[str, None] = {}  # Names used by any of the functions.
+        self.names: dict[str, None] = {}  # Names used by any of the functions.
         self._assigned: set[str] = set()
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
         self._libraries: dict[str, None] = {}  # Likewise, for installed modules.
@@ -146,9 +147,9 @@ class JobSnapshot(Fingerprinter):
     def _read_all(self) -> None:
         while True:
             for name, module in list(self._module_values.items()):
-                is_dynamic = not _READS_ANY_ATTRIBUTE.isdisjoint(self._names)
-                self._add_globals(name, _public(module) if is_dynamic else [*self._names, "__getattr__"])
-            for base in self.classes if "__subclasses__" in self._names else ():
+                is_dynamic = not _READS_ANY_ATTRIBUTE.isdisjoint(self.names)
+                self._add_globals(name, _public(module) if is_dynamic else [*self.names, "__getattr__"])
+            for base in self.classes if "__subclasses__" in self.names else ():
                 subclasses: list[type] = type.__subclasses__(base)
                 for subclass in subclasses:
                     self._add_class(subclass)
@@ -191,7 +192,7 @@ class JobSnapshot(Fingerprinter):
         self.codes += codes
         self._annotations.append(_annotations(function))
         names = [name for _, name in operations(code)]
-        self._names |= dict.fromkeys(names)
+        self.names |= dict.fromkeys(names)
         self._assigned |= {name for operation, name in operations(code) if operation == "STORE_GLOBAL"}
         self._add_imports(codes, function.__globals__.get("__package__") or "")
         if module is not None:
@@ -210,7 +211,7 @@ class JobSnapshot(Fingerprinter):
             elif name not in sys.modules and name not in self._scanned:
                 self._scanned.add(name)
                 inner, around = code_of_unimported(name)
-                self._names |= {name: None for code in inner for name in code.co_names}
+                self.names |= {name: None for code in inner for name in code.co_names}
                 self._add_imports(inner, around)
 
     def _add_globals(self, module: str, names: Iterable[str]) -> None:
@@ -268,7 +269,10 @@ class JobSnapshot(Fingerprinter):
         numbers = {one: number for number, one in enumerate(values)}
         records = [self._value_record(one, numbers[one.group]) for one in values]
         modules = list(self.modules.values())
-        snapshot = restore.SavedJob(modules, self._submodules(), classes, records, pickles, bool(self.generators))
+        settings = read_settings(self._environment_names())
+        snapshot = restore.SavedJob(
+            modules, self._submodules(), classes, records, pickles, bool(self.generators), settings
+        )
         return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
     def _value_record(self, one: _Value, group: int) -> restore.SavedValue:
@@ -284,11 +288,26 @@ class JobSnapshot(Fingerprinter):
         """Return the globals and class attributes that the steps can reach."""
         return [one.value for one in self._values.values()]
 
+    def changed_values(self) -> list[str]:
+        """Describe the globals and class attributes whose objects have been modified since the snapshot was taken."""
+        return [
+            self._describe(one)
+            for one in list(self._values.values())
+            if self.fingerprint(one.value, is_ordered=not one.problem) != one.fingerprint
+        ]
+
+    def _environment_names(self) -> list[str]:
+        """Return the strings that the functions may use as names of environment variables."""
+        if self.names.keys().isdisjoint(("environ", "getenv")):
+            return []
+        constants = [*(const for code in self.codes for const in code.co_consts), *self.values()]
+        return [one for one in constants if type(one) is str]
+
     def _submodules(self) -> list[str]:
         """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""
         found = list(self._libraries)
         for package in found:
-            found += [f"{package}.{name}" for name in self._names if f"{package}.{name}" in sys.modules]
+            found += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in sys.modules]
         return found[len(self._libraries) :]
 
     def _pickle_values(self, values: list[_Value], sink: "_LimitedBuffer") -> bytes:
@@ -298,7 +317,7 @@ class JobSnapshot(Fingerprinter):
             if not one.problem:
                 pickler.dump(one.value)
             earlier[id(one.value)] = number
-        pickler.dump(self._steps)
+        pickler.dump(self.steps)
         return sink.getvalue()
 
     def _mark_skipped(self, values: list[_Value], bytes_max: int) -> None:

@@ -29,7 +29,7 @@ MISSING: Any = object()
 _MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
 _FEW_PARTS = 64
 # Instances from these modules are plain containers, so holding a lock does not make them handles.
-_CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
+CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
 _FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
 
@@ -168,7 +168,7 @@ class Fingerprinter:
         return self._hash("function", parts)
 
     def _of_instance(self, value: Any) -> Any:
-        kind, opaque, is_container = type(value), self._opaque, type(value).__module__ in _CONTAINER_MODULES
+        kind, opaque, is_container = type(value), self._opaque, type(value).__module__ in CONTAINER_MODULES
         if is_generator(value):
             self.generators[id(value)] = value
         try:

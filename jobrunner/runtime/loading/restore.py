@@ -22,6 +22,7 @@ from jobrunner.errors import Fatal
 from jobrunner.functions import local_classes
 from jobrunner.planner.code_bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.runtime.loading.fingerprint import MISSING, Fingerprinter, look_up
+from jobrunner.runtime.loading.process_settings import apply_settings
 from jobrunner.runtime.random_numbers import adopt_generators
 
 Place = tuple[str | int, str]  # A module name or class number, and an attribute path within it.
@@ -67,6 +68,7 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     values: list[SavedValue]
     pickles: bytes
     has_generators: bool
+    settings: bytes = b""  # See process_settings.py.
 
 
 def restore(encoded: bytes) -> Any:
@@ -141,6 +143,8 @@ class _Restorer(Fingerprinter):
                 self._assign(place, self._values[-1])
         self._set_internals(is_last_try=True)
         steps = pickles.load()
+        if snapshot.settings:
+            apply_settings(snapshot.settings)
         if snapshot.has_generators:
             self.generators.clear()
             self.fingerprint([self._values, steps])

@@ -234,6 +234,29 @@ def test_error_names_value_that_cannot_be_shipped(project: Project, value: str, 
     assert done.returncode != 0 and "global 'TABLE' of __main__ cannot be sent to workers" in done.stderr
 
 
+@pytest.mark.parametrize("style", ["guard", "cell"])
+def test_settings_changed_after_import_reach_tasks(project: Project, style: str) -> None:
+    top = """
+        import decimal, time
+        import numpy as np
+        def look(line):
+            variables = [os.environ.get("MODE"), os.getenv("RATE"), os.getenv("HOME"), os.getenv("unused".upper())]
+            settings = [str(decimal.Decimal(2) / 3), np.geterr()["divide"], sys.getrecursionlimit(), time.timezone]
+            yield "seen", json.dumps([*variables, *settings])
+        job = Job(map=look)
+    """
+    main = """
+        os.environ.update(MODE="strict", UNUSED="secret", TZ="UTC+3")
+        del os.environ["HOME"]
+        decimal.setcontext(decimal.Context(prec=3, rounding=decimal.ROUND_DOWN))
+        np.seterr(divide="raise")
+        sys.setrecursionlimit(5000)
+        submit(job)
+    """
+    expected = ["strict", None, None, None, "0.666", "raise", 5000, 3 * 3600]
+    assert project.run(top, main, style=style)["seen"] == [expected] * TASKS
+
+
 def test_files_and_connections_opened_on_import_work_in_every_task(project: Project) -> None:
     project.write("words.txt", "a b")
     with closing(sqlite3.connect(project.directory / "words.db")) as database:

@@ -1,5 +1,6 @@
 """`counter()`, `param()` and `task().split` return the correct value or raise a clear error."""
 
+import pickle
 from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
@@ -81,9 +82,8 @@ def test_counter_name_of_str_subclass_is_serializable(name: str) -> None:
     ],
 )
 def test_param_is_converted_to_type_of_default(given: Any, default: Any, expected: Any) -> None:
-    values: list[Any] = []  # No output format supports sets.
-    job = Job(map=lambda line: values.append(param("wanted", default)))
-    run_inline(job, ["a", "b"], params={"wanted": given}, mappers=1)
+    job = Job(map=lambda line: [(line, pickle.dumps(param("wanted", default)))])  # No output format can hold a set.
+    values = [pickle.loads(data) for _, data in run_inline(job, ["a", "b"], params={"wanted": given}, mappers=1)]
     assert [(type(value), value) for value in values] == [(type(expected), expected)] * 2
 
 

@@ -1,0 +1,146 @@
+"""Undoes what a task has changed in the objects that a job's functions can reach.
+
+On a cluster, each task starts from the state at submission, because it runs in its own fork. `run_inline` has only one
+process, so it saves a shallow copy of each mutable object and writes the copy back after each task. Objects are
+restored in place and keep their identity.
+"""
+
+import array
+import contextlib
+import copy
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from types import BuiltinFunctionType, CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any
+
+import numpy
+
+from jobrunner.api.shipping.local_modules import is_local_module
+from jobrunner.api.shipping.snapshot import JobSnapshot
+from jobrunner.planner.code_bundle import CachedFunction
+from jobrunner.runtime.loading.fingerprint import ATOMS, CONTAINER_MODULES, MISSING
+
+
+class Checkpoint:
+    """The current state of all that the functions in `snapshot` can reach, except the internals of library objects."""
+
+    def __init__(self, snapshot: JobSnapshot) -> None:
+        self._snapshot = snapshot
+        self._undo: list[Callable[[], object]] = []
+        self._iterators: list[tuple[Any, str, Any]] = []
+        self._imported = set(sys.modules)
+        pending = [snapshot.steps, *snapshot.values()]
+        for module in snapshot.used:
+            self._save_attributes(sys.modules[module], snapshot.names)
+        for kind in snapshot.classes:
+            self._save_attributes(kind, snapshot.names)
+        seen: dict[int, Any] = {}
+        while pending:
+            value = pending.pop()
+            if type(value) not in ATOMS and id(value) not in seen:
+                seen[id(value)] = value
+                pending += self._save_items(value)
+                pending += self._save_fields(value)
+
+    @contextlib.contextmanager
+    def isolated(self) -> Iterator[None]:
+        """Restore the state at the end of the block."""
+        for owner, name, iterator in self._iterators:  # An iterator cannot be rewound, so the task gets a copy.
+            with contextlib.suppress(TypeError, DeprecationWarning):
+                setattr(owner, name, copy.copy(iterator))
+        try:
+            yield
+        finally:
+            for undo in self._undo:
+                undo()
+            for name in sys.modules.keys() - self._imported:  # Each task imports such a module for itself.
+                if is_local_module(name):
+                    del sys.modules[name]
+                else:
+                    self._imported.add(name)
+
+    def _save_attributes(self, owner: ModuleType | type, names: Iterable[str]) -> None:
+        saved = {name: vars(owner).get(name, MISSING) for name in names if not name.startswith("__")}
+        self._iterators += [(owner, name, value) for name, value in saved.items() if isinstance(value, Iterator)]
+
+        def undo() -> None:
+            for name, value in saved.items():
+                if vars(owner).get(name, MISSING) is not value:
+                    _assign(owner, name, value)
+
+        self._undo.append(undo)
+
+    def _save_items(self, value: Any) -> Iterable[Any]:
+        """Save the items of a container, and return them."""
+        kind = type(value)
+        if issubclass(kind, dict):
+            keys, values = list(value), list(value.values())
+            self._undo.append(partial(_refill_dict, value, keys, values))
+            return [*keys, *values]
+        if issubclass(kind, list | deque | set):
+            items = list(value)
+            self._undo.append(partial(_refill, value, items))
+            return items
+        if kind in (bytearray, array.array) or (kind is numpy.ndarray and value.flags.writeable):
+            self._undo.append(
+                partial(value.__setitem__, ... if kind is numpy.ndarray else slice(None), copy.copy(value))
+            )
+        return value if issubclass(kind, tuple | frozenset) else ()
+
+    def _save_fields(self, value: Any) -> Iterable[Any]:
+        """Save the variables of a closure, a cache or an instance, and return the objects that it refers to."""
+        kind = type(value)
+        if kind is CellType:
+            contents = _read(value, "cell_contents")
+            self._undo.append(partial(_assign, value, "cell_contents", contents))
+            return [contents]
+        if kind is CachedFunction:
+            misses = value.cache_info().misses
+            self._undo.append(lambda: value.cache_info().misses == misses or value.cache_clear())
+            return [value.__wrapped__]
+        if kind is FunctionType:
+            parts = [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
+            return () if self._snapshot.is_named(value) else parts
+        if kind in (MethodType, BuiltinFunctionType):
+            return [value.__self__, getattr(value, "__func__", None)]
+        if issubclass(kind, type | ModuleType):
+            return ()
+        package = kind.__module__.partition(".")[0]
+        if not (self._snapshot.is_own(kind.__module__) or package in CONTAINER_MODULES or package == "jobrunner"):
+            return ()
+        slots = [one for base in kind.__mro__ for one in vars(base).values() if type(one) is MemberDescriptorType]
+        saved = {slot.__name__: _read(value, slot.__name__) for slot in slots}
+        self._undo += [partial(_assign, value, name, field) for name, field in saved.items()]
+        return [*saved.values(), getattr(value, "__dict__", None)]
+
+
+def _read(owner: Any, name: str) -> Any:
+    try:
+        return getattr(owner, name)
+    except (AttributeError, ValueError):  # A slot or a cell that has no value.
+        return MISSING
+
+
+def _assign(owner: Any, name: str, value: Any) -> None:
+    if _read(owner, name) is not value:
+        with contextlib.suppress(AttributeError):  # A read-only field cannot have changed.
+            delattr(owner, name) if value is MISSING else setattr(owner, name, value)
+
+
+def _is_unchanged(now: Any, saved: list[Any]) -> bool:
+    return len(now) == len(saved) and all(one is other for one, other in zip(now, saved, strict=True))
+
+
+def _refill_dict(target: dict[Any, Any], keys: list[Any], values: list[Any]) -> None:
+    if not (_is_unchanged(target, keys) and _is_unchanged(target.values(), values)):
+        target.clear()
+        for key, value in zip(keys, values, strict=True):  # `Counter.update` would count the pairs.
+            target[key] = value
+
+
+def _refill(target: Any, items: list[Any]) -> None:
+    if not _is_unchanged(target, items):
+        target.clear()
+        (target.update if isinstance(target, set) else target.extend)(items)
