@@ -5,6 +5,7 @@ The client builds the bundle and only worker processes open it. It is opaque to 
 
 import functools
 import io
+import pickle
 import weakref
 import zlib
 from collections import ChainMap
@@ -17,6 +18,14 @@ import msgspec
 
 MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
 _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
+
+_MOVED_MODULES = {
+    "jobrunner.shuffle.decorators": "jobrunner.functions.decorators",
+    "jobrunner.shuffle.reducers": "jobrunner.functions.reducers",
+    "jobrunner.shuffle.total_order": "jobrunner.functions.total_order",
+    "jobrunner.worker.context": "jobrunner.functions.context",
+    "jobrunner.worker.word_count": "jobrunner.words",
+}
 
 
 class StepCode(msgspec.Struct, frozen=True):
@@ -77,8 +86,15 @@ class Bundle(msgspec.Struct, frozen=True):
 
         The caller must first add `sys_path` to sys.path and make `modules` importable.
         """
-        steps: list[StepCode] = cloudpickle.loads(self.pickled)
+        steps: list[StepCode] = _BundleUnpickler(io.BytesIO(self.pickled)).load()
         return steps
+
+
+class _BundleUnpickler(pickle.Unpickler):
+    """Also loads the bundles of older clients, which name jobrunner's functions and classes by their old modules."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(_MOVED_MODULES.get(module, module), name)
 
 
 def pickle_code(value: Any) -> bytes:
