@@ -25,7 +25,7 @@ from jobrunner.protocol.client import (
     WaitJob,
     without_phases,
 )
-from jobrunner.protocol.values import parse_priority
+from jobrunner.protocol.values import WARNING_PREFIX, parse_priority
 from jobrunner.spec.params import unread_warnings
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import compression_of
@@ -262,6 +262,9 @@ def result_for_python(status: JobStatus, cluster: str) -> JobResult:
         raise
     for warning in unread_warnings(status.counters):
         logger.warning("%s", warning)
+    for name in status.counters:
+        if name.startswith(WARNING_PREFIX):
+            logger.warning("on a worker: %s", name.removeprefix(WARNING_PREFIX))
     return result
 
 

@@ -105,7 +105,7 @@ def make_request(
             raise SpecError(f"{key}: found {text!r}, allowed: up to {_NAME_MAX} printable characters")
     if slots_max is not None and (not isinstance(slots_max, int) or slots_max < 1):
         raise SpecError(f"slots_max: found {slots_max!r}, allowed: an integer, at least 1")
-    texts = {str(key): str(value) for key, value in (params or {}).items()}
+    texts = {str(key): str(value) for key, value in (params or {}).items() if value is not None}
     _refuse_non_utf8("input", chain.from_iterable(urls))
     _refuse_non_utf8("params", texts.values())
     return JobRequest(

@@ -122,10 +122,8 @@ def run(
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
-    inputs, rest = (
-        [*(inputs or ()), *(more_inputs or ())],
-        (files or [], archives or [], requirements, sharing, resources),
-    )
+    inputs = [*(inputs or ()), *(more_inputs or ())]
+    rest = files or [], archives or [], requirements, sharing, resources
     arguments = JobArguments(target, inputs, output or "", reducers, params or [], if_exists, job_id, *rest)
     where, sets = ClusterOptions(cluster, directory, token_file, reach_timeout), sets or []
     has_cluster = bool(cluster or directory or os.environ.get("JOBRUNNER_CLUSTER"))
@@ -179,10 +177,8 @@ def submit(
       jobrunner submit wordcount.py books/ --output counts --job-id $(uuidgen)
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
-    inputs, rest = (
-        [*(inputs or ()), *(more_inputs or ())],
-        (files or [], archives or [], requirements, sharing, resources),
-    )
+    inputs = [*(inputs or ()), *(more_inputs or ())]
+    rest = files or [], archives or [], requirements, sharing, resources
     arguments = JobArguments(target, inputs, output, reducers, params or [], if_exists, job_id, *rest)
     with open_client(where, config=config, sets=sets or []) as client:
         job, request = _load(arguments)

@@ -50,6 +50,7 @@ def parse_priority(text: str) -> Priority:
 
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
+WARNING_PREFIX = "jobrunner.warning."  # A counter whose name is this prefix and a warning for the submitter.
 
 
 class ResourceRequest(Value, frozen=True, omit_defaults=True):

@@ -19,7 +19,7 @@ from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
-from jobrunner.runtime.loading.importing import importing, serve_modules
+from jobrunner.runtime.loading.importing import import_warnings, importing, serve_modules
 from jobrunner.runtime.loading.process_reuse import may_leave_state
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.random_numbers import seed_task
@@ -46,11 +46,11 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapDone | OutputDone:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
-        if run.start.kind is TaskKind.REDUCE:
-            return run_reduce(run, self.plan, self.step, progress, on_fetched, storage=storage)
         if run.start.kind is TaskKind.MERGE:
             return run_merge(run, self.plan, self.step, progress, on_fetched)
-        return run_map(run, self.plan, self.step, progress, on_fetched, storage=storage)
+        run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
+        done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
+        return msgspec.structs.replace(done, counters=done.counters | import_warnings) if import_warnings else done
 
 
 class JobCode(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from typing import Any
 
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.planner.code_bundle import Bundle, ModuleSource
+from jobrunner.protocol.values import WARNING_PREFIX
 from jobrunner.runtime.random_numbers import importing_in_task
 
 # --- import guard ----------------------------------------------------------------------------------------------------
@@ -108,6 +109,8 @@ def _holds_data(path: str) -> bool:
 _WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
 _ON_ERROR = "__jobrunner_skip__"
 _WARNINGS_MAX = 3  # Per module. Later errors usually follow from the first.
+_COUNTER_CHARS_MAX = 200
+import_warnings: dict[str, int] = {}  # As counters.
 
 
 def serve_modules(bundle: Bundle) -> None:
@@ -184,7 +187,14 @@ class _BundleLoader(SourceFileLoader):
             where = f"{os.path.basename(self.path)}, line {error.__traceback__.tb_lineno}"
             what = traceback.format_exception_only(error)[-1].strip()
             outcome = "is skipped on this worker, and tasks get the submitter's globals"
-            print(f"jobrunner: {where} {outcome}: {what}", file=sys.stderr)
+            warn(f"{where} {outcome}", what)
+
+
+def warn(message: str, detail: str = "") -> None:
+    """Log a warning about the import. The submitter gets `message` through the counters of each task."""
+    print(f"jobrunner: {message}" + (f": {detail}" if detail else ""), file=sys.stderr)
+    if len(import_warnings) < _WARNINGS_MAX:
+        import_warnings[(WARNING_PREFIX + message)[:_COUNTER_CHARS_MAX]] = 1
 
 
 def _may_change_files(statement: ast.stmt) -> bool:

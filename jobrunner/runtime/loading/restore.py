@@ -22,6 +22,7 @@ from jobrunner.errors import Fatal
 from jobrunner.functions import local_classes
 from jobrunner.planner.code_bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.runtime.loading.fingerprint import MISSING, Fingerprinter, look_up
+from jobrunner.runtime.loading.importing import warn
 from jobrunner.runtime.loading.process_settings import apply_settings
 from jobrunner.runtime.random_numbers import adopt_generators
 
@@ -207,8 +208,8 @@ class _Restorer(Fingerprinter):
             if one is None and value.is_assigned:  # For example, a connection that each process opens lazily.
                 return None
             if value.may_differ or self._is_incomparable(one):
-                print(f"jobrunner: {value.name} cannot be compared with the submitter's value; tasks use the one "
-                      "created by this worker's import", file=sys.stderr)  # fmt: skip
+                warn(f"{value.name} cannot be compared with the submitter's value; tasks use the one "
+                     "created by this worker's import")  # fmt: skip
                 return one
         outcome = "produces a value that differs from the submitter's" if candidates else "does not set it"
         raise Fatal(

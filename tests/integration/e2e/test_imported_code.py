@@ -257,6 +257,11 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
     assert project.run(top, main, style=style)["seen"] == [expected] * TASKS
 
 
+def test_submitter_is_warned_of_a_statement_that_workers_skip(project: Project) -> None:
+    done = project.start("RATE = os.environ['RATE']\njob = Job(map=lambda line: [(line, RATE)])")
+    assert done.returncode == 0 and "script.py, line 7 is skipped on this worker" in done.stderr
+
+
 def test_files_and_connections_opened_on_import_work_in_every_task(project: Project) -> None:
     project.write("words.txt", "a b")
     with closing(sqlite3.connect(project.directory / "words.db")) as database:

@@ -215,3 +215,8 @@ def test_total_order_sampling_provides_file_names(tmp_path: Path) -> None:
 def test_inline_run_has_split_in_first_map_only() -> None:
     job = Job(steps=[Step(map=InSetup, reduce=Sum()), Step(map=lambda pair: [(pair, task().split)])])
     assert run_inline(job, ["a", "b"]) == [(("<records>", 2), None)]
+
+
+def test_param_given_as_none_is_unset() -> None:
+    job = Job(map=lambda line: [(line, param("day", "today"))])
+    assert run_inline(job, ["a"], params={"day": None}) == [("a", "today")]
