@@ -54,6 +54,7 @@ _SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of t
 _PLAN_BYTES_PER_FILE = 48  # An estimate, because the plan is built after the code bundle.
 _NAME_MAX = 200  # Maximum length of a user or queue name.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
+_machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a tenth of a small submission.
 
 
 class JobRequest(msgspec.Struct, frozen=True):
@@ -181,7 +182,7 @@ def prepare(
     input_bytes = sum(file.bytes for file in listing.files)
     settings = _with_split_bytes(job, input_bytes, settings, slots)
     whole = _check_files(listing.files, spec, settings)
-    if one_host and settings.shuffle.compression == "auto" and input_bytes * _IN_MEMORY_FACTOR < machine_bytes():
+    if one_host and settings.shuffle.compression == "auto" and input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
         settings = msgspec.structs.replace(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
         )

@@ -45,6 +45,7 @@ from jobrunner.worker.process.processes import keep_freed_memory, return_freed_m
 from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
 
 _POLL_S = 0.0005
+_CHECK_VALID_S = 0.25
 _POLLS_MAX = 10_000  # Bounds the wait, since a subprocess started by user code may write forever.
 
 
@@ -73,6 +74,8 @@ class SlotProcess:
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
+        self._checked: tuple[str, int | None] | None = None  # The job and paths of the last access check that passed.
+        self._checked_at = 0.0
 
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
@@ -131,7 +134,7 @@ class SlotProcess:
             self._code = load_code(self._code_file, run.plan) if self._code is None else self._code.for_job(run.plan)
             self._stages = self._code.by_stage()
         self._plan = self._code.plan
-        if refusal := _refuse_without_access(start, self._plan):
+        if refusal := self._check_access(start, self._plan):
             return refusal
         stage = self._stages[start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage]
         self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
@@ -142,6 +145,18 @@ class SlotProcess:
             may_share and _count_threads_and_children() > count_before
         )  # The next attempt may belong to another job.
         return report
+
+    def _check_access(self, start: Start, plan: JobPlan) -> Failed | None:
+        """Check the requested paths, unless this slot has just done so.
+
+        Masters stop requesting a check once it has passed, but they assign all attempts of a tiny job before that.
+        """
+        wanted, now = (start.attempt.job, start.check), time.monotonic()
+        if wanted == self._checked and now - self._checked_at < _CHECK_VALID_S:
+            return None
+        refusal = _refuse_without_access(start, plan)
+        self._checked, self._checked_at = None if refusal else wanted, now
+        return refusal
 
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone | Failed:
         """Run a commit task. A refusal fails the job, so report one only if this host can write the output."""
