@@ -90,6 +90,7 @@ class MapOutputWriter:
         composite = "sort_values" if sort_values else "Distinct()" if isinstance(combine, Distinct) else ""
         self._buffer = _buffer_for(combine, composite, self._half)
         self._combiner = combiner_for(combine, composite=composite, count_bytes=self._half // 16)
+        self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
         self._held: list[Any] = []  # Combined but unsorted rows or BareRows.
         self._held_bytes = 0
@@ -138,7 +139,7 @@ class MapOutputWriter:
         """Combine the buffered rows and add them to the held rows."""
         if not self._buffer.rows:
             return
-        with phase("combine"):
+        with phase(self._flush_phase):
             keys, values = self._buffer.take()
             self._heavy_hitters.add(keys, self._buffer.plain_keys)
             combined = list(self._combiner.combine(keys, values))

@@ -1,21 +1,23 @@
-// Why a job is slow, in words. Pure functions: each gets all that is known of a job, and returns a finding or null.
+// Explains why a job is slow. Each rule is a pure function that returns a finding or null. Its argument has:
 //
-//   job       as REST has it                      tasks   from collect() in tasks.js
-//   cluster   as REST has it, or null             story   its events, as REST has them
+//   job       the REST job view                    tasks   the result of collect() in tasks.js
+//   cluster   the REST cluster view, or null       story   the job's events from REST
 //
-// A finding has `text` with its number, `advice`, maybe a `command`, a `worker` that the pictures mark, and `weight`: the part of the job's time that it may cost, from 0 to 1.
+// A finding has `text`, `advice`, optionally a `command` and a `worker` to highlight in charts, and `weight`: the
+// estimated share of the job's time that the problem costs, from 0 to 1.
 
 import { bytes, count, duration, many, percent } from "./format.js";
 import { DONE, quantile } from "./tasks.js";
 
 const SHOWN_MAX = 3;
-const JOB_MS_MIN = 5000; // Nobody needs advice on a shorter job.
+const JOB_MS_MIN = 5000; // Shorter jobs get no advice.
+const WEIGHT_MIN = 0.05; // Fixing a smaller problem would not be noticeable.
 const MIB = 1048576;
 
 export function findings(known) {
   if (known.tasks.ended.every((ended) => ended < JOB_MS_MIN)) return [];
   const found = [skewedPartition, slowWorker, idleSlots, tinyTasks, repeated, nothingRan, slowFetch].map((find) => find(known));
-  return found.filter(Boolean).sort((one, other) => other.weight - one.weight).slice(0, SHOWN_MAX);
+  return found.filter((one) => one?.weight >= WEIGHT_MIN).sort((one, other) => other.weight - one.weight).slice(0, SHOWN_MAX);
 }
 
 function places(tasks, wanted) {
@@ -26,6 +28,9 @@ function places(tasks, wanted) {
 
 const took = (tasks, at) => (tasks.ended[at] - tasks.began[at]) / 1000;
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+
+// Only jobs with a combiner or a built-in reducer have this phase.
+const combines = (job) => Boolean(job.phases.map?.combine);
 
 export function skewedPartition({ job, tasks }) {
   const largest = job.skew?.partitions[0];
@@ -41,7 +46,7 @@ export function skewedPartition({ job, tasks }) {
   return {
     text: `Partition ${largest.partition} has ${percent(largest.bytes / total)} of the bytes: ${bytes(largest.bytes)}, ` +
           `while the median has ${bytes(job.skew.median_bytes)}.${heavy}`,
-    advice: "Combine before the shuffle, or make the key finer.",
+    advice: combines(job) ? "Use a finer key." : "Add a combiner, or use a finer key.",
     weight: (seconds / all) * (largest.bytes / total),
   };
 }
@@ -130,11 +135,12 @@ export function nothingRan({ tasks, story }) {
 }
 
 export function slowFetch({ job }) {
-  const phases = Object.values(job.phases.reduce ?? {});
-  const part = (job.phases.reduce?.fetch?.seconds ?? 0) / (sum(phases.map((phase) => phase.seconds)) || 1);
-  return part <= 0.3 ? null : {
-    text: `Reduces waited for map output during ${percent(part)} of their time.`,
-    advice: "A combiner makes map output smaller. Or a worker serves slowly: compare them on the timeline.",
-    weight: part * 0.5,
+  const all = sum(Object.values(job.phases).flatMap((phases) => Object.values(phases).map((phase) => phase.seconds)));
+  const share = (job.phases.reduce?.fetch?.seconds ?? 0) / (all || 1);
+  const slowHost = "Compare the workers on the timeline: one may serve its map output slowly.";
+  return share <= 0.15 ? null : {
+    text: `Reduce tasks waited for map output during ${percent(share)} of all task time.`,
+    advice: combines(job) ? slowHost : `A combiner would make the map output smaller. ${slowHost}`,
+    weight: share,
   };
 }

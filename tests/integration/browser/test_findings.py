@@ -52,7 +52,7 @@ CASES: list[tuple[str, dict[str, Any], Rows, Any, dict[str, Any], Rows]] = [
     ("tinyTasks", job(), [[0, 0, 0, 40, 1]] * 1001, "Half of all tasks take under 40 ms", job(), MAPS),
     ("repeated", repeats(30, 20), MAPS, "10 attempts of 30 ran again: worker 7 was lost", repeats(20, 20), MAPS),
     ("nothingRan", job(), [*MAPS, [0, 0, 42_000, 43_000, 1]], "Nothing ran for 41 s", job(), MAPS),
-    ("slowFetch", fetch(6.0), [], "Reduces waited for map output during 60 %", fetch(1.0), []),
+    ("slowFetch", fetch(6.0), [], "Reduce tasks waited for map output during 60 %", fetch(0.5), []),
 ]
 
 
@@ -72,3 +72,21 @@ def test_finding_appears_only_when_it_applies(
 ) -> None:
     assert (page.evaluate(RUN, [name, has, rows]) or "").startswith(text)
     assert page.evaluate(RUN, [name, has_not, other_rows]) is None
+
+
+def advice(page: Page, map_phases: dict[str, float], fetch_s: float) -> list[str]:
+    """Return all advice for a job of 33 s whose reduce tasks work for 0.1 s."""
+    seconds = {"map": map_phases, "reduce": {"fetch": fetch_s, "reduce": 0.1}}
+    phases = {kind: {name: {"seconds": s} for name, s in named.items()} for kind, named in seconds.items()}
+    script = RUN.replace("?.text ?? null", ".map((finding) => finding.advice)")
+    found: list[str] = page.evaluate(script, ["findings", job(phases=phases), [[0, 0, 0, 33_000, 1]]])
+    return found
+
+
+def test_short_wait_in_a_long_job_gets_no_advice(page: Page) -> None:
+    assert advice(page, {"map": 33}, fetch_s=0.18) == []
+
+
+def test_combiner_is_recommended_only_to_a_job_without_one(page: Page) -> None:
+    (without,), (with_one,) = advice(page, {"map": 33}, 20), advice(page, {"map": 32, "combine": 1}, 20)
+    assert "combiner" in without and "combiner" not in with_one
