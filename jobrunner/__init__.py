@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from jobrunner.api.async_client import AsyncClient
     from jobrunner.api.client import Client
+    from jobrunner.api.definition import Input, Step
     from jobrunner.api.handle import JobHandle, JobResult
-    from jobrunner.api.job import Input, Job, Step
+    from jobrunner.api.job import Job
     from jobrunner.api.locks import AsyncLock, Lock
     from jobrunner.commit.reader import Output, open_output
     from jobrunner.errors import (
@@ -65,7 +66,8 @@ _HOMES = {
     "jobrunner.api.async_client": ("AsyncClient",),
     "jobrunner.api.client": ("Client",),
     "jobrunner.api.handle": ("JobHandle", "JobResult"),
-    "jobrunner.api.job": ("Input", "Job", "Step"),
+    "jobrunner.api.definition": ("Input", "Step"),
+    "jobrunner.api.job": ("Job",),
     "jobrunner.api.locks": ("AsyncLock", "Lock"),
     "jobrunner.commit.reader": ("Output", "open_output"),
     "jobrunner.errors": (

@@ -1,6 +1,7 @@
 """The Python API: define jobs, run them locally or on a cluster, and use the cluster's locks and key-value store.
 
-    job.py, run.py, client.py, handle.py    define, run, submit and monitor jobs
+    definition.py, graph.py, job.py         define jobs
+    run.py, client.py, handle.py            run, submit and monitor them
     prepare.py, input_check.py              validate and plan a job; input_sampler.py samples for TotalOrder()
     shipping/                               bundle the code, values and files that ship with a job
     sentinel.py, leftovers.py               prepare the output location

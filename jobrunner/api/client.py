@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Literal, Self
 import msgspec
 
 from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, default_token
+from jobrunner.api.definition import JobDefinition, Urls
 from jobrunner.api.handle import ENDED, JobHandle
-from jobrunner.api.job import Job, Urls
 from jobrunner.api.kv import Kv
 from jobrunner.api.locks import Lock, OnDoubt, make_lock_handle
 from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_settings
@@ -151,7 +151,7 @@ class Client:
 
     def submit(
         self,
-        job: Job,
+        job: JobDefinition,
         *,
         input: Urls = (),
         output: str | PathLike[str],
@@ -192,7 +192,7 @@ class Client:
         )
         return self.submit_request(job, request)
 
-    def submit_request(self, job: Job, request: JobRequest) -> JobHandle:
+    def submit_request(self, job: JobDefinition, request: JobRequest) -> JobHandle:
         """Submit a job with the arguments in `request`, and return its handle."""
         if request.is_repeatable and self._knows(request.job_id):
             return JobHandle(self._connection, request.job_id)  # Skip validation: its output may exist by now.

@@ -20,7 +20,8 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.job import Input, Job, Step, Urls, reduce_node
+from jobrunner.api.definition import Input, Step, Urls, reduce_node
+from jobrunner.api.job import Job
 from jobrunner.errors import SpecError
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import forward

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, cast
 
-from jobrunner.api.job import Step
+from jobrunner.api.definition import Step
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.input_formats import BatchSource, RecordSource, open_batches, open_records

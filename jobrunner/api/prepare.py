@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from jobrunner.api.job import Job, Urls, read_resource_request
+from jobrunner.api.definition import JobDefinition, Urls, read_resource_request
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import SpecError
@@ -76,7 +76,7 @@ class JobRequest(msgspec.Struct, frozen=True):
 
 
 def make_request(
-    job: Job,
+    job: JobDefinition,
     *,
     input: Urls = (),
     output: str | PathLike[str],
@@ -96,7 +96,7 @@ def make_request(
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
     refuse_during_import()
-    if not isinstance(job, Job):
+    if not isinstance(job, JobDefinition):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     if not isinstance(params, Mapping | None):
         raise SpecError(f"params: found {params!r}, allowed: names with values, as a dict")
@@ -126,7 +126,7 @@ def make_request(
     )
 
 
-def check(job: Job, request: JobRequest, settings: Settings) -> "JobSpec":
+def check(job: JobDefinition, request: JobRequest, settings: Settings) -> "JobSpec":
     """Return the validated JobSpec, without any I/O. Raises SpecError.
 
     If the number of reducers depends on the slot count, it is 1 at this point.
@@ -156,7 +156,7 @@ def check(job: Job, request: JobRequest, settings: Settings) -> "JobSpec":
 
 
 def prepare(
-    job: Job, request: JobRequest, settings: Settings, *, slots: Callable[[], int], one_host: bool = False
+    job: JobDefinition, request: JobRequest, settings: Settings, *, slots: Callable[[], int], one_host: bool = False
 ) -> "BuiltJob":
     """Validate the output, list the input, pickle the functions and build the plan.
 
@@ -242,7 +242,7 @@ def _with_sharing(built: "BuiltJob", request: JobRequest, needs: ResourceRequest
     return msgspec.structs.replace(built, submit=submit)
 
 
-def _with_memory(job: Job, settings: Settings) -> tuple[Settings, ResourceRequest]:
+def _with_memory(job: JobDefinition, settings: Settings) -> tuple[Settings, ResourceRequest]:
     """Return the settings, with the requested memory as the attempt memory limit, and the per-task resource request."""
     needs = read_resource_request(job.cpus, job.memory, job.gpus)
     if needs.memory_bytes:
@@ -252,7 +252,7 @@ def _with_memory(job: Job, settings: Settings) -> tuple[Settings, ResourceReques
 
 
 def _sample_cuts(
-    job: Job, spec: "JobSpec", listing: "Listing", settings: Settings, code: bytes, *, has_whole_files: bool
+    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings, code: bytes, *, has_whole_files: bool
 ) -> list[bytes] | None:
     """Return the encoded partition boundaries, or None unless the job uses TotalOrder()."""
     if not isinstance(job.first.partition, TotalOrder):
@@ -274,7 +274,7 @@ def _sample_cuts(
         )
 
 
-def _with_split_bytes(job: Job, input_bytes: int, settings: Settings, slots: Callable[[], int]) -> Settings:
+def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, slots: Callable[[], int]) -> Settings:
     """Increase the split size for batch functions with a built-in reducer, as long as each slot gets several splits.
 
     Such jobs read quickly, and larger splits combine more rows, which reduces the data written and merged. An explicit
@@ -327,7 +327,7 @@ def resolve_settings(settings: "Settings | Mapping[str, object] | None", file: "
     return load_settings(file, [f"{key}={value}" for key, value in (settings or {}).items()])
 
 
-def _sources(job: Job, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
+def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
     """Return the URLs for each source: `urls` if given, otherwise those of `Job.inputs`."""
     if not urls:
         if not job.inputs:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from jobrunner.api.client import Client
+from jobrunner.api.definition import JobDefinition, Urls
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python
-from jobrunner.api.job import Job, Urls
 from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_settings
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.host import default_slots
@@ -61,7 +61,7 @@ class EmbeddedEnd(msgspec.Struct, frozen=True):
 
 
 def run_job(
-    job: Job,
+    job: JobDefinition,
     options: RunOptions,
     *,
     input: Urls,
@@ -99,7 +99,7 @@ def run_job(
 
 
 def prepare_embedded(
-    cluster: "EmbeddedCluster", job: Job, request: JobRequest, settings: Settings, *, workers: int, slots: int
+    cluster: "EmbeddedCluster", job: JobDefinition, request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError."""
     from jobrunner.api.leftovers import clean_up_leftovers

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from importlib.metadata import version
 from pathlib import Path
 
@@ -49,11 +50,24 @@ def test_plain_values_are_structs(path: Path) -> None:
 
     The exceptions are classes that users copy with dataclasses.replace, and classes that hide a field.
     """
-    if path.name in ("job.py", "handle.py") and path.parent.name == "api":
+    if path.name in ("definition.py", "job.py", "handle.py") and path.parent.name == "api":
         return
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ClassDef) and any("dataclass" in ast.unparse(each) for each in node.decorator_list):
             assert re.search(r"field\(.*(repr|init)=False", ast.unparse(node)), f"{node.name} may be a msgspec.Struct"
+
+
+def test_package_has_no_import_cycle() -> None:
+    """Imports inside functions and for type checkers count too."""
+    paths = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in SOURCES}
+    del paths["jobrunner"]  # It only re-exports names, lazily.
+    imports: dict[str, set[str]] = {module: set() for module in paths}
+    for module, path in paths.items():
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.ImportFrom):
+                names = (f"{node.module}.{alias.name}" for alias in node.names)
+                imports[module] |= {name if name in paths else str(node.module) for name in names}
+    TopologicalSorter(imports).prepare()  # Raises CycleError, which lists the modules.
 
 
 def linux_uses(source: str) -> set[str]:

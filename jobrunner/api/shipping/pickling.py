@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.job import Job, Step
+from jobrunner.api.definition import JobDefinition, Step
 from jobrunner.api.shipping.local_modules import find_modules, is_installed
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.errors import SpecError
@@ -35,7 +35,7 @@ _KEYS = ("map", "reduce", "combine", "partition")
 _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
-def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> bytes:
+def pack_job(job: JobDefinition, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> bytes:
     """Serialize the job's functions and everything they ship with. The blob and the plan share the `bytes_max` limit.
 
     The job's global random generators are advanced afterwards, so that its next run gets different numbers.
@@ -47,11 +47,11 @@ def pack_job(job: Job, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> byte
     return packed
 
 
-def snapshot_of(job: Job) -> JobSnapshot:
+def snapshot_of(job: JobDefinition) -> JobSnapshot:
     return JobSnapshot(step_codes(job), job._module)
 
 
-def pack_snapshot(job: Job, snapshot: JobSnapshot, *, bytes_max: int, plan_bytes: int = 0) -> bytes:
+def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, *, bytes_max: int, plan_bytes: int = 0) -> bytes:
     """Serialize a job as `pack_job` does, without side effects."""
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
@@ -81,7 +81,7 @@ def pack_snapshot(job: Job, snapshot: JobSnapshot, *, bytes_max: int, plan_bytes
     return packed
 
 
-def _side_files(job: Job, bytes_max: int) -> list[SideFile]:
+def _side_files(job: JobDefinition, bytes_max: int) -> list[SideFile]:
     if not (job.files or job.archives):
         return []
     from jobrunner.api.shipping.side_files import read_side_files
@@ -89,7 +89,7 @@ def _side_files(job: Job, bytes_max: int) -> list[SideFile]:
     return read_side_files(job, bytes_max=bytes_max)
 
 
-def _requirements(job: Job) -> Requirements | None:
+def _requirements(job: JobDefinition) -> Requirements | None:
     if not job.requirements:
         return None
     from jobrunner.api.shipping.side_files import read_requirements
@@ -105,7 +105,7 @@ def _texts(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, 
     return {file: text for file, text in texts.items() if text}
 
 
-def step_codes(job: Job) -> list[StepCode]:
+def step_codes(job: JobDefinition) -> list[StepCode]:
     """Return the functions of each step."""
     first, *later = map(_code_of, job.chain)
     maps = tuple(source.map for source in job.sources)
@@ -119,13 +119,13 @@ def _code_of(step: Step) -> StepCode:
     return StepCode(map=step.map, reduce=step.reduce, combine=step.combine, partition=partition)
 
 
-def _functions(job: Job) -> Iterator[tuple[str, Any]]:
+def _functions(job: JobDefinition) -> Iterator[tuple[str, Any]]:
     """Yield (argument name, function) for each user function of the job."""
     yield from ((key, getattr(step, key)) for step in job.chain for key in _KEYS)
     yield from (("map", source.map) for source in job.sources if source.map is not job.first.map)
 
 
-def _sys_path(job: Job) -> list[str]:
+def _sys_path(job: JobDefinition) -> list[str]:
     """Return the directories that workers prepend to sys.path: the script's and the functions' import roots."""
     paths = [os.path.abspath(sys.path[0] or ".")] if sys.path else []
     for _, function in _functions(job):
@@ -141,7 +141,7 @@ def _sys_path(job: Job) -> list[str]:
     return [path for path in dict.fromkeys(paths) if path not in installed and os.path.isdir(path)]
 
 
-def _unpicklable(job: Job, error: Exception) -> SpecError:
+def _unpicklable(job: JobDefinition, error: Exception) -> SpecError:
     """Return an error that names the unpicklable function and the variable responsible."""
     from jobrunner.functions.user_function import function_name
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from os import PathLike
 from pathlib import Path
 
-from jobrunner.api.job import Job
+from jobrunner.api.definition import JobDefinition
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import Requirements, SideFile
 
@@ -17,7 +17,7 @@ _LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A b
 _DEPTH_MAX = 20
 
 
-def read_side_files(job: Job, *, bytes_max: int) -> list[SideFile]:
+def read_side_files(job: JobDefinition, *, bytes_max: int) -> list[SideFile]:
     """Read the job's files and archives, each under the name that tasks use to open it.
 
     `bytes_max` limits the compressed size of the whole bundle; files far above it are rejected without being read.
@@ -86,7 +86,7 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
         yield from ((os.path.join(directory, file), os.path.join(inner, file)) for file in sorted(files))
 
 
-def _directory_of(job: Job) -> str | None:
+def _directory_of(job: JobDefinition) -> str | None:
     """Return the directory of the file that defines the job's map function, or None."""
     function = inspect.unwrap(job.first.map) if callable(job.first.map) else job.first.map
     try:
@@ -101,7 +101,7 @@ def _directory_of(job: Job) -> str | None:
 # --- requirements: Python packages that the workers install -----------------------------------------------------------
 
 
-def read_requirements(job: Job) -> Requirements:
+def read_requirements(job: JobDefinition) -> Requirements:
     """Read `Job.requirements`, following `-r` includes.
 
     Local package files ship with the job. Raises SpecError for a missing file, or for a source directory, which workers

@@ -32,7 +32,7 @@ from typing import Any
 import cloudpickle
 import msgspec
 
-from jobrunner.api.job import Job
+from jobrunner.api.definition import JobDefinition
 from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names, is_local_module
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import CachedFunction, CodePickler, pickle_code, reduce_cached
@@ -179,7 +179,7 @@ class JobSnapshot(Fingerprinter):
         for key in _public(module):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
-            if type(value) is Job:  # The object in Job(map=Model()) has no name of its own.
+            if issubclass(type(value), JobDefinition):  # The object in Job(map=Model()) has no name of its own.
                 for part in ("map", "reduce", "combine", "partition"):
                     self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
 

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.job import Job, read_resource_request
+from jobrunner.api.definition import read_resource_request
+from jobrunner.api.job import Job
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import AttemptSize, EndCause, ResourceRequest

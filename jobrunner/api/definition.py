@@ -1,0 +1,299 @@
+"""Immutable job definitions. Constructing them starts nothing and performs no I/O."""
+
+import re
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from decimal import Decimal, InvalidOperation
+from os import PathLike
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+import msgspec
+
+from jobrunner.errors import SpecError
+from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
+from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
+from jobrunner.functions.total_order import TotalOrder
+from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
+from jobrunner.spec.formats import InputFormat, OutputFormat, Text, input_format, output_format
+from jobrunner.words import WordCounter
+
+if TYPE_CHECKING:
+    from jobrunner.spec.job import StageNode
+
+# --- per-task resource requests: CPUs, memory and GPUs ---------------------------------------------------------------
+
+CPUS_MAX, GPUS_MAX, MEMORY_MAX = 10_000, 1_000, 1 << 50
+_SIZE = re.compile(r"\s*(?P<number>\d+(\.\d+)?)\s*(?P<unit>[a-z]*)\s*", re.IGNORECASE)
+_UNITS = {"": 1, "b": 1} | {
+    name: base**power
+    for power, letter in enumerate("kmgt", 1)
+    for name, base in ((f"{letter}ib", 1024), (f"{letter}i", 1024), (f"{letter}b", 1000))
+}
+
+
+def read_resource_request(
+    cpus: float | None = None, memory: int | str | None = None, gpus: int | None = None
+) -> ResourceRequest:
+    """Validate and return a task's resource request. None means one slot's share. Raises SpecError."""
+    return ResourceRequest(
+        _milli_cpus(cpus) if cpus is not None else 0, _bytes(memory) if memory is not None else 0, _gpus(gpus)
+    )
+
+
+def _milli_cpus(cpus: object) -> int:
+    if isinstance(cpus, bool) or not isinstance(cpus, int | float) or not 0.001 <= cpus <= CPUS_MAX:
+        raise SpecError(f"cpus: found {cpus!r}, allowed: a number of CPUs from 0.001 to {CPUS_MAX}")
+    return round(cpus * 1000)
+
+
+def _gpus(gpus: object) -> int:
+    if gpus is None:
+        return 0
+    if isinstance(gpus, bool) or not isinstance(gpus, int) or not 0 <= gpus <= GPUS_MAX:
+        raise SpecError(f"gpus: found {gpus!r}, allowed: an integer from 0 to {GPUS_MAX}")
+    return gpus
+
+
+def _bytes(memory: object) -> int:
+    """Convert `memory`, a byte count or a string such as "4 GiB", to bytes."""
+    match = _SIZE.fullmatch(str(memory)) if isinstance(memory, int | str) and not isinstance(memory, bool) else None
+    unit = _UNITS.get(match["unit"].lower()) if match else None
+    try:
+        size = int(Decimal(match["number"]) * unit) if match and unit else 0
+    except InvalidOperation:
+        size = 0
+    if not 1 << 20 <= size <= MEMORY_MAX:
+        raise SpecError(f"memory: found {memory!r}, allowed: at least 1 MiB, as 4GiB, 500MB or a number of bytes")
+    return size
+
+
+# --- job definitions -------------------------------------------------------------------------------------------------
+
+Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """A map followed by an optional reduce. Chain steps with `Job(steps=[Step(...), Step(...)])`.
+
+    map:         `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
+    reduce:      `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
+                 reducer: Sum(), Count(), Min(), Max(), Mean(), Distinct(), TopK(n), First(), Collect(), Each().
+    combine:     Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
+    partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
+                 sort the output across all parts.
+    sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
+
+    Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
+    which may yield pairs.
+
+    Raises SpecError if an argument is invalid or the arguments are incompatible.
+    """
+
+    map: Callable[..., Any]
+    reduce: Any = None
+    combine: Any = None
+    partition: Callable[..., int] | TotalOrder | None = None
+    sort_values: bool = False
+
+    def __post_init__(self) -> None:
+        if not callable(self.map):
+            raise _wrong("map", self.map, "a function of one record")
+        if is_batch(self.map) and takes_split(self.map):
+            raise SpecError("map: found both @batch and @whole_split, allowed: one of them")
+        if self.reduce is not None and not _can_reduce(self.reduce):
+            raise _wrong("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
+        if self.combine is not None and not _can_reduce(self.combine):
+            raise _wrong("combine", self.combine, "a function of key and values, a built-in reducer, or None")
+        if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
+            allowed = "a function of key and number of reducers, TotalOrder(), or None"
+            raise _wrong("partition", self.partition, allowed)
+        self._check_builtin_reducers()
+        if isinstance(self.map, WordCounter) and (
+            self.reduce is None or (isinstance(self.reduce, BuiltinReducer) and not isinstance(self.reduce, Sum))
+        ):
+            raise _wrong(
+                "reduce", self.reduce, "Sum(), or a function that adds, because count_words() gives partial counts"
+            )
+        if self.reduce is None:
+            for key, value in (("combine", self.combine), ("partition", self.partition)):
+                if value is not None:
+                    raise SpecError(f"{key}: given without reduce, allowed: only together with a reduce function")
+            if self.sort_values:
+                raise SpecError("sort_values: found True without reduce, allowed: only together with a reduce function")
+
+    def _check_builtin_reducers(self) -> None:
+        """Reject combinations that would pass one reducer's partial results to a different function as values."""
+        if self.sort_values and isinstance(self.reduce, BuiltinReducer):
+            reason = "allowed: only with a reduce function, or Collect()"
+            raise SpecError(f"sort_values: found True with {self.reduce}, whose values have no order; {reason}")
+        if isinstance(self.combine, BuiltinReducer) and self.combine != self.reduce:
+            if not isinstance(self.combine, Sum | Count | Min | Max | First):
+                allowed = "a function, Sum(), Count(), Min(), Max() or First()"
+                raise SpecError(f"combine: found {self.combine} with another reduce, allowed: {allowed}")
+            if self.sort_values:
+                raise SpecError(f"combine: found {self.combine} with sort_values, allowed: a function")
+
+
+InputFormatName = Literal["text", "csv", "jsonl", "parquet", "sequence"]
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """A fixed job input with its own format and map function, such as `Input("users.csv", Csv(), map=users)`.
+
+    urls:   Files, globs, directories or URLs, as for the `input` of `Job.run`.
+    format: Input format, as for the `input_format` of Job.
+    map:    Map function for these files. Defaults to the job's.
+    """
+
+    urls: Urls
+    format: InputFormat | InputFormatName = "text"
+    map: Callable[..., Any] | None = None
+
+
+def _calling_module() -> str:
+    """Return the name of the module that is constructing a Job, or "" for code run by `exec`."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
+        frame = frame.f_back
+    name = str(frame.f_globals.get("__name__"))
+    return name if getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals else ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobDefinition:
+    """The fields of a `Job`, which documents them. Submission needs only these, so it does not depend on `Job.run`."""
+
+    map: Callable[..., Any] | None = None
+    reduce: Any = None
+    combine: Any = None
+    name: str = ""
+    partition: Callable[..., int] | TotalOrder | None = None
+    sort_values: bool = False
+    input_format: InputFormat | InputFormatName = "text"
+    output_format: OutputFormat | Literal["text", "lines", "csv", "jsonl", "parquet", "arrow"] = "text"
+    steps: Sequence[Step] = ()
+    inputs: Sequence[Input] = ()
+    files: Sequence[str | PathLike[str]] = ()
+    archives: Sequence[str | PathLike[str]] = ()
+    requirements: str | PathLike[str] | Sequence[str] = ()
+    on_error: Literal["fail", "skip", "keep"] = "fail"
+    cpus: float | None = None
+    memory: int | str | None = None
+    gpus: int | None = None
+    reuse_processes: bool = False
+    _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
+    _graph: "tuple[StageNode, ...]" = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
+
+    def __post_init__(self) -> None:
+        read_resource_request(self.cpus, self.memory, self.gpus)
+        output_format(self.output_format)
+        if self.on_error not in ("fail", "skip", "keep"):
+            raise _wrong("on_error", self.on_error, "'fail', 'skip' or 'keep'")
+        if not all(isinstance(source, Input) for source in self.inputs):
+            raise _wrong("inputs", self.inputs, "a list of Input(...)")
+        if self.inputs and self.input_format != "text":
+            raise SpecError("input_format: given together with inputs, allowed: in each Input(..., format)")
+        functions = (self.map, self.reduce, self.combine, self.partition, self.sort_values or None)
+        if self.steps and any(value is not None for value in functions):
+            keys = "map, reduce, combine, partition or sort_values"
+            raise SpecError(f"steps: given together with {keys}, allowed: one or the other")
+        if not all(isinstance(step, Step) for step in self.steps):
+            raise _wrong("steps", self.steps, "a list of Step(...)")
+        for source in self.sources:
+            if not self._graph:
+                replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
+            if takes_blocks(source.map) and not isinstance(source.format, Text):
+                name = type(source.map).__name__
+                raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
+        if isinstance(self.first.partition, TotalOrder) and not self.reads_alike:
+            raise SpecError("partition: found TotalOrder() with several formats or map functions, allowed: one of each")
+        for key, paths in (("files", self.files), ("archives", self.archives)):
+            if isinstance(paths, str | bytes) or not all(isinstance(path, str | PathLike) for path in paths):
+                raise _wrong(key, paths, "a list of paths")
+        roots = {stage.step for stage in self._graph if not stage.parents}
+        for number, step in enumerate(self.chain[1:], 2):
+            _check_later_step(step, number, reads_files=number - 1 in roots)
+        maps = [source.map for source in self.sources] + [step.map for step in self.chain[1:]]
+        if self.on_error != "fail" and any(is_batch(function) or takes_split(function) for function in maps):
+            reason = "because a map function takes many records at once"
+            raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail', {reason}")
+
+    @property
+    def first(self) -> Step:
+        """The step that reads the job's input."""
+        return self.chain[0]
+
+    @property
+    def sources(self) -> tuple[Input, ...]:
+        """The `inputs` with formats and map functions resolved, or a single Input without URLs if there are none."""
+        if not self.inputs:
+            return (Input((), input_format(self.input_format), self.first.map),)
+        return tuple(Input(one.urls, input_format(one.format), one.map or self.first.map) for one in self.inputs)
+
+    @property
+    def reads_alike(self) -> bool:
+        """True if all inputs have the same format and the same map function."""
+        first, *others = self.sources
+        if others and self._graph:  # Each input belongs to a different stage.
+            return False
+        return all(other.format == first.format and other.map is first.map for other in others)
+
+    @property
+    def chain(self) -> tuple[Step, ...]:
+        """The job's steps in order; never empty."""
+        if self.steps:
+            return tuple(self.steps)
+        function = self.map or next((source.map for source in self.inputs if source.map is not None), None)
+        if function is None or (self.map is None and not all(source.map for source in self.inputs)):
+            raise SpecError("map: not given, allowed: a function of one record")
+        only = Step(
+            map=function,
+            reduce=self.reduce,
+            combine=self.combine,
+            partition=self.partition,
+            sort_values=self.sort_values,
+        )
+        return (only,)
+
+    @property
+    def stages(self) -> "tuple[StageNode, ...]":
+        """The job's stage graph, in topological order. Each step is a map stage, and a reduce stage if it has one."""
+        if self._graph:
+            return self._graph
+        from jobrunner.spec.job import StageNode  # Workers import Job too, and do not need this.
+
+        steps, stages = self.chain, list[StageNode]()
+        for number, step in enumerate(steps):
+            prefix = f"{number + 1}-" if len(steps) > 1 else ""
+            stages.append(StageNode(f"{prefix}map", number, parents=(stages[-1].name,) if stages else ()))
+            if step.reduce is not None:
+                stages.append(reduce_node(f"{prefix}reduce", step, number, (stages[-1].name,)))
+        return (*stages[:-1], msgspec.structs.replace(stages[-1], output=MAIN_OUTPUT))
+
+
+def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) -> "StageNode":
+    """Return the reduce stage of `step`, whose index among the job's steps is `number`."""
+    from jobrunner.spec.job import StageNode
+
+    is_builtin = isinstance(step.reduce, BuiltinReducer)
+    return StageNode(name, number, True, parents, sort_values=step.sort_values, has_builtin_reducer=is_builtin)
+
+
+def _check_later_step(step: Step, number: int, *, reads_files: bool) -> None:
+    if takes_blocks(step.map) and not reads_files:
+        name = type(step.map).__name__
+        raise SpecError(f"steps: step {number} has {name}, which reads text, allowed: in step 1 only")
+    if isinstance(step.partition, TotalOrder):
+        reason = "it needs a sample of the job's input; with one reducer (--reducers 1) the output is in order"
+        raise SpecError(f"steps: step {number} has partition=TotalOrder(), allowed: in step 1 only: {reason}")
+
+
+def _can_reduce(value: Any) -> bool:
+    return callable(value) or type(value).__module__ == "jobrunner.functions.reducers"
+
+
+def _wrong(key: str, found: object, allowed: str) -> SpecError:
+    return SpecError(f"{key}: found {found!r}, allowed: {allowed}")
