@@ -103,7 +103,7 @@ def run_inline(
         with isolated() if job.reuse_processes else nullcontext():
             totals = _run_all(attempts.run if job.reuse_processes else isolated()(attempts.run), plan)
     if changed := snapshot.changed_values():
-        warning = "%s: run_inline cannot undo a task's changes to this object, so later tasks saw them; use Job.run()"
+        warning = "%s: a task may have changed this object, which run_inline cannot undo; compare with Job.run()"
         logger.warning(warning, ", ".join(changed))
     advance_generators(snapshot.values())
     if message := too_many_bad_records(totals, plan.input.bad_records_max):

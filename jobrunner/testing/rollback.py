@@ -8,10 +8,14 @@ restored in place and keep their identity.
 import array
 import contextlib
 import copy
+import gc
+import operator
+import os
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from types import BuiltinFunctionType, CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
@@ -21,6 +25,9 @@ from jobrunner.api.shipping.local_modules import is_local_module
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.planner.code_bundle import CachedFunction
 from jobrunner.runtime.loading.fingerprint import ATOMS, CONTAINER_MODULES, MISSING
+from jobrunner.runtime.loading.process_settings import apply_settings, read_settings
+
+_CONTAINERS = (OrderedDict, dict, list, deque, set)
 
 
 class Checkpoint:
@@ -50,11 +57,16 @@ class Checkpoint:
         for owner, name, iterator in self._iterators:  # An iterator cannot be rewound, so the task gets a copy.
             with contextlib.suppress(TypeError, DeprecationWarning):
                 setattr(owner, name, copy.copy(iterator))
+        settings, environment = read_settings(), dict(os.environ)
         try:
             yield
         finally:
             for undo in self._undo:
                 undo()
+            apply_settings(settings)
+            for name in os.environ.keys() - environment.keys():
+                del os.environ[name]
+            os.environ.update({name: value for name, value in environment.items() if os.getenv(name) != value})
             for name in sys.modules.keys() - self._imported:  # Each task imports such a module for itself.
                 if is_local_module(name):
                     del sys.modules[name]
@@ -63,7 +75,7 @@ class Checkpoint:
 
     def _save_attributes(self, owner: ModuleType | type, names: Iterable[str]) -> None:
         saved = {name: vars(owner).get(name, MISSING) for name in names if not name.startswith("__")}
-        self._iterators += [(owner, name, value) for name, value in saved.items() if isinstance(value, Iterator)]
+        self._iterators += [(owner, name, value) for name, value in saved.items() if _is_plain_iterator(value)]
 
         def undo() -> None:
             for name, value in saved.items():
@@ -73,21 +85,22 @@ class Checkpoint:
         self._undo.append(undo)
 
     def _save_items(self, value: Any) -> Iterable[Any]:
-        """Save the items of a container, and return them."""
+        """Save the items of a container, and return them. Methods that a subclass overrides are bypassed."""
         kind = type(value)
-        if issubclass(kind, dict):
-            keys, values = list(value), list(value.values())
-            self._undo.append(partial(_refill_dict, value, keys, values))
-            return [*keys, *values]
-        if issubclass(kind, list | deque | set):
-            items = list(value)
-            self._undo.append(partial(_refill, value, items))
+        base: Any = next((base for base in _CONTAINERS if issubclass(kind, base)), None)
+        if base is not None and all(map(self._is_transparent, kind.__mro__)):
+            items = _items(base, value)
+            self._undo.append(partial(_refill, base, value, items))
             return items
-        if kind in (bytearray, array.array) or (kind is numpy.ndarray and value.flags.writeable):
-            self._undo.append(
-                partial(value.__setitem__, ... if kind is numpy.ndarray else slice(None), copy.copy(value))
-            )
-        return value if issubclass(kind, tuple | frozenset) else ()
+        if kind in (bytearray, array.array) or (kind is numpy.ndarray and _is_in_memory(value)):
+            everything = ... if kind is numpy.ndarray else slice(None)
+            self._undo.append(partial(value.__setitem__, everything, copy.copy(value)))
+        return value if kind in (tuple, frozenset) or (issubclass(kind, tuple) and self._is_transparent(kind)) else ()
+
+    def _is_transparent(self, kind: type) -> bool:
+        """Return whether the class is the job's, or only holds the job's data. Others may have invariants."""
+        package = kind.__module__.partition(".")[0]
+        return self._snapshot.is_own(kind.__module__) or package in {*CONTAINER_MODULES, "abc", "jobrunner", "typing"}
 
     def _save_fields(self, value: Any) -> Iterable[Any]:
         """Save the variables of a closure, a cache or an instance, and return the objects that it refers to."""
@@ -99,7 +112,8 @@ class Checkpoint:
         if kind is CachedFunction:
             misses = value.cache_info().misses
             self._undo.append(lambda: value.cache_info().misses == misses or value.cache_clear())
-            return [value.__wrapped__]
+            parts = gc.get_referents(value)  # Includes the cached results, which tasks may modify.
+            return [one for part in parts for one in (part.values() if type(part) is dict else [part])]
         if kind is FunctionType:
             parts = [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
             return () if self._snapshot.is_named(value) else parts
@@ -107,8 +121,7 @@ class Checkpoint:
             return [value.__self__, getattr(value, "__func__", None)]
         if issubclass(kind, type | ModuleType):
             return ()
-        package = kind.__module__.partition(".")[0]
-        if not (self._snapshot.is_own(kind.__module__) or package in CONTAINER_MODULES or package == "jobrunner"):
+        if not self._is_transparent(kind):
             return ()
         slots = [one for base in kind.__mro__ for one in vars(base).values() if type(one) is MemberDescriptorType]
         saved = {slot.__name__: _read(value, slot.__name__) for slot in slots}
@@ -129,18 +142,28 @@ def _assign(owner: Any, name: str, value: Any) -> None:
             delattr(owner, name) if value is MISSING else setattr(owner, name, value)
 
 
-def _is_unchanged(now: Any, saved: list[Any]) -> bool:
-    return len(now) == len(saved) and all(one is other for one, other in zip(now, saved, strict=True))
+def _is_plain_iterator(value: Any) -> bool:
+    """Return False for files and other iterators whose copy would share, and later close, a resource."""
+    return type(value).__module__ in ("builtins", "itertools") and isinstance(value, Iterator)
 
 
-def _refill_dict(target: dict[Any, Any], keys: list[Any], values: list[Any]) -> None:
-    if not (_is_unchanged(target, keys) and _is_unchanged(target.values(), values)):
-        target.clear()
-        for key, value in zip(keys, values, strict=True):  # `Counter.update` would count the pairs.
-            target[key] = value
+def _is_in_memory(values: Any) -> bool:
+    owner = values if values.base is None else values.base
+    return bool(values.flags.writeable and type(owner) is numpy.ndarray and owner.flags.owndata)
 
 
-def _refill(target: Any, items: list[Any]) -> None:
-    if not _is_unchanged(target, items):
-        target.clear()
-        (target.update if isinstance(target, set) else target.extend)(items)
+def _items(base: Any, container: Any) -> list[Any]:
+    """Return the items of a container. The keys and values of a dict alternate."""
+    return list(chain.from_iterable(base.items(container)) if issubclass(base, dict) else base.__iter__(container))
+
+
+def _refill(base: Any, container: Any, items: list[Any]) -> None:
+    now = _items(base, container)
+    if len(now) == len(items) and all(map(operator.is_, now, items)):
+        return
+    base.clear(container)
+    if issubclass(base, dict):
+        for key, value in zip(items[::2], items[1::2], strict=True):
+            base.__setitem__(container, key, value)
+    else:
+        (set.update if base is set else base.extend)(container, items)

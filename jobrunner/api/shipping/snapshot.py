@@ -49,7 +49,7 @@ from jobrunner.runtime.loading.fingerprint import (
     operations,
 )
 from jobrunner.runtime.loading.importing import is_main_guard
-from jobrunner.runtime.loading.process_settings import read_settings
+from jobrunner.runtime.loading.process_settings import read_settings, read_variables
 from jobrunner.runtime.loading.restore import Place
 from jobrunner.runtime.random_numbers import global_generator, global_generator_name
 
@@ -269,9 +269,10 @@ class JobSnapshot(Fingerprinter):
         numbers = {one: number for number, one in enumerate(values)}
         records = [self._value_record(one, numbers[one.group]) for one in values]
         modules = list(self.modules.values())
-        settings = read_settings(self._environment_names())
+        codes = set(self.codes)  # Excludes the wrappers of libraries.
+        variables = read_variables(one for one in self._functions.values() if one.__code__ in codes)
         snapshot = restore.SavedJob(
-            modules, self._submodules(), classes, records, pickles, bool(self.generators), settings
+            modules, self._submodules(), classes, records, pickles, bool(self.generators), read_settings(), variables
         )
         return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
@@ -295,13 +296,6 @@ class JobSnapshot(Fingerprinter):
             for one in list(self._values.values())
             if self.fingerprint(one.value, is_ordered=not one.problem) != one.fingerprint
         ]
-
-    def _environment_names(self) -> list[str]:
-        """Return the strings that the functions may use as names of environment variables."""
-        if self.names.keys().isdisjoint(("environ", "getenv")):
-            return []
-        constants = [*(const for code in self.codes for const in code.co_consts), *self.values()]
-        return [one for one in constants if type(one) is str]
 
     def _submodules(self) -> list[str]:
         """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""

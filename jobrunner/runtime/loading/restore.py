@@ -23,7 +23,7 @@ from jobrunner.functions import local_classes
 from jobrunner.planner.code_bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.runtime.loading.fingerprint import MISSING, Fingerprinter, look_up
 from jobrunner.runtime.loading.importing import warn
-from jobrunner.runtime.loading.process_settings import apply_settings
+from jobrunner.runtime.loading.process_settings import apply_settings, apply_variables
 from jobrunner.runtime.random_numbers import adopt_generators
 
 Place = tuple[str | int, str]  # A module name or class number, and an attribute path within it.
@@ -69,7 +69,8 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     values: list[SavedValue]
     pickles: bytes
     has_generators: bool
-    settings: bytes = b""  # See process_settings.py.
+    settings: dict[str, Any] = {}  # See process_settings.py.
+    variables: dict[bytes, bytes] = {}
 
 
 def restore(encoded: bytes) -> Any:
@@ -144,8 +145,8 @@ class _Restorer(Fingerprinter):
                 self._assign(place, self._values[-1])
         self._set_internals(is_last_try=True)
         steps = pickles.load()
-        if snapshot.settings:
-            apply_settings(snapshot.settings)
+        apply_settings(snapshot.settings)
+        apply_variables(snapshot.variables)
         if snapshot.has_generators:
             self.generators.clear()
             self.fingerprint([self._values, steps])

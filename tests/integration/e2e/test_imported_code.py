@@ -8,6 +8,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing
@@ -239,22 +240,26 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
     top = """
         import decimal, time
         import numpy as np
+        decimal.getcontext().prec = 50
         def look(line):
-            variables = [os.environ.get("MODE"), os.getenv("RATE"), os.getenv("HOME"), os.getenv("unused".upper())]
+            row = {"UNUSED": line}
+            variables = [os.environ.get("MODE"), os.getenv("RATE"), os.getenv("unused".upper()), os.environ["PATH"][:5]]
             settings = [str(decimal.Decimal(2) / 3), np.geterr()["divide"], sys.getrecursionlimit(), time.timezone]
             yield "seen", json.dumps([*variables, *settings])
         job = Job(map=look)
     """
     main = """
-        os.environ.update(MODE="strict", UNUSED="secret", TZ="UTC+3")
-        del os.environ["HOME"]
-        decimal.setcontext(decimal.Context(prec=3, rounding=decimal.ROUND_DOWN))
+        os.environ.update(MODE="strict", UNUSED="secret", PATH="/mine", TZ="UTC+3")
+        decimal.setcontext(decimal.Context(prec=28, rounding=decimal.ROUND_DOWN))
         np.seterr(divide="raise")
         sys.setrecursionlimit(5000)
         submit(job)
     """
-    expected = ["strict", None, None, None, "0.666", "raise", 5000, 3 * 3600]
-    assert project.run(top, main, style=style)["seen"] == [expected] * TASKS
+    done = project.start(top, main, style=style)
+    timezone = time.timezone if "TZ" in os.environ else 3 * 3600
+    expected = ["strict", None, None, os.environ["PATH"][:5], "0." + "6" * 28, "raise", 5000, timezone]
+    assert project.output()["seen"] == [expected] * TASKS, done.stderr
+    assert "tasks use this worker's environment variable PATH" in done.stderr
 
 
 def test_submitter_is_warned_of_a_statement_that_workers_skip(project: Project) -> None:

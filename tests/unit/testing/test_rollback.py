@@ -1,6 +1,9 @@
 """Tasks of run_inline are isolated from each other and from the caller, as they are on a cluster."""
 
+import decimal
 import functools
+import gzip
+import os
 import sys
 from collections import Counter, deque
 from collections.abc import Callable
@@ -16,6 +19,7 @@ from jobrunner import Job, counter
 from jobrunner.testing import run_inline
 
 TOTAL = 0
+FILE: Any = None
 STATE = SimpleNamespace(counts=Counter(), queue=deque())
 SEEN: set[int] = set()
 VECTOR = np.zeros(1, dtype=int)
@@ -130,3 +134,41 @@ def test_each_task_repeats_a_lazy_import(tmp_path: Path, monkeypatch: pytest.Mon
 def test_change_that_cannot_be_undone_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     run_inline(Job(map=lambda n: [(n, MESSAGE.set_payload("x"))]), [1])
     assert "global 'MESSAGE'" in caplog.text
+
+
+class MultiMap(dict[str, list[int]]):
+    def __setitem__(self, key: str, value: Any) -> None:
+        self.setdefault(key, []).append(value)
+
+
+def test_dict_subclass_is_restored_without_its_own_methods() -> None:
+    table = MultiMap(x=[1])
+
+    def add(n: int) -> Any:
+        table["y"] = n
+        yield n, len(table["x"] + table["y"])
+
+    assert run_inline(Job(map=add), range(2)) == [(0, 2), (1, 2)] and table == {"x": [1]}
+
+
+def test_open_file_stays_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "a.gz").write_bytes(gzip.compress(b"text"))
+    with gzip.open(tmp_path / "a.gz") as file:
+        monkeypatch.setitem(globals(), "FILE", file)
+        job = Job(map=lambda n: [(n, (FILE.seek(0), FILE.read())[1])])
+        assert run_inline(job, range(2)) == [(0, b"text"), (1, b"text")]
+
+
+def test_result_that_was_cached_before_the_run_is_restored() -> None:
+    cached()
+    job = Job(map=lambda n: [(n, COUNTERS["cache"](n))])
+    assert run_inline(job, range(2)) == [(0, 1), (1, 1)] and cached() == []
+
+
+def test_environment_and_decimal_context_are_restored() -> None:
+    def change(n: int) -> Any:
+        decimal.getcontext().prec -= 1
+        os.environ["ROLLED_BACK"] = os.getenv("ROLLED_BACK", "") + "x"
+        yield os.environ["ROLLED_BACK"], decimal.getcontext().prec
+
+    assert run_inline(Job(map=change), range(2)) == [("x", 27)] * 2 and "ROLLED_BACK" not in os.environ
