@@ -206,6 +206,7 @@ class FittingWorkers:
         self._state, self._capacity, self._is_overdue = state, capacity, is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._gpus: dict[SessionId, int] = {}  # GPUs allocated in this tick.
+        self.served: set[JobId] = set()  # Jobs that got a wide task placed in this tick.
         self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
 
     def resource_request_of(self, job: JobRecord, stage: Stage, partition: int) -> ResourceRequest:
@@ -308,7 +309,9 @@ class FittingWorkers:
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
         attempts = self._state.assigned.by_session[id].values() if id in self._state.assigned.gpus else ()
-        return id in self._gpus or any(one.size.gpus and one.attempt.job == job for one in attempts)
+        # An overdue job must reserve the worker now: no slot may be free again before the GPU goes to the same rival.
+        is_given = id in self._gpus and (job in self.served or not self._is_overdue(job))
+        return is_given or any(one.size.gpus and one.attempt.job == job for one in attempts)
 
     def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
@@ -325,6 +328,7 @@ class FittingWorkers:
                 self._give(id, slots, needs.gpus)
                 limits.given.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))
+                self.served.add(task.job)
         return placed
 
     def _open_needs(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:

@@ -288,6 +288,7 @@ class Placer:
         limit. Otherwise narrower tasks in the queue would take every slot that the limit allows.
         """
         if slots := self._place_sized(job, tasks, min(job_slots_left, order.queue_slots_left)):
+            self._fitting.served.add(job.submit.job)
             order.give(slots)
         elif order.is_capped:
             width = self._fitting.wanted.get(job.submit.job, 0)

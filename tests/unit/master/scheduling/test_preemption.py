@@ -129,6 +129,7 @@ def test_slot_gained_through_aging_is_not_preempted() -> None:
     assert cluster.slots_of(high, low) == [1, 1]
 
 
+GPU = ResourceRequest(gpus=1)
 JOBS = st.fixed_dictionaries({
     "user": st.sampled_from("ab"), "maps": st.integers(2, 9), "queue": st.sampled_from(sorted(QUEUES)),
     "priority": st.sampled_from(Priority), "slots_max": st.sampled_from((0, 0, 1, 3)),
@@ -152,6 +153,7 @@ def test_preemption_converges(jobs: list[dict[str, Any]], workers: list[int]) ->
 @settings(max_examples=20, deadline=None, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=4), st.booleans())
 @example([{"user": "a", "priority": Priority.LOW, "needs": ResourceRequest(3_000)}, {"user": "a"}], True)
+@example([{"user": "a"}, {"user": "a", "needs": GPU}, {"user": "a", "queue": "etl", "needs": GPU}], False)
 def test_no_job_starves_alongside_endless_jobs(jobs: list[dict[str, Any]], preempts: bool) -> None:
     """Every job eventually finishes a task, with or without preemption. Tasks take 100 s."""
     cluster = PreemptingCluster(3, preempt_s=10.0 if preempts else 0.0)
