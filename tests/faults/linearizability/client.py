@@ -47,7 +47,7 @@ class Worker:
 
     def touch_key(self) -> None:
         """Run a random operation on one of the current keys."""
-        key = f"{_epoch()}/k{self.chance.randrange(KEYS_AT_ONCE)}"
+        key = f"{_epoch()}/k{self.rng.randrange(KEYS_AT_ONCE)}"
         kind = self.rng.choices(["get", "put", "cas", "swap", "delete"], [5, 2, 3, 2, 1])[0]
         getattr(self, f"_{kind}")(key)
         time.sleep(self.rng.uniform(0, 0.03))
@@ -59,7 +59,7 @@ class Worker:
         with Client(address, token=self.token, settings=SETTINGS) as self.client:
             try:
                 while time.monotonic() < until:
-                    self._get(f"{_epoch()}/k{self.chance.randrange(KEYS_AT_ONCE)}")
+                    self._get(f"{_epoch()}/k{self.rng.randrange(KEYS_AT_ONCE)}")
                     time.sleep(self.rng.uniform(0, 0.02))
             finally:
                 self.client = client
@@ -108,7 +108,7 @@ class Worker:
 
     def hold_lock(self) -> None:
         """Acquire a lock, hold it briefly while it is confirmed, and release it."""
-        name = f"{_epoch()}/l{self.chance.randrange(LOCKS_AT_ONCE)}"
+        name = f"{_epoch()}/l{self.rng.randrange(LOCKS_AT_ONCE)}"
         shared = self.rng.random() < SHARED
         lock = self.client.lock(name, ttl=LOCK_TTL_S, wait=self.rng.choice([0, 0.5, 3]), delay=0.1, shared=shared)
 
