@@ -114,7 +114,7 @@ def test_stop_iteration_is_reported_as_error(place: str) -> None:
     with pytest.raises((RuntimeError, StopIteration)) as caught:
         run_inline(STOPPING[place], ["one", "two"], mappers=1)
     failure = describe_failure(caught.value)
-    assert failure.message.startswith("StopIteration: next() found nothing") and "The user's line." in failure.traceback
+    assert failure.message.startswith("StopIteration: next() found nothing") and "next(iter(()))" in failure.traceback
 
 
 class Late:

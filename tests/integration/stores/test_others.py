@@ -70,7 +70,7 @@ def test_output_is_replaced_or_rejected_before_any_work(torn: Field) -> None:
             status = torn.submit(path, replace=True).ended(240, tidy=True)
         assert torn.faults.struck("commit.replace.moved")
     else:
-        with pytest.raises(SpecError, match="cannot replace"):
+        with pytest.raises(SpecError, match="no conditional overwrite"):
             torn.submit(path, replace=True)
     torn.check(status)
 
