@@ -2,15 +2,16 @@
 
     definition.py, graph.py, job.py         define jobs
     run.py, client.py, handle.py            run, submit and monitor them
-    prepare.py, input_check.py              validate and plan a job; input_sampler.py samples for TotalOrder()
+    submission.py                           validate, list the input, plan, upload, submit
+    input_check.py, input_sampler.py        check input files; sample them for TotalOrder()
     shipping/                               bundle the code, values and files that ship with a job
-    sentinel.py, leftovers.py               prepare the output location
+    leftovers.py                            clean up after killed runs
     locks.py, kv.py, sessions.py            locks and the key-value store; async_client.py for asyncio
     doctor.py, diagnosis.py                 cluster health checks
     notebook.py, secret_masking.py          notebook display; redaction of secrets in the job status
 
-    Job ──► prepare ──► Client.submit ──► JobHandle.wait ──► JobResult
-                              └─► cluster_connection.py ──► masters
+    Job.run or Client.submit ──► submission.py ──► JobHandle.wait ──► JobResult
+                                       └─► cluster_connection.py ──► masters
 
 Users import the public names from `jobrunner`. All calls block, except those of AsyncClient. Invalid jobs are rejected
 as early as possible. A call whose outcome is indeterminate raises Unknown and can be retried.

@@ -13,33 +13,24 @@ import msgspec
 
 from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, default_token
 from jobrunner.api.definition import JobDefinition, Urls
-from jobrunner.api.handle import ENDED, JobHandle
+from jobrunner.api.handle import JobHandle
 from jobrunner.api.kv import Kv
 from jobrunner.api.locks import Lock, OnDoubt, make_lock_handle
-from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_settings
-from jobrunner.api.sentinel import submitting
 from jobrunner.api.sessions import Sessions
-from jobrunner.errors import OutputBusy, Refused, SpecError, Unavailable, Unknown, UnknownJob
-from jobrunner.failpoints import failpoint
-from jobrunner.host import is_loopback
+from jobrunner.api.submission import make_request, submit
+from jobrunner.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.protocol.client import (
-    BlobsHeld,
     ClusterEventLog,
     ClusterInfo,
     FindJobs,
     GetCluster,
     GetClusterEvents,
-    GetJob,
-    HaveBlobs,
     JobList,
     JobsFound,
     JobState,
     JobStatus,
     ListJobs,
-    PutBlob,
-    Submitted,
-    SubmitWithBlobs,
     TransferLeadership,
     Transferred,
 )
@@ -56,19 +47,16 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
+from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
     from jobrunner.api.doctor import DoctorReport
-    from jobrunner.planner.build import BuiltJob
 
 
 _BACKUP_BYTES_MAX = 1 << 32
 _BACKUP_S = 600.0
 _PAUSE_S = 0.2
-_CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
-_SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
-_SUBMIT_TRIES = 3
 
 
 class Client:
@@ -101,10 +89,10 @@ class Client:
         self.settings = resolve_settings(settings)
         self._token = default_token() if token is None else token
         self._cluster_id = cluster_id
-        self._connection = ClusterConnection(
+        self.connection = ClusterConnection(
             self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
         )
-        self.lock_sessions = Sessions(self._connection)
+        self.lock_sessions = Sessions(self.connection)
 
     @classmethod
     def from_dir(
@@ -120,7 +108,7 @@ class Client:
         cluster = ClusterDir.read(Path(directory))
         settings = cluster.settings() if settings is None else resolve_settings(settings, cluster.path / SETTINGS_FILE)
         client = cls(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings)
-        client._connection.options = f"--dir {quote(str(directory))}"
+        client.connection.options = f"--dir {quote(str(directory))}"
         return client
 
     @classmethod
@@ -131,8 +119,8 @@ class Client:
             return calls
 
         client = cls("fake:1", token="", settings=settings or Settings())
-        client._connection = ClusterConnection(connect, client.settings.limits)
-        client.lock_sessions = Sessions(client._connection)
+        client.connection = ClusterConnection(connect, client.settings.limits)
+        client.lock_sessions = Sessions(client.connection)
         return client
 
     def __enter__(self) -> Self:
@@ -146,8 +134,8 @@ class Client:
     def close(self) -> None:
         """Close the connections, release this client's locks and delete its ephemeral keys. Jobs keep running."""
         if self.lock_sessions:
-            self._connection.run(self.lock_sessions.close())
-        self._connection.close()
+            self.connection.run(self.lock_sessions.close())
+        self.connection.close()
 
     def submit(
         self,
@@ -190,66 +178,7 @@ class Client:
             slots_max=slots_max,
             user=user,
         )
-        return self.submit_request(job, request)
-
-    def submit_request(self, job: JobDefinition, request: JobRequest) -> JobHandle:
-        """Submit a job with the arguments in `request`, and return its handle."""
-        if request.is_repeatable and self._knows(request.job_id):
-            return JobHandle(self._connection, request.job_id)  # Skip validation: its output may exist by now.
-        one_host = all(is_loopback(address.rpartition(":")[0]) for address in self.addresses)
-        return self.submit_built(prepare(job, request, self.settings, slots=self.slots, one_host=one_host))
-
-    def submit_built(self, built: "BuiltJob") -> JobHandle:
-        """Upload the blobs (plan and code) that the masters lack, and submit the job.
-
-        Raises Unknown, with the job id in its `job` field, if the outcome is indeterminate.
-        """
-        failpoint("client.submit.before")
-        bytes_max = self.settings.limits.piece_bytes // _SMALL_BLOB_SHARE
-        small = {name: data for name, data in built.blobs.items() if len(data) <= bytes_max}
-        message = SubmitWithBlobs(built.submit, small)
-        self._upload_missing(built, message)
-        try:
-            with submitting(built.plan):
-                response = self._submit_uploaded(built, message)
-        except Unknown as error:
-            job = built.submit.job
-            raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
-        failpoint("client.submit.after")
-        return JobHandle(self._connection, response.job)
-
-    def _submit_uploaded(self, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
-        """Submit the job, retrying a limited number of times after transient refusals."""
-        for _ in range(_SUBMIT_TRIES - 1):
-            try:
-                return self._connection.call(message, Submitted)
-            except Refused as refusal:
-                # Order matters: cleaning up a finished job also deletes its code, which this job may share.
-                output_is_free = self._wait_for_clean_up(refusal)
-                if not (self._upload_missing(built, message) or output_is_free):
-                    raise
-        return self._connection.call(message, Submitted)
-
-    def _upload_missing(self, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
-        """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
-        piece_bytes = self.settings.limits.piece_bytes
-        large = [name for name in built.blobs if name not in message.blobs]
-        missing = self._connection.call(HaveBlobs(large), BlobsHeld).missing if large else []
-        for name in missing:
-            data = built.blobs[name]
-            for offset in range(0, len(data), piece_bytes):
-                self._connection.call(PutBlob(name, offset, len(data), data[offset : offset + piece_bytes]), Ack)
-        return bool(missing)
-
-    def _wait_for_clean_up(self, refusal: Refused) -> bool:
-        """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
-        if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
-            return False
-        holder = self.job(refusal.fields["job"])
-        try:
-            return holder.status().state in ENDED and bool(holder.ended(_CLEAN_UP_S, tidy=True))
-        except (TimeoutError, UnknownJob):
-            return False
+        return submit(self, job, request)
 
     def job(self, job_id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.
@@ -257,7 +186,7 @@ class Client:
         Raises SpecError if `job_id` is malformed.
         """
         try:
-            return JobHandle(self._connection, parse_job_id(job_id))
+            return JobHandle(self.connection, parse_job_id(job_id))
         except ValueError as error:
             raise SpecError(str(error)) from error
 
@@ -269,7 +198,7 @@ class Client:
         """
         if not is_job_prefix(text):
             return self.job(text).id
-        found = self._connection.call(FindJobs(text.lower(), stale), JobsFound)
+        found = self.connection.call(FindJobs(text.lower(), stale), JobsFound)
         return only_job(text, found.jobs, found.count)
 
     def jobs(
@@ -298,23 +227,23 @@ class Client:
             since_ms=0 if since is None else round(since.timestamp() * 1000),
             until_ms=None if until is None else round(until.timestamp() * 1000),
         )
-        page = self._connection.call(request, JobList)
+        page = self.connection.call(request, JobList)
         jobs = [*page.jobs]
         while page.more:
-            page = self._connection.call(msgspec.structs.replace(request, after=page.last), JobList)
+            page = self.connection.call(msgspec.structs.replace(request, after=page.last), JobList)
             jobs += page.jobs
         return jobs
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
-        return self._connection.call(GetCluster(stale), ClusterInfo)
+        return self.connection.call(GetCluster(stale), ClusterInfo)
 
     def chronicle(self) -> ClusterEventLog:
         """Return the cluster event log: the retained worker and master events, oldest first."""
-        found = self._connection.call(GetClusterEvents(), ClusterEventLog)
+        found = self.connection.call(GetClusterEvents(), ClusterEventLog)
         events = [*found.events]
         while found.more:
-            found = self._connection.call(GetClusterEvents(events[-1].number), ClusterEventLog)
+            found = self.connection.call(GetClusterEvents(events[-1].number), ClusterEventLog)
             events += found.events
         return ClusterEventLog(events, found.dropped)
 
@@ -324,11 +253,11 @@ class Client:
         Returns the work remaining on the worker. Repeat the call until the worker is drained; it can then be stopped
         without any task being rerun. Raises Refused if no live worker has this number.
         """
-        return self._connection.call(DrainWorker(number, on, reason), Draining)
+        return self.connection.call(DrainWorker(number, on, reason), Draining)
 
     def forget_worker(self, number: int) -> None:
         """Remove a permanently lost worker from the worker list. Raises Refused if the worker is live."""
-        self._connection.call(ForgetWorker(number), Ack)
+        self.connection.call(ForgetWorker(number), Ack)
 
     def doctor(self, urls: Sequence[str] = (), *, timeout: float = 10.0) -> "DoctorReport":
         """Check the cluster and its access to `urls`, as `jobrunner doctor` does, and return the report.
@@ -339,7 +268,7 @@ class Client:
         from jobrunner.api.doctor import Doctor, check_arguments  # Slow to import.
 
         checked = check_arguments([urls] if isinstance(urls, str) else urls, timeout)
-        return self._connection.run(Doctor(self._connection, self.settings, timeout).run(checked))
+        return self.connection.run(Doctor(self.connection, self.settings, timeout).run(checked))
 
     def is_shared(self, url: str, *, timeout: float = 10.0) -> bool:
         """Return whether most worker hosts see the same storage at `url` as this machine.
@@ -349,7 +278,7 @@ class Client:
         from jobrunner.api.doctor import Doctor, check_arguments
 
         (checked,) = check_arguments([url], timeout)
-        return self._connection.run(Doctor(self._connection, self.settings, timeout).is_shared(checked))
+        return self.connection.run(Doctor(self.connection, self.settings, timeout).is_shared(checked))
 
     def transfer(self, master: int | None = None) -> int:
         """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.
@@ -362,20 +291,20 @@ class Client:
             if not others:
                 raise Refused("no other master is running")
             master = max(others, key=lambda one: (one.commit_index, -one.id)).id
-        return self._connection.call(TransferLeadership(master), Transferred).leader
+        return self.connection.call(TransferLeadership(master), Transferred).leader
 
     # --- master membership -------------------------------------------------------------------------------------------
 
     def masters(self) -> list[MasterMember]:
         """Return the members of the master group. Use `cluster` for their current status."""
-        return self._connection.call(GetMasters(), MasterList).masters
+        return self.connection.call(GetMasters(), MasterList).masters
 
     def remove_master(self, member: str) -> list[MasterMember]:
         """Permanently remove the master whose UUID is `member`, and return the remaining members.
 
         Idempotent. Raises MemberRefused if the membership change is not allowed.
         """
-        return self._connection.call(RemoveMaster(member), MasterList).masters
+        return self.connection.call(RemoveMaster(member), MasterList).masters
 
     def backup(self) -> bytes:
         """Return a backup of the masters' state, in the file format that `jobrunner masters restore` reads.
@@ -387,7 +316,7 @@ class Client:
         while True:
             self.cluster()  # Locate the leader, since only it serves backups.
             try:
-                return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
+                return self.connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
             except Unavailable:
                 if time.monotonic() >= deadline:
                     raise
@@ -395,7 +324,7 @@ class Client:
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""
-        return self._connection.call(GetSlots(), Slots).count
+        return self.connection.call(GetSlots(), Slots).count
 
     # --- locks and the key-value store -------------------------------------------------------------------------------
 
@@ -429,17 +358,17 @@ class Client:
         handle = make_lock_handle(
             self.lock_sessions, self.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
         )
-        return Lock(self._connection, handle, on_doubt=on_doubt, interrupt=interrupt)
+        return Lock(self.connection, handle, on_doubt=on_doubt, interrupt=interrupt)
 
     def locks(self, prefix: str = "") -> "LockList":
         """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.
 
         The result also lists the locks that operators recently force-released.
         """
-        page = self._connection.call(ListLocks(prefix), LockList)
+        page = self.connection.call(ListLocks(prefix), LockList)
         locks = [*page.locks]
         while page.more:
-            page = self._connection.call(ListLocks(prefix, after=locks[-1].name), LockList)
+            page = self.connection.call(ListLocks(prefix, after=locks[-1].name), LockList)
             locks += page.locks
         return LockList(locks, False, page.forced, page.now_ms)
 
@@ -455,20 +384,13 @@ class Client:
         if lock.job:
             raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
         for holder in lock.holders:
-            self._connection.call(ForceRelease(name, holder.token, reason), Ack)
+            self.connection.call(ForceRelease(name, holder.token, reason), Ack)
         return lock.holders
 
     @property
     def kv(self) -> "Kv":
         """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
         return Kv(self.lock_sessions, self.settings.locks.ttl_ms)
-
-    def _knows(self, job: JobId) -> bool:
-        try:
-            self._connection.call(GetJob(job), JobStatus)
-        except UnknownJob:
-            return False
-        return True
 
     async def _connect(self) -> Calls:
         return connect_masters(

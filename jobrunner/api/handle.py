@@ -1,5 +1,6 @@
 """JobHandle and JobResult: monitor a submitted job, read its output, or inspect its failure."""
 
+import contextlib
 import logging
 import time
 from collections.abc import Iterator
@@ -7,11 +8,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from jobrunner.api.cluster_connection import ClusterConnection, wait_for
-from jobrunner.api.sentinel import delete_unseen_sentinel
 from jobrunner.commit.reader import open_output
-from jobrunner.errors import CorruptData, JobEnded, JobKilled, SpecError, TaskError
+from jobrunner.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
 from jobrunner.ids import JobId, RecordPosition, TaskId
 from jobrunner.protocol.client import (
+    NO_ACCESS_ERROR,
     AttemptInfo,
     AttemptList,
     GetAttempts,
@@ -106,7 +107,7 @@ class JobHandle:
         Raises UnknownJob if the cluster has no record of the job.
         """
         status = self._connection.call(GetJob(self.id, stale), JobStatus)
-        delete_unseen_sentinel(status)
+        _delete_unseen_sentinel(status)
         return status
 
     def wait(self, timeout: float | None = None) -> JobResult:
@@ -138,7 +139,7 @@ class JobHandle:
             request = WaitJob(self.id, _NO_VERSION, wait_ms, tidy)
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not tidy):
-                delete_unseen_sentinel(status)
+                _delete_unseen_sentinel(status)
                 return status
             if deadline is not None and time.monotonic() >= deadline:
                 raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
@@ -157,7 +158,7 @@ class JobHandle:
                 status = wait_for(end) if end.done() else self.status()
                 if (version := (status.version, status.waiting_for)) != seen:
                     seen = version
-                    delete_unseen_sentinel(status)
+                    _delete_unseen_sentinel(status)
                     yield status
                 if status.state in ENDED:
                     return
@@ -325,3 +326,14 @@ def output_lines(status: JobStatus) -> Iterator[str]:
         message = f"{status.output} is now the output of job {output.job}: that of job {status.id} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()
+
+
+def _delete_unseen_sentinel(status: JobStatus) -> None:
+    """Delete the output sentinel of a job that failed before setup, since no worker can access it to do so."""
+    is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
+    if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
+        return
+    from jobrunner.commit.recovery import open_location
+
+    with contextlib.suppress(OSError, JobrunnerError):
+        open_location(status.output).delete_lone_sentinel(status.id)

@@ -18,11 +18,12 @@ import msgspec
 from jobrunner.api.client import Client
 from jobrunner.api.definition import JobDefinition, Urls
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python
-from jobrunner.api.prepare import JobRequest, make_request, prepare, resolve_settings
+from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
+from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ def run_embedded(
     try:
         settings = cluster.settings
         with Client(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings) as client:
-            handle, crash_loops = client.submit_built(built), list[str]()
+            handle, crash_loops = send(client, built), list[str]()
 
             def abort(reason: str) -> None:
                 crash_loops.append(reason)

@@ -48,8 +48,8 @@ from jobrunner.spec.formats import OutputFormat, output_format
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobHandle
     from jobrunner.api.job import Job
-    from jobrunner.api.prepare import JobRequest
     from jobrunner.api.run import EmbeddedEnd
+    from jobrunner.api.submission import JobRequest
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.planner.build import BuiltJob
     from jobrunner.protocol.client import JobStatus
@@ -180,9 +180,11 @@ def submit(
     inputs = [*(inputs or ()), *(more_inputs or ())]
     rest = files or [], archives or [], requirements, sharing, resources
     arguments = JobArguments(target, inputs, output, reducers, params or [], if_exists, job_id, *rest)
+    from jobrunner.api import submission
+
     with open_client(where, config=config, sets=sets or []) as client:
         job, request = _load(arguments)
-        print(client.submit_request(job, request).id)
+        print(submission.submit(client, job, request).id)
 
 
 @takes_cluster
@@ -282,8 +284,8 @@ def _run_on_ray(
 ) -> None:
     """Run the job on a job cluster on Ray. `counts` is (masters, workers, slots), with None for the default."""
     from jobrunner.api.leftovers import clean_up_leftovers
-    from jobrunner.api.prepare import prepare
     from jobrunner.api.run import check_counts
+    from jobrunner.api.submission import prepare
     from jobrunner.cluster.ray.launch import RayLauncher
 
     settings = settings_of(where, config=config, sets=sets)
@@ -327,6 +329,7 @@ def _run_built(cluster: "JobCluster", built: "BuiltJob", output: str = "") -> "E
 def _run_on_cluster(
     arguments: JobArguments, where: ClusterOptions, *, config: Path | None, sets: list[str], as_json: bool
 ) -> None:
+    from jobrunner.api import submission
     from jobrunner.api.leftovers import clean_up_leftovers
 
     with open_client(where, config=config, sets=sets) as client:
@@ -338,12 +341,12 @@ def _run_on_cluster(
             lambda: {one.id for one in client.jobs() if not one.cleaned_up},
         )
         file_format = output_format(job.output_format)
-        _follow(client.submit_request(job, request), where, timeout=None, as_json=as_json, file_format=file_format)
+        _follow(submission.submit(client, job, request), where, timeout=None, as_json=as_json, file_format=file_format)
 
 
 def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
-    from jobrunner.api.prepare import make_request
     from jobrunner.api.secret_masking import mask_command
+    from jobrunner.api.submission import make_request
     from jobrunner.cli.target import load_target
 
     params = _params(arguments.params)

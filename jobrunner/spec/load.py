@@ -47,6 +47,13 @@ def load_settings(
     return msgspec.structs.replace(settings, queues=queues, notify=notify) if queues or notify else settings
 
 
+def resolve_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
+    """Resolve `settings`. A dict {"section.key": value} overrides the environment and `file`. Raises SpecError."""
+    if isinstance(settings, Settings):
+        return settings
+    return load_settings(file, [f"{key}={value}" for key, value in (settings or {}).items()])
+
+
 def override_section(
     settings: Settings, section: str, options: Mapping[str, str | int | None], environ: Mapping[str, str]
 ) -> Settings:

@@ -19,8 +19,8 @@ import numpy.random
 
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
-from jobrunner.api.prepare import HASH_VERSION, check, make_request
 from jobrunner.api.shipping.pickling import pack_snapshot, snapshot_of, step_codes
+from jobrunner.api.submission import HASH_VERSION, make_request, validate
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.errors import Fatal, SpecError
@@ -141,7 +141,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         params=params,
         job_id=_JOB,
     )
-    spec = check(job, request, _SETTINGS)
+    spec = validate(job, request, _SETTINGS)
     cuts = None
     if isinstance(job.first.partition, TotalOrder):
         reading = input_plans(spec, _SETTINGS)[0]

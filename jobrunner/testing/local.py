@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Self
 
 from jobrunner.api.client import Client
-from jobrunner.api.prepare import resolve_settings
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
 from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import ClusterInfo
+from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
 from jobrunner.system import descendants
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.api.prepare import resolve_settings
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
 from jobrunner.protocol.client import MasterInfo
+from jobrunner.spec.load import resolve_settings
 from jobrunner.system import process_started
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.linearizability.checker import Operation, check

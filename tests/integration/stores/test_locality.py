@@ -12,7 +12,8 @@ from fsspec.implementations.arrow import ArrowFSWrapper
 from pyarrow.fs import PyFileSystem
 
 from jobrunner import Job, Sum
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.submission import make_request, prepare, send
+from jobrunner.spec.load import resolve_settings
 from jobrunner.storage import mounts
 from jobrunner.storage.filesystem import RangedFile
 from jobrunner.storage.listing import list_inputs
@@ -51,7 +52,7 @@ def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]
     settings = resolve_settings({"input.split_bytes": BLOCK_BYTES})
     # The client would otherwise treat a loopback cluster as a single host.
     built = prepare(job, make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
-    handle = cluster.client.submit_built(built)
+    handle = send(cluster.client, built)
     handle.wait()
     counts = dict(line.split("\t") for line in handle.results())
     assert set(counts.values()) == {str(BLOCK_BYTES // LINE_BYTES)}

@@ -11,7 +11,7 @@ import pytest
 from jobrunner import Client, Job, Sum
 from jobrunner.api.client import parse_addresses
 from jobrunner.api.cluster_connection import default_token
-from jobrunner.api.prepare import HASH_VERSION
+from jobrunner.api.submission import HASH_VERSION
 from jobrunner.checksum import crc32
 from jobrunner.errors import (
     CorruptData,

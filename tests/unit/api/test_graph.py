@@ -8,11 +8,12 @@ import pytest
 
 from jobrunner import Count, Fatal, Job, SpecError, Sum, counter
 from jobrunner.api.graph import GraphBuilder
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.functions.context import broadcast
 from jobrunner.planner.build import BuiltJob, with_locations
 from jobrunner.protocol.client import is_linear
 from jobrunner.protocol.locations import decode_locations
+from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import DataHost, Extent
 from jobrunner.testing import run_inline
 from tests.support.graph_jobs import sales_job

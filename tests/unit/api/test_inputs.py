@@ -9,7 +9,7 @@ import pyarrow.parquet
 import pytest
 
 from jobrunner import Collect, Csv, Input, Job, SpecError, Sum, TotalOrder, count_words
-from jobrunner.api.prepare import make_request, prepare
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.formats.input_formats import open_records
 from jobrunner.planner.code_bundle import open_code
 from jobrunner.spec.settings import InputSection, Settings

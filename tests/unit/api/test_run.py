@@ -10,7 +10,7 @@ import pytest
 
 from jobrunner import Client, Job, Sum
 from jobrunner.api import run as module
-from jobrunner.api.prepare import make_request, prepare
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.errors import JobKilled, SpecError, TaskError, Unavailable
 from jobrunner.planner.build import BuiltJob
 from jobrunner.protocol.client import JobState, JobStatus, KillJob

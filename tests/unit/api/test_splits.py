@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Each, Job, Sum, count_words
-from jobrunner.api.prepare import make_request, prepare
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.spec.settings import InputSection, Settings
 
 MIB = 1 << 20

@@ -18,10 +18,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Csv, Job, Parquet, SpecError
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.errors import BadInput
 from jobrunner.formats.input_formats import open_batches, open_records
 from jobrunner.planner.plan import JobPlan, decode_plan, encode_plan
+from jobrunner.spec.load import resolve_settings
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import RangedFile, open_filesystem, read_range
 

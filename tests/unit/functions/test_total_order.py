@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 
 from jobrunner import Count, Each, Job, SpecError, Sum, TotalOrder, batch, count_words, whole_split
 from jobrunner.api.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.functions.keys import encode_key, encode_keys
 from jobrunner.functions.total_order import cut_order, cut_points
 from jobrunner.shuffle.kernels.columns import compose
 from jobrunner.shuffle.kernels.sorting import sort_order
+from jobrunner.spec.load import resolve_settings
 from jobrunner.testing import run_inline
 
 keys = st.lists(st.binary(max_size=3), max_size=30)

@@ -7,8 +7,9 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Each, Job, SpecError, Sum, TotalOrder, batch, whole_split
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.runtime.user_code import UserCodeError
+from jobrunner.spec.load import resolve_settings
 from jobrunner.testing import run_inline
 from tests.support.map_fakes import mapped
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from jobrunner import Job, Sum
-from jobrunner.api.prepare import make_request, prepare, resolve_settings
+from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.committer import committer_for
 from jobrunner.formats.lines import changed
 from jobrunner.ids import AttemptId, Hash, StageName, Token
@@ -20,6 +20,7 @@ from jobrunner.planner.build import plan_splits
 from jobrunner.planner.plan import JobPlan, group_inputs, path_of_file
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Start
+from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage import mounts
 from jobrunner.worker.process import commit_task

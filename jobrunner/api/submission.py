@@ -1,0 +1,573 @@
+"""Job submission, in five steps that this module defines in order.
+
+    submit ─┬─ prepare: 1. validate ──► 2. list the input ──► 3. plan ──► BuiltJob
+            └─ send:    4. upload the plan and the code ──► 5. submit ──► JobHandle
+
+`prepare` needs no running cluster, so `run.py` calls it while an embedded cluster starts, and then calls `send`.
+
+Most imports are lazy: commands that submit no job do not need them, and in `jobrunner run` they overlap with master
+startup.
+"""
+
+import contextlib
+import getpass
+import logging
+import os
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache
+from itertools import chain, islice
+from os import PathLike
+from typing import TYPE_CHECKING, Literal, Protocol
+
+import msgspec
+
+from jobrunner.api.cluster_connection import ClusterConnection
+from jobrunner.api.definition import JobDefinition, Urls, read_resource_request
+from jobrunner.api.handle import ENDED, JobHandle
+from jobrunner.api.secret_masking import mask_params, program_command
+from jobrunner.api.shipping.pickling import pack_job
+from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
+from jobrunner.failpoints import failpoint
+from jobrunner.functions.decorators import is_batch
+from jobrunner.functions.reducers import BuiltinReducer
+from jobrunner.functions.total_order import TotalOrder
+from jobrunner.host import is_loopback
+from jobrunner.ids import Hash, JobId, new_job_id, parse_job_id
+from jobrunner.protocol.client import (
+    SOURCES_MAX,
+    BlobsHeld,
+    GetJob,
+    HaveBlobs,
+    JobStatus,
+    PutBlob,
+    Submitted,
+    SubmitWithBlobs,
+)
+from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest, parse_priority
+from jobrunner.runtime.loading.importing import refuse_during_import
+from jobrunner.runtime.random_numbers import draw_seeds
+from jobrunner.spec.formats import Csv, JsonLines, SequenceFile, Text, input_format, output_format
+from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.storage.urls import canonical_url, is_local, plain_url, shown_url
+from jobrunner.system import machine_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from jobrunner.planner.build import BuiltJob
+    from jobrunner.spec.job import JobSpec
+    from jobrunner.spec.plan_values import CommitPlan, InputFile
+    from jobrunner.storage.capabilities import StoreCapabilities
+    from jobrunner.storage.listing import Listing
+
+logger = logging.getLogger(__name__)
+
+HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
+_SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
+_SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
+_PLAN_BYTES_PER_FILE = 48  # An estimate, because the plan is built after the code bundle.
+_NAME_MAX = 200  # Maximum length of a user or queue name.
+_IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
+_CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
+_SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
+_SUBMIT_TRIES = 3
+_machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a tenth of a small submission.
+
+
+class JobRequest(msgspec.Struct, frozen=True):
+    """The validated and normalized arguments of one job run."""
+
+    input: tuple[tuple[str, ...], ...]  # URLs for each of the job's sources.
+    output: str
+    reducers: int | None  # None: one per cluster slot.
+    params: dict[str, str]
+    if_exists: str
+    job_id: JobId
+    name: str
+    is_repeatable: bool  # The caller chose the job id, so the cluster may already have this job.
+    command: str  # Displayed by `status`.
+    queue: str = DEFAULT_QUEUE
+    priority: Priority = Priority.NORMAL
+    slots_max: int = 0  # 0: unlimited.
+    user: str = ""  # Empty: the current user.
+
+
+class Destination(Protocol):
+    """The cluster that receives a job. `Client` implements this."""
+
+    addresses: tuple[str, ...]
+    connection: ClusterConnection
+    settings: Settings
+
+    def slots(self) -> int: ...
+
+
+def submit(cluster: Destination, job: JobDefinition, request: JobRequest) -> JobHandle:
+    """Submit a job to a running cluster. Raises the errors of `prepare` and `send`."""
+    if request.is_repeatable:
+        with contextlib.suppress(UnknownJob):
+            cluster.connection.call(GetJob(request.job_id), JobStatus)
+            return JobHandle(cluster.connection, request.job_id)  # Skip validation: its output may exist by now.
+    one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
+    return send(cluster, prepare(job, request, cluster.settings, slots=cluster.slots, one_host=one_host))
+
+
+def prepare(
+    job: JobDefinition, request: JobRequest, settings: Settings, *, slots: Callable[[], int], one_host: bool = False
+) -> "BuiltJob":
+    """Validate the job, list its input and plan it.
+
+    `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
+    workers run on this machine.
+
+    Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
+    """
+    from jobrunner.storage.filesystem import use_config_dir
+
+    slots = cache(slots)  # Query the cluster at most once.
+    use_config_dir(settings.storage.config_dir)
+
+    spec = validate(job, request, settings)
+    output = _check_output(spec, settings)
+
+    listing = _list_input(spec, settings)
+    settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
+    unsplittable = _check_files(listing.files, spec, settings)
+
+    return _plan(job, request, spec, output, listing, unsplittable, settings, slots=slots, one_host=one_host)
+
+
+def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
+    """Upload the blobs (plan and code) that the masters lack, and submit the job.
+
+    Raises Refused if the masters reject the job, and Unknown, with the job id in its `job` field, if the outcome is
+    indeterminate.
+    """
+    failpoint("client.submit.before")
+    message = SubmitWithBlobs(built.submit, _small_blobs(built, cluster.settings))
+    _upload_missing(cluster, built, message)
+    try:
+        with _sentinel(built.plan):
+            response = _submit_uploaded(cluster, built, message)
+    except Unknown as error:
+        job = built.submit.job
+        raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
+    failpoint("client.submit.after")
+    return JobHandle(cluster.connection, response.job)
+
+
+# --- 1. validate ------------------------------------------------------------------------------------------------------
+
+
+def make_request(
+    job: JobDefinition,
+    *,
+    input: Urls = (),
+    output: str | PathLike[str],
+    reducers: int | None = None,
+    params: Mapping[str, object] | None = None,
+    if_exists: Literal["error", "replace"] | str = "error",
+    job_id: str | None = None,
+    name: str = "",
+    command: str | None = None,
+    queue: str = DEFAULT_QUEUE,
+    priority: str = Priority.NORMAL,
+    slots_max: int | None = None,
+    user: str = "",
+) -> JobRequest:
+    """Validate the arguments of a run, generating a job id if none is given. Raises SpecError.
+
+    `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
+    """
+    refuse_during_import()
+    if not isinstance(job, JobDefinition):
+        raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
+    if not isinstance(params, Mapping | None):
+        raise SpecError(f"params: found {params!r}, allowed: names with values, as a dict")
+    urls = _sources(job, _urls(input))
+    for key, text in (("queue", queue), ("user", user)):
+        if not isinstance(text, str) or len(text) > _NAME_MAX or not text.isprintable():
+            raise SpecError(f"{key}: found {text!r}, allowed: up to {_NAME_MAX} printable characters")
+    if slots_max is not None and (not isinstance(slots_max, int) or slots_max < 1):
+        raise SpecError(f"slots_max: found {slots_max!r}, allowed: an integer, at least 1")
+    texts = {str(key): str(value) for key, value in (params or {}).items() if value is not None}
+    _refuse_non_utf8("input", chain.from_iterable(urls))
+    _refuse_non_utf8("params", texts.values())
+    return JobRequest(
+        input=urls,
+        output=_url("output", output),
+        reducers=reducers,
+        params=texts,
+        if_exists=if_exists,
+        job_id=_job_id(job_id),
+        name=job.name or name or _function_name(job.first.map),
+        is_repeatable=job_id is not None,
+        command=program_command(sys.argv) if command is None else command,
+        queue=queue or DEFAULT_QUEUE,
+        priority=parse_priority(priority),
+        slots_max=slots_max or 0,
+        user=user,
+    )
+
+
+def validate(job: JobDefinition, request: JobRequest, settings: Settings) -> "JobSpec":
+    """Return the validated JobSpec, without any I/O. Raises SpecError.
+
+    If the number of reducers depends on the slot count, it is 1 at this point.
+    """
+    from jobrunner.spec.job import InputSpec, job_spec
+
+    stages = job.stages
+    reducers = request.reducers if request.reducers is not None else int(any(stage.is_reduce for stage in stages))
+    first, *more = zip(request.input, (input_format(source.format) for source in job.sources), strict=False)
+    return job_spec(
+        {
+            "job": request.job_id,
+            "name": request.name,
+            "inputs": first[0],
+            "output": request.output,
+            "reducers": reducers,
+            "if_exists": request.if_exists,
+            "params": request.params,
+            "stages": stages,
+            "input_format": first[1],
+            "more_inputs": tuple(InputSpec(*one) for one in more),
+            "input_errors": settings.input.errors,
+            "on_error": job.on_error,
+            "output_format": output_format(job.output_format),
+        }
+    )
+
+
+def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapabilities | None]":
+    """Check that the job may write its output. Return the canonical URL and, for an object store, its capabilities."""
+    if settings.output.guard:
+        from jobrunner.external_locks.address import parse_external_lock
+
+        parse_external_lock(settings.output.guard)
+    inputs = tuple(chain.from_iterable(source.urls for source in spec.sources))
+    if is_local(spec.output):
+        from jobrunner.commit.directory.checks import check_output
+
+        return check_output(spec.output, spec.if_exists, inputs), None
+    from jobrunner.commit.object_store.checks import check_store_output
+    from jobrunner.storage.filesystem import is_file_server
+
+    if is_file_server(spec.output):
+        raise SpecError(
+            f"output: found {shown_url(spec.output)}, allowed: a path or a store; FTP and SFTP are only read"
+        )
+    as_manifest = settings.output.commit == "manifest"
+    url, capabilities = check_store_output(spec.output, spec.if_exists, inputs, as_manifest=as_manifest)
+    return url, capabilities
+
+
+def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
+    """Return the URLs for each source: `urls` if given, otherwise those of `Job.inputs`."""
+    if not urls:
+        if not job.inputs:
+            raise SpecError("input: found none, allowed: at least one file, glob, directory or URL")
+        return tuple(_urls(source.urls) for source in job.sources)
+    if not job.reads_alike:
+        reason = "because the job's own inputs have several formats or map functions"
+        raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
+    return (urls,)
+
+
+def _urls(input: Urls) -> tuple[str, ...]:
+    if isinstance(input, (str, PathLike)):
+        return (_url("input", input),)
+    if isinstance(input, bytes) or not isinstance(input, Iterable):
+        raise SpecError(f"input: found {input!r}, allowed: a path or URL, or several")
+    return tuple(_url("input", url) for url in input)
+
+
+def _url(key: str, value: object) -> str:
+    url = os.fspath(value) if isinstance(value, (str, PathLike)) else value
+    if not isinstance(url, str) or "\0" in url:
+        raise SpecError(f"{key}: found {value!r}, allowed: a path or URL")
+    return plain_url(url, key)
+
+
+def _refuse_non_utf8(key: str, texts: Iterable[str]) -> None:
+    """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
+    bad = [text for text in texts if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
+    if bad:
+        more = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
+        raise SpecError(f"{key}: found {bad[0]!r}{more}, allowed: names and text in UTF-8")
+
+
+def _job_id(text: str | None) -> JobId:
+    if text is not None and not isinstance(text, str):
+        raise SpecError(f"job id: found {text!r}, allowed: text, j-... or a uuid")
+    if text is None:
+        return new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))
+    try:
+        return parse_job_id(text)
+    except ValueError as error:
+        raise SpecError(f"job id: {error}") from error
+
+
+def _function_name(function: object) -> str:
+    name = getattr(function, "__name__", None) or type(function).__name__
+    return str(name).strip("<>")
+
+
+# --- 2. list the input ------------------------------------------------------------------------------------------------
+
+
+def _list_input(spec: "JobSpec", settings: Settings) -> "Listing":
+    from jobrunner.api.input_check import check_directories
+    from jobrunner.storage.listing import list_sources
+
+    listing = list_sources([source.urls for source in spec.sources])
+    listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
+    _refuse_non_utf8("input", [file.url for file in listing.files])
+    return listing
+
+
+def _total_bytes(listing: "Listing") -> int:
+    return sum(file.bytes for file in listing.files)
+
+
+def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, slots: Callable[[], int]) -> Settings:
+    """Increase the split size for batch functions with a built-in reducer, as long as each slot gets several splits.
+
+    Such jobs read quickly, and larger splits combine more rows, which reduces the data written and merged. An explicit
+    `input.split_bytes` is left unchanged.
+    """
+    size = settings.input.split_bytes
+    batches = all(is_batch(source.map) for source in job.sources)
+    if size != InputSection().split_bytes or not (batches and isinstance(job.first.reduce, BuiltinReducer)):
+        return settings
+    size_max, slot_count = size * _SPLIT_FACTOR_MAX, 0
+    while size < size_max and input_bytes > 2 * size * (_SPLITS_PER_SLOT - 1):
+        slot_count = slot_count or max(1, slots())  # Lazy: small inputs need no request to the masters.
+        if -(-input_bytes // (2 * size)) < _SPLITS_PER_SLOT * slot_count:
+            break
+        size *= 2
+    return msgspec.structs.replace(settings, input=msgspec.structs.replace(settings.input, split_bytes=size))
+
+
+def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settings) -> frozenset[int]:
+    """Reject files that do not match their format, and return the indices of unsplittable files.
+
+    Without this check, a word count over a ZIP archive would succeed and produce garbage.
+    """
+    from jobrunner.api.input_check import (
+        check_binary_files,
+        check_csv_types,
+        check_sequence_files,
+        check_text_files,
+        without_ranges,
+    )
+    from jobrunner.formats.sniff import check_encoding
+
+    whole = without_ranges(files, split_bytes=settings.input.split_bytes)
+    for index, source in enumerate(spec.sources):
+        numbers = [number for number, file in enumerate(files) if file.source == index]
+        own = [files[number] for number in numbers]
+        if isinstance(source.format, Text | Csv | JsonLines):
+            encoding = source.format.encoding or settings.input.encoding
+            check_encoding("encoding" if source.format.encoding else "input.encoding", encoding)
+            unsplittable = check_text_files(own, split_bytes=settings.input.split_bytes, encoding=encoding)
+            whole |= {numbers[position] for position in unsplittable}
+            if isinstance(source.format, Csv) and source.format.multiline:
+                whole |= set(numbers)
+            if isinstance(source.format, Csv) and source.format.types:
+                check_csv_types(own, source.format, encoding=encoding, line_bytes_max=settings.input.line_bytes_max)
+        else:
+            (check_sequence_files if isinstance(source.format, SequenceFile) else check_binary_files)(own)
+    return frozenset(whole)
+
+
+# --- 3. plan ----------------------------------------------------------------------------------------------------------
+
+
+def _plan(
+    job: JobDefinition,
+    request: JobRequest,
+    spec: "JobSpec",
+    output: "tuple[str, StoreCapabilities | None]",
+    listing: "Listing",
+    unsplittable: frozenset[int],
+    settings: Settings,
+    *,
+    slots: Callable[[], int],
+    one_host: bool,
+) -> "BuiltJob":
+    """Pickle the functions, and build the plan and the message that submits it."""
+    from jobrunner.planner.build import build_job
+
+    output_url, capabilities = output
+    input_bytes = _total_bytes(listing)
+    settings, needs = _with_memory(job, settings)
+    if one_host and settings.shuffle.compression == "auto" and input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
+        settings = msgspec.structs.replace(
+            settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
+        )
+    code = pack_job(job, bytes_max=settings.limits.job_bytes_max, plan_bytes=_PLAN_BYTES_PER_FILE * len(listing.files))
+    if spec.has_reduce and request.reducers is None:
+        spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
+    foldable = any(stage.has_builtin_reducer for stage in spec.stages)
+    has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # No partition gets split.
+    built = build_job(
+        spec,
+        listing,
+        settings,
+        cuts=_sample_cuts(job, spec, listing, settings, code, has_whole_files=bool(unsplittable)),
+        code=code,
+        output_url=output_url,
+        hash_version=HASH_VERSION,
+        submitted_ms=time.time_ns() // 1_000_000,
+        user=request.user or _user(),
+        capabilities=capabilities,
+        slots=slots() if foldable and not has_one_map else 0,
+        uncut=unsplittable,
+        shown_params=mask_params(request.params),
+        command=request.command,
+        shown_sources=_shown_sources(spec),
+        brings_files=bool(job.files or job.archives or job.requirements or job.reuse_processes),
+        seeds=draw_seeds(),
+    )
+    if built.submit.not_promised:
+        logger.warning("output %s: %s", shown_url(output_url), "; ".join(built.submit.not_promised))
+    if settings.input.locality and not one_host:
+        built = _with_locations(built, settings)
+    return _with_sharing(built, request, needs)
+
+
+def _with_memory(job: JobDefinition, settings: Settings) -> tuple[Settings, ResourceRequest]:
+    """Return the settings, with the requested memory as the attempt memory limit, and the per-task resource request."""
+    needs = read_resource_request(job.cpus, job.memory, job.gpus)
+    if needs.memory_bytes:
+        attempt = msgspec.structs.replace(settings.attempt, memory_bytes=needs.memory_bytes)
+        return msgspec.structs.replace(settings, attempt=attempt), needs
+    return settings, msgspec.structs.replace(needs, memory_bytes=settings.attempt.memory_bytes)
+
+
+def _sample_cuts(
+    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings, code: bytes, *, has_whole_files: bool
+) -> list[bytes] | None:
+    """Return the encoded partition boundaries, or None unless the job uses TotalOrder()."""
+    if not isinstance(job.first.partition, TotalOrder):
+        return None
+    from jobrunner.api.input_sampler import sample_cuts
+    from jobrunner.planner.build import input_plans
+    from jobrunner.planner.code_bundle import open_code
+    from jobrunner.runtime.loading.side_files import files_here
+
+    with files_here(open_code(code).files):
+        return sample_cuts(
+            job.first,
+            input_plans(spec, settings)[0],
+            listing,
+            reducers=spec.reducers,
+            job=spec.job,
+            params=spec.params,
+            whole_files=has_whole_files,
+        )
+
+
+def _user() -> str:
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError, ImportError):  # A container's user may have no name.
+        return ""
+
+
+def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:
+    """Return the first input URLs for `status`. Paths are made absolute, since they are viewed from elsewhere."""
+    urls = chain.from_iterable(source.urls for source in spec.sources)
+    return tuple(shown_url(canonical_url(url)) for url in islice(urls, SOURCES_MAX))
+
+
+def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
+    """Return the job annotated with the hosts that store its splits."""
+    from jobrunner.planner.build import with_locations
+    from jobrunner.storage.locations import locate_files
+
+    extents = locate_files(built.plan.inputs)
+    return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)
+
+
+def _with_sharing(built: "BuiltJob", request: JobRequest, needs: ResourceRequest) -> "BuiltJob":
+    """Return the job with its scheduling parameters set."""
+    submit = msgspec.structs.replace(
+        built.submit, queue=request.queue, priority=request.priority, slots_max=request.slots_max, needs=needs
+    )
+    return msgspec.structs.replace(built, submit=submit)
+
+
+# --- 4. upload --------------------------------------------------------------------------------------------------------
+
+
+def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
+    bytes_max = settings.limits.piece_bytes // _SMALL_BLOB_SHARE
+    return {name: data for name, data in built.blobs.items() if len(data) <= bytes_max}
+
+
+def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
+    """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
+    piece_bytes = cluster.settings.limits.piece_bytes
+    large = [name for name in built.blobs if name not in message.blobs]
+    missing = cluster.connection.call(HaveBlobs(large), BlobsHeld).missing if large else []
+    for name in missing:
+        data = built.blobs[name]
+        for offset in range(0, len(data), piece_bytes):
+            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + piece_bytes]), Ack)
+    return bool(missing)
+
+
+# --- 5. submit --------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def _sentinel(plan: "CommitPlan") -> Iterator[None]:
+    """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
+
+    Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
+    """
+    from jobrunner.commit.committer import committer_for
+
+    committer = committer_for(plan)
+    try:
+        committer.write_sentinel()
+    except OSError as error:
+        reason = shown_url(error.strerror or str(error))
+        raise SpecError(f"output: cannot write to {shown_url(plan.output.url)}: {reason}") from error
+    try:
+        yield
+    except JobrunnerError as error:
+        if not isinstance(error, Unknown):
+            with contextlib.suppress(OSError):
+                committer.delete_sentinel()
+        raise
+
+
+def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
+    """Submit the job, retrying a limited number of times after transient refusals."""
+    for _ in range(_SUBMIT_TRIES - 1):
+        try:
+            return cluster.connection.call(message, Submitted)
+        except Refused as refusal:
+            # Order matters: cleaning up a finished job also deletes its code, which this job may share.
+            output_is_free = _wait_for_clean_up(cluster, refusal)
+            if not (_upload_missing(cluster, built, message) or output_is_free):
+                raise
+    return cluster.connection.call(message, Submitted)
+
+
+def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
+    """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
+    if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
+        return False
+    holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
+    try:
+        return holder.status().state in ENDED and bool(holder.ended(_CLEAN_UP_S, tidy=True))
+    except (TimeoutError, UnknownJob):
+        return False
