@@ -29,7 +29,6 @@ from jobrunner.host import pages_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
 from jobrunner.raft.storage.store import MEMBER_FILE
-from jobrunner.rpc.aiohttp_import import import_aiohttp
 from jobrunner.spec.load import override_section
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import read_settings
@@ -69,7 +68,6 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
     Raises JobrunnerError if the master cannot start or continue.
     """
     with gc_paused():
-        import_aiohttp()
         from jobrunner.master.service.server import serve_master
         from jobrunner.rpc.listener import raise_descriptor_limit
 
@@ -123,7 +121,6 @@ def serve_worker_of(
     directory remains.
     """
     with gc_paused():
-        import_aiohttp()
         from jobrunner.rpc.listener import raise_descriptor_limit
         from jobrunner.worker.daemon.agent import run_worker_process
         from jobrunner.worker.directory import IDENTITY_FILE, AgentConfig
@@ -220,7 +217,6 @@ def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bo
             make_directory(directory, directory.master(slot))
             return True
     with gc_paused():
-        import_aiohttp()
         from jobrunner.master.group.bootstrap import wait_admission
         from jobrunner.raft.core.admission import Admission
 

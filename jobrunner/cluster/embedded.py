@@ -402,9 +402,6 @@ def _import_for_children() -> None:
     import encodings.idna  # noqa: F401 - the first connection of each process would import it
     import gc
 
-    from jobrunner.rpc.aiohttp_import import import_aiohttp
-
-    import_aiohttp()
     import jobrunner.cluster.daemons
     import jobrunner.master.service.server
     import jobrunner.worker.daemon.agent  # noqa: F401

@@ -1,7 +1,7 @@
 """One end of a connection: a WebSocket, its channel, and the I/O between them.
 
-Frames are processed as soon as they are read. Replies complete calls, pushes go to the handler in order, and each
-request runs in its own task. Sending only queues a message; a writer task absorbs backpressure from the peer.
+A reader task processes frames in order. Replies complete calls, pushes go to the handler, and each request runs in its
+own task. Sending never blocks: a writer task absorbs backpressure from the peer.
 
 When the queue is full, pushes are dropped and calls raise Unavailable. A peer that does not read its replies, or reads
 nothing for session.ttl_ms, is disconnected.
@@ -11,10 +11,11 @@ import asyncio
 import contextlib
 import logging
 import socket as sockets
-from collections.abc import Awaitable, Callable
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import aiohttp
 import msgspec
@@ -23,12 +24,15 @@ from jobrunner import system
 from jobrunner.clock import Clock, SystemClock
 from jobrunner.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
-from jobrunner.rpc.websocket import WebSocketStream
 from jobrunner.spec.settings import Settings
+
+if TYPE_CHECKING:
+    from aiohttp import web
 
 logger = logging.getLogger(__name__)
 
 _AT_ONCE_BYTES = 16_384  # Less than the high-water mark of any transport.
+_WRITE_ERRORS = (aiohttp.ClientError, OSError, RuntimeError)
 _FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
 # The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
@@ -73,6 +77,42 @@ class Peer(msgspec.Struct, frozen=True):
         return f"{self.name or self.role} at {self.address}"
 
 
+class Wire(msgspec.Struct, frozen=True):
+    """An aiohttp WebSocket that carries only binary messages, and its transport.
+
+    Closing goes through the transport, because the WebSocket's closing handshake would block on a dead peer.
+    """
+
+    socket: "aiohttp.ClientWebSocketResponse | web.WebSocketResponse"
+    transport: asyncio.Transport
+    response: aiohttp.ClientResponse | None = None  # The response to the upgrade request, on the side that dialled.
+
+    async def receive(self) -> bytes:
+        """Return the next frame. Raises Unavailable if the connection ends or the peer violates the protocol."""
+        message = await self.socket.receive()
+        if message.type is aiohttp.WSMsgType.BINARY:
+            frame: bytes = message.data
+            return frame
+        if isinstance(message.data, aiohttp.WebSocketError):
+            is_too_big = message.data.code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
+            reason = "a frame exceeds limits.frame_bytes_max" if is_too_big else f"invalid frame: {message.data}"
+        elif message.type in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):
+            reason = f"unexpected {message.type.name} frame"
+        else:
+            raise Unavailable("closed by the peer")
+        logger.warning("closing the connection to %s: %s", self.transport.get_extra_info("peername"), reason)
+        raise Unavailable(reason)
+
+    def close(self, *, linger: bool = False) -> None:
+        """Close immediately, or with `linger` once the transport's buffer has been written."""
+        if linger:
+            self.transport.close()
+        else:
+            self.transport.abort()
+        if self.response is not None:
+            self.response.close()  # Otherwise aiohttp reports an unclosed connection.
+
+
 class Outbox:
     """Connections with responses deferred to the end of the event loop iteration, to coalesce them into one frame.
 
@@ -103,7 +143,7 @@ class Connection:
 
     def __init__(
         self,
-        frames: WebSocketStream,
+        wire: Wire,
         peer: Peer,
         *,
         handler: Handler,
@@ -123,8 +163,8 @@ class Connection:
         self.closed = asyncio.Event()
         self._open = True
         self.frames_received = 0
-        self._frames = frames
-        self._transport = frames.transport
+        self._wire = wire
+        self._transport = wire.transport
         self._wrote_this_turn = False
         self._handler = handler
         self._fast_path = fast_path
@@ -140,12 +180,14 @@ class Connection:
         self._futures: dict[int, asyncio.Future[msgspec.Struct]] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}  # By request id.
         self._runner: asyncio.Task[None] | None = None
+        self._reader: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
-        self._wake: asyncio.Future[None] | None = None  # Awaited by the writer while it is idle.
+        # Awaited by the writer while it is idle. The result is a suspended send for the writer to finish, if any.
+        self._wake: asyncio.Future[Awaitable[None] | None] | None = None
         self._writing_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf  # The deadline that `_timer` is set for.
-        _limit_unacknowledged(frames.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
+        _limit_unacknowledged(wire.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
 
     def __repr__(self) -> str:
         return f"<Connection to {self.peer}{', closed' if self.closed.is_set() else ''}>"
@@ -228,8 +270,8 @@ class Connection:
         if not self._open:  # Closed before its task started.
             return
         self._writer = self._loop.create_task(self._write())
+        self._reader = self._loop.create_task(self._read())
         self._call_owner("on_open", self._handler.on_open, self)
-        self._frames.listen(self._on_frame, self._end)
         try:
             await self.closed.wait()
         except asyncio.CancelledError:
@@ -238,9 +280,20 @@ class Connection:
 
     # --- frame I/O ---
 
+    async def _read(self) -> None:
+        while self._open:
+            try:
+                frame = await self._wire.receive()
+            except Unavailable as error:
+                self._end(str(error))
+                return
+            try:
+                self._on_frame(frame)
+            except Exception as error:
+                logger.exception("a frame from %s could not be processed", self.peer)
+                self._end(f"{type(error).__name__}: {error}")
+
     def _on_frame(self, frame: bytes) -> None:
-        if not self._open:
-            return
         self.frames_received += 1
         try:
             for envelope in self._channel.receive(frame, now=self._clock.now()):
@@ -292,20 +345,27 @@ class Connection:
     async def _write(self) -> None:
         try:
             while True:
-                frame = self._channel.next_frame()
-                if frame is None:
+                if (frame := self._channel.next_frame()) is not None:
+                    sending: Awaitable[None] | None = self._wire.socket.send_bytes(frame)
+                else:
                     self._wake = self._loop.create_future()
-                    await self._wake
-                    continue
-                self._writing_since = self._clock.now()
-                self._frames.write(frame)
-                await self._frames.drain()
-                self._writing_since = None
-        except (aiohttp.ClientError, OSError, RuntimeError) as error:
-            self._end(f"{type(error).__name__}: {error}")
+                    sending = await self._wake
+                if sending is not None:
+                    self._writing_since = self._clock.now()
+                    await sending
+                    self._writing_since = None
+        except _WRITE_ERRORS as error:
+            self._write_failed(error)
+
+    def _write_failed(self, error: Exception) -> None:
+        # Let the reader run first: the peer's last responses may have arrived together with the disconnect.
+        self._loop.call_soon(self._end, f"{type(error).__name__}: {error}")
 
     def _flush(self) -> None:
-        """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame."""
+        """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame.
+
+        A master sends Raft messages and responses just before it blocks on fsync, so they cannot wait for the writer.
+        """
         if self._wake is None or self._wake.done():
             return  # The writer is busy and will pick up the rest.
         if self._wrote_this_turn or self._channel.queue_bytes > _AT_ONCE_BYTES or not self._is_idle():
@@ -313,7 +373,12 @@ class Connection:
         elif frame := self._channel.next_frame():
             self._wrote_this_turn = True
             self._loop.call_soon(self._next_turn)
-            self._frames.write(frame)
+            try:
+                if suspended := _start_eagerly(self._wire.socket.send_bytes(frame)):
+                    self._wake.set_result(suspended)
+            except _WRITE_ERRORS as error:
+                self._wake.cancel()  # Stop the writer, so that no later frame can take the place of this one.
+                self._write_failed(error)
 
     def _is_idle(self) -> bool:
         return not self._transport.is_closing() and self._transport.get_write_buffer_size() == 0
@@ -405,11 +470,11 @@ class Connection:
         if self._timer is not None:
             self._timer.cancel()
         current = asyncio.current_task(self._loop)
-        for task in (*self._tasks.values(), self._writer):
+        for task in (*self._tasks.values(), self._reader, self._writer):
             if task is not None and task is not current:
                 task.cancel()
         self._tasks.clear()
-        self._frames.close(linger=linger)
+        self._wire.close(linger=linger)
         if self._writer is not None:  # `run` was called, and so was `on_open`.
             self._loop.call_soon(self._call_owner, "on_close", self._handler.on_close, self)
 
@@ -420,6 +485,23 @@ class Connection:
             raise
         except Exception:
             logger.exception("%s of the connection to %s failed", name, self.peer)
+
+
+def _start_eagerly(coroutine: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
+    """Run a coroutine until it first suspends. Return an awaitable for the remainder, or None if it has finished.
+
+    This is the equivalent of Python 3.12's eager tasks, without the cost of a task.
+    """
+    try:
+        return _resume(coroutine, coroutine.send(None))
+    except StopIteration:
+        return None
+
+
+@types.coroutine
+def _resume(coroutine: Any, awaited: object) -> Generator[Any, None, None]:
+    yield awaited
+    yield from coroutine
 
 
 def _limit_unacknowledged(transport: asyncio.Transport, timeout_ms: int) -> None:

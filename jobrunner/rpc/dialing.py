@@ -4,8 +4,9 @@ import asyncio
 import logging
 import os
 import random
-import socket
+import socket as sockets
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any
 
 import aiohttp
@@ -14,9 +15,8 @@ import msgspec
 from jobrunner.clock import Clock
 from jobrunner.errors import Denied, JobrunnerError, Refused, Unavailable
 from jobrunner.rpc.channel import PROTOCOL, Hello, Rejection, Role, Welcome
-from jobrunner.rpc.connection import Connection, Peer
+from jobrunner.rpc.connection import Connection, Peer, Wire
 from jobrunner.rpc.tls import Certificates, certificates_of, client_context
-from jobrunner.rpc.websocket import WebSocketStream, close_wire
 from jobrunner.spec.settings import Settings
 
 logger = logging.getLogger(__name__)
@@ -28,6 +28,9 @@ OnConnection = Callable[[Connection], None]
 
 _CLOSE_S = 0.1  # Timeout for the closing handshake after a rejected frame.
 _CHUNK_BYTES = 65_536
+
+# Collects the HTTP responses during `ws_connect`. A request trace is aiohttp's only public way to the transport.
+_upgrade_responses: ContextVar[list[aiohttp.ClientResponse]] = ContextVar("upgrade_responses")
 
 
 class HttpSession(msgspec.Struct, frozen=True):
@@ -44,12 +47,21 @@ class HttpSession(msgspec.Struct, frozen=True):
         await self.client.close()
 
 
+async def _collect_response(
+    session: aiohttp.ClientSession, context: object, end: aiohttp.TraceRequestEndParams
+) -> None:
+    _upgrade_responses.get([]).append(end.response)
+
+
 def new_session(cluster_token: str, certificates: Certificates | None = None) -> HttpSession:
+    trace = aiohttp.TraceConfig()
+    trace.on_request_end.append(_collect_response)
     client = aiohttp.ClientSession(
         headers={"Authorization": f"Bearer {cluster_token}"},
         connector=aiohttp.TCPConnector(limit=0, ssl=client_context(certificates) if certificates else True),
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=None),
+        trace_configs=[trace],
     )
     return HttpSession(client, certificates is not None)
 
@@ -114,15 +126,14 @@ async def connect(
     """
     own_session = new_session(cluster_token, certificates_of(settings.cluster)) if session is None else None
     hello = Hello(PROTOCOL, cluster_id, role, identity, name, expects, reached_at)
-    wire: aiohttp.ClientWebSocketResponse | None = None
+    wire: Wire | None = None
     try:
         async with asyncio.timeout(timeout_s):
             wire = await _upgrade(session or own_session, address, settings)
-            frames = WebSocketStream(wire, dials=True, frame_bytes_max=settings.limits.frame_bytes_max)
-            welcome = await _handshake(frames, hello, address)
+            welcome = await _handshake(wire, hello, address)
     except BaseException as error:
         if wire is not None:
-            close_wire(wire)
+            wire.close()
         if own_session:
             await own_session.close()
         if isinstance(error, TimeoutError):
@@ -133,33 +144,40 @@ async def connect(
         raise
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push, on_request, on_close)
-    connection = Connection(frames, peer, handler=handler, settings=settings, clock=clock)
+    connection = Connection(wire, peer, handler=handler, settings=settings, clock=clock)
     connection.start(own_session.close if own_session else None)
     return connection
 
 
-async def _upgrade(session: HttpSession | None, address: str, settings: Settings) -> aiohttp.ClientWebSocketResponse:
+async def _upgrade(session: HttpSession | None, address: str, settings: Settings) -> Wire:
     assert session is not None
+    responses: list[aiohttp.ClientResponse] = []
+    token = _upgrade_responses.set(responses)
     try:
-        return await session.client.ws_connect(
+        socket = await session.client.ws_connect(
             session.url("ws", address, "/rpc"),
             timeout=aiohttp.ClientWSTimeout(ws_close=_CLOSE_S),
             autoping=False,
             autoclose=False,
             compress=0,
-            max_msg_size=settings.limits.frame_bytes_max + 1,
+            max_msg_size=settings.limits.frame_bytes_max + 1,  # aiohttp's limit is exclusive.
         )
     except aiohttp.WSServerHandshakeError as error:
         if error.status in (401, 403):
             what = "wrong token" if error.status == 401 else "the server rejects this host name"
             raise Denied(f"{address}: {what}", address=address) from None
         raise Unavailable(f"{address} responded with HTTP status {error.status}", address=address) from None
+    finally:
+        _upgrade_responses.reset(token)
+    response = responses[-1]
+    assert response.connection is not None and response.connection.transport is not None
+    return Wire(socket, response.connection.transport, response)
 
 
-async def _handshake(frames: WebSocketStream, hello: Hello, address: str) -> Welcome:
-    frames.write(msgspec.msgpack.encode(hello))
+async def _handshake(wire: Wire, hello: Hello, address: str) -> Welcome:
+    await wire.socket.send_bytes(msgspec.msgpack.encode(hello))
     try:
-        data = await frames.first()
+        data = await wire.receive()
     except Unavailable:
         raise Unavailable(f"{address} closed the connection", address=address) from None
     try:
@@ -209,7 +227,7 @@ async def fetch(session: HttpSession, address: str, path: str, *, bytes_max: int
 
 
 def _is_unresolved(error: Exception) -> bool:
-    return isinstance(getattr(error, "os_error", error), socket.gaierror)
+    return isinstance(getattr(error, "os_error", error), sockets.gaierror)
 
 
 def _reason(error: Exception) -> str:

@@ -27,10 +27,9 @@ from jobrunner.clock import Clock
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.channel import PROTOCOL, ROLES, Hello, Rejection, Role, Welcome
-from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
+from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer, Wire
 from jobrunner.rpc.listener import Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
-from jobrunner.rpc.websocket import WebSocketStream, close_wire
 from jobrunner.spec.settings import Settings
 
 logger = logging.getLogger(__name__)
@@ -150,28 +149,29 @@ class RpcServer:
 
     async def _rpc(self, request: web.Request) -> web.StreamResponse:
         limits = self._settings.limits
-        wire = web.WebSocketResponse(
+        socket = web.WebSocketResponse(
             compress=False,
             autoping=False,  # Otherwise the reader would write a pong.
             autoclose=False,
             timeout=_CLOSE_S,
             max_msg_size=limits.frame_bytes_max + 1,  # aiohttp's limit is exclusive.
         )
-        frames = peer = None
+        wire = peer = None
         try:
             async with asyncio.timeout(limits.call_timeout_ms / 1000):
-                await wire.prepare(request)
-                frames = WebSocketStream(wire, dials=False, frame_bytes_max=limits.frame_bytes_max)
-                peer = await self._handshake(frames, _peer_address(request))
+                await socket.prepare(request)
+                if request.transport is not None:
+                    wire = Wire(socket, request.transport)
+                    peer = await self._handshake(wire, _peer_address(request))
         except (TimeoutError, ClientError, OSError) as error:  # The caller disconnected, which is harmless.
             logger.debug("%s: no handshake: %s", _peer_address(request), error)
-        if frames is None:  # The connection closed before the upgrade.
+        if wire is None:  # The connection closed during the upgrade.
             return web.Response(status=400)
         if peer is None:
-            close_wire(wire, linger=True)
-            return wire
+            wire.close(linger=True)
+            return socket
         connection = Connection(
-            frames, peer, handler=self._handler, settings=self._settings, clock=self._clock, fast_path=self._fast_path,
+            wire, peer, handler=self._handler, settings=self._settings, clock=self._clock, fast_path=self._fast_path,
             outbox=self.outbox,
         )  # fmt: skip
         self.connections.add(connection)
@@ -179,11 +179,11 @@ class RpcServer:
             await connection.run()
         finally:
             self.connections.discard(connection)
-        return wire
+        return socket
 
-    async def _handshake(self, frames: WebSocketStream, address: str) -> Peer | None:
+    async def _handshake(self, wire: Wire, address: str) -> Peer | None:
         try:
-            hello = msgspec.msgpack.decode(await frames.first(), type=Hello)
+            hello = msgspec.msgpack.decode(await wire.receive(), type=Hello)
         except Unavailable:
             return None
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -194,15 +194,15 @@ class RpcServer:
                 self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
                 text = "%s (%s) at %s was rejected: %s"
                 logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
-            frames.write(msgspec.msgpack.encode(Rejection(reason)))
+            await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason)))
             return None
         reason = self._admit(hello) if self._admit is not None else ""
         if hello.role == "client" and self._is_full():
             reason = "too many clients are connected"
         if reason:
-            frames.write(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
+            await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
             return None
-        frames.write(msgspec.msgpack.encode(self._welcome))
+        await wire.socket.send_bytes(msgspec.msgpack.encode(self._welcome))
         return Peer(hello.role, hello.identity, hello.name, address, hello.address)
 
     def _is_full(self) -> bool:

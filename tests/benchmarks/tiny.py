@@ -1,7 +1,8 @@
-"""Benchmark of a 10 kB word count against earlier trees and other programs. Runs are interleaved and verified.
+"""Benchmark of a 10 kB word count and of lock writes against earlier trees and other programs.
 
     python -m tests.benchmarks.tiny warm INPUT --base TREE [--peers PEERS --python PYTHON] [--rounds 5]
     python -m tests.benchmarks.tiny cold INPUT --base TREE [--rounds 15]
+    python -m tests.benchmarks.tiny locks --base TREE [--rounds 5]
 
 INPUT is a directory with a text file. TREE is a worktree of an earlier version; there may be several. PEERS is the
 directory of the other programs' scripts, and PYTHON an interpreter with Ray and Dask.
@@ -11,10 +12,15 @@ wait() returns. CPU time is the total of all processes, per job.
 
 cold: `jobrunner run`, compared with a process that only imports the libraries that a run needs.
 
-Prints the medians of the rounds, and the median per-round ratio of this tree to each other side.
+locks: one client that acquires and releases a lock, and then 32 clients with a lock each, on three masters. Time and CPU
+time are per 1,000 writes.
+
+Runs are interleaved, and the output of each job is verified. Prints the medians of the rounds, and the median
+per-round ratio of this tree to each other side.
 """
 
 import argparse
+import asyncio
 import contextlib
 import json
 import os
@@ -31,17 +37,17 @@ from pathlib import Path
 
 import psutil
 
+from jobrunner import AsyncClient
 from jobrunner.testing.local import LocalCluster
 from tests.benchmarks.warm import count_again
 
 HERE = Path(__file__).resolve().parents[2]
 _JOBS = 40
+_LOCK_PAIRS = {1: 750, 32: 150}  # Number of clients -> acquire and release pairs of each.
 _LIBRARIES = """
 import gc, os
 gc.disable()
 os.environ["OPENBLAS_NUM_THREADS"] = "1"
-from jobrunner.rpc.aiohttp_import import import_aiohttp
-import_aiohttp()
 import aiohttp.web, cloudpickle, msgspec, numpy, pyarrow.compute, typer, uvloop
 os._exit(0)
 """
@@ -68,6 +74,31 @@ def run_warm_jobs(source: Path, output: Path) -> Figures:
         return {"time": median_s, "processor": (processor_s(cluster) - before_s) / _JOBS}
 
 
+def run_lock_writes() -> Figures:
+    """Measure the version that this process has imported."""
+
+    async def lock_repeatedly(client: AsyncClient, name: str, pairs: int) -> None:
+        lock = client.lock(name, ttl=60)
+        for _ in range(pairs):
+            async with lock:
+                pass
+
+    async def measure(cluster: LocalCluster) -> Figures:
+        figures = {}
+        async with AsyncClient.of(cluster.client) as client:
+            await lock_repeatedly(client, "warm-up", 50)
+            for clients, pairs in _LOCK_PAIRS.items():
+                before_s, began = processor_s(cluster), time.perf_counter()
+                await asyncio.gather(*(lock_repeatedly(client, f"lock-{n}", pairs) for n in range(clients)))
+                thousands = 2 * clients * pairs / 1000
+                figures[f"time/{clients}"] = (time.perf_counter() - began) / thousands
+                figures[f"CPU/{clients}"] = (processor_s(cluster) - before_s) / thousands
+        return figures
+
+    with LocalCluster(3, 0) as cluster:
+        return asyncio.run(measure(cluster))
+
+
 def run(tree: Path, *command: object) -> str:
     """Run a command with the modules of `tree`. Return its last line."""
     environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
@@ -89,6 +120,10 @@ def cold(tree: Path, source: Path, output: Path) -> Figures:
 
 def warm(tree: Path, source: Path, output: Path) -> Figures:
     return json.loads(run(tree, sys.executable, "-P", __file__, "side", source, "--output", output))
+
+
+def locks(tree: Path) -> Figures:
+    return json.loads(run(tree, sys.executable, "-P", __file__, "lock-side"))
 
 
 def peer(command: list[object], source: Path, output: Path) -> Figures:
@@ -120,19 +155,27 @@ def compare(sides: dict[str, Callable[[], Figures]], rounds: int) -> None:
 
 def main() -> None:
     words = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    words.add_argument("what", choices=["warm", "cold", "side"])
-    words.add_argument("input", type=Path)
+    words.add_argument("what", choices=["warm", "cold", "locks", "side", "lock-side"])
+    words.add_argument("input", type=Path, nargs="?")
     words.add_argument("--base", type=Path, action="append", default=[])
     words.add_argument("--peers", type=Path)
     words.add_argument("--python", default=sys.executable)
     words.add_argument("--rounds", type=int, default=5)
     words.add_argument("--output", type=Path, help=argparse.SUPPRESS)
     asked = words.parse_args()
+    trees = {"this tree": HERE} | {tree.name: tree.resolve() for tree in asked.base}
+    if asked.what == "lock-side":
+        print(json.dumps(run_lock_writes()))
+        return
+    if asked.what == "locks":
+        compare({name: partial(locks, tree) for name, tree in trees.items()}, asked.rounds)
+        return
+    if asked.input is None:
+        words.error(f"{asked.what} needs INPUT")
     source = asked.input.resolve()
     if asked.what == "side":
         print(json.dumps(run_warm_jobs(source, asked.output)))
         return
-    trees = {"this tree": HERE} | {tree.name: tree.resolve() for tree in asked.base}
     ours = warm if asked.what == "warm" else cold
     sides = {name: partial(checked, partial(ours, tree), source) for name, tree in trees.items()}
     if asked.what == "cold":

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import select
 import time
 from typing import Any
 
@@ -307,6 +308,47 @@ def test_abort_closes_remote_end_immediately() -> None:
             assert time.monotonic() - start < 8  # A closing handshake with a dead peer takes 10 s.
 
     run(main)
+
+
+@LOOPS
+def test_small_message_is_sent_before_push_returns(loop: str) -> None:
+    """A master blocks on fsync right after sending, and its followers must write at the same time."""
+
+    async def main() -> None:
+        handler = Recorder()
+        async with serving(handler) as server:
+            connection = await dial(server.address)
+            await connection.call(Ask("start"), 5)
+            connection.push(Ask("x"))
+            assert select.select([handler.opened[0]._transport.get_extra_info("socket").fileno()], [], [], 10)[0]
+            await connection.close()
+
+    run(main, loop=loop)
+
+
+@LOOPS
+def test_send_that_suspends_keeps_message_order(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """aiohttp may apply backpressure to a send that was started outside the writer task."""
+    send_bytes = aiohttp.ClientWebSocketResponse.send_bytes
+
+    async def suspending(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
+        await asyncio.sleep(0.001)
+        await send_bytes(socket, data)
+
+    async def main() -> None:
+        handler = Recorder()
+        async with serving(handler) as server:
+            connection = await dial(server.address)
+            await connection.call(Ask("start"), 5)
+            monkeypatch.setattr(aiohttp.ClientWebSocketResponse, "send_bytes", suspending)
+            for number in range(20):
+                connection.push(Ask(str(number)))
+                await asyncio.sleep(0)
+            await until(lambda: len(handler.pushed) == 20)
+            assert [message for _, message in handler.pushed] == [Ask(str(number)) for number in range(20)]
+            await connection.close()
+
+    run(main, loop=loop)
 
 
 def test_close_flushes_queued_messages() -> None:

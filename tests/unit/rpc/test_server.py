@@ -16,7 +16,6 @@ from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.channel import PROTOCOL, Hello, Push, Rejection, Welcome
 from jobrunner.rpc.dialing import fetch, new_session
 from jobrunner.rpc.server import RpcServer, bind
-from jobrunner.rpc.websocket import WebSocketStream
 from tests.support.rpc_fakes import CLUSTER, MEMBER, SETTINGS, TOKEN, Ask, Recorder, dial, outcome, run, serving, until
 
 GOOD = {"Authorization": f"Bearer {TOKEN}"}
@@ -66,12 +65,12 @@ def test_disconnect_during_handshake_logs_no_traceback(
 
     async def main() -> None:
         async with serving(Recorder()) as server:
-            monkeypatch.setattr(WebSocketStream, "write", closing)
+            monkeypatch.setattr(web.WebSocketResponse, "send_bytes", closing)
             async with aiohttp.ClientSession() as session:
                 wire = await raw_link(session, server.address, client_hello())
                 assert (await wire.receive()).type is not aiohttp.WSMsgType.BINARY
 
-    def closing(frames: WebSocketStream, payload: bytes) -> None:
+    async def closing(socket: web.WebSocketResponse, payload: bytes) -> None:
         raise ConnectionResetError("the connection is closing")
 
     run(main)
@@ -294,6 +293,20 @@ def test_malformed_frame_closes_only_its_connection(what: str) -> None:
             await other.close()
 
     run(main)
+
+
+def test_oversized_frame_is_rejected_by_its_header(caplog: pytest.LogCaptureFixture) -> None:
+    """The server must not buffer the gigabyte that a peer announces."""
+
+    async def main() -> None:
+        handler = Recorder()
+        async with serving(handler) as server:
+            connection = await dial(server.address)
+            connection._transport.write(b"\x82\xff" + (1 << 30).to_bytes(8, "big") + bytes(4))
+            await until(lambda: handler.closed and connection.closed.is_set())
+
+    run(main)
+    assert "a frame exceeds limits.frame_bytes_max" in caplog.text
 
 
 def test_text_frame_or_ping_closes_connection() -> None:
