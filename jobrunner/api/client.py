@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, Self
 
 import msgspec
 
-from jobrunner.api.cluster_connection import Calls, ClusterConnection, connect_masters, default_token
+from jobrunner.api.cluster_connection import Calls, ClusterConnection, default_token
 from jobrunner.api.definition import JobDefinition, Urls
 from jobrunner.api.handle import JobHandle
 from jobrunner.api.kv import Kv
@@ -393,6 +393,8 @@ class Client:
         return Kv(self.lock_sessions, self.settings.locks.ttl_ms)
 
     async def _connect(self) -> Calls:
+        from jobrunner.discovery import connect_masters  # Imports aiohttp, which is slow.
+
         return connect_masters(
             self.addresses, cluster_id=self._cluster_id, cluster_token=self._token, settings=self.settings
         )

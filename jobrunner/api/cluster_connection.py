@@ -9,20 +9,15 @@ import concurrent.futures
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.event_loop import new_event_loop
-from jobrunner.protocol.cluster import MasterList
-from jobrunner.spec.settings import LimitsSection, Settings
-
-if TYPE_CHECKING:
-    from jobrunner.rpc.client import MasterClient
-    from jobrunner.rpc.connection import Connection
+from jobrunner.spec.settings import LimitsSection
 
 logger = logging.getLogger(__name__)
 
@@ -242,31 +237,6 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
         loop.run_forever()
     finally:
         loop.close()
-
-
-def connect_masters(
-    addresses: Sequence[str], *, cluster_id: str, cluster_token: str, settings: Settings
-) -> "MasterClient":
-    """Return a client that tracks leader and membership changes. Must be called in an event loop."""
-    from jobrunner.protocol.messages import LeaderChanged, message_decoder
-    from jobrunner.rpc.client import MasterClient  # Imports aiohttp, which is slow.
-
-    def on_push(connection: "Connection", message: object) -> None:
-        if isinstance(message, LeaderChanged):
-            masters.set_leader(message.epoch, message.address, source=connection)
-        elif isinstance(message, MasterList):
-            masters.set_masters(message.index, [one.address for one in message.masters])
-
-    masters = MasterClient(
-        addresses,
-        cluster_id=cluster_id,
-        cluster_token=cluster_token,
-        role="client",
-        decode=message_decoder().decode,
-        on_push=on_push,
-        settings=settings,
-    )
-    return masters
 
 
 # --- the cluster token, shared by clients and daemons ----------------------------------------------------------------

@@ -165,6 +165,8 @@ def submit(
     job_id: JobIdOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
+    # Set by a worker that submits a REST job: its local path may not be the storage that the caller meant.
+    require_shared_output: Annotated[bool, typer.Option("--require-shared-output", hidden=True)] = False,
 ) -> None:
     """Submit a job to a running cluster.
 
@@ -183,6 +185,8 @@ def submit(
     from jobrunner.api import submission
 
     with open_client(where, config=config, sets=sets or []) as client:
+        if require_shared_output and not client.is_shared(output):
+            raise SpecError(f"output: the workers see different storage at {output}; run `jobrunner doctor` on it")
         job, request = _load(arguments)
         print(submission.submit(client, job, request).id)
 

@@ -35,6 +35,8 @@ from jobrunner.spec.settings_file import read_settings
 
 if TYPE_CHECKING:
     from jobrunner.master.config import MasterConfig
+    from jobrunner.web.on_master import MasterWebHandler
+    from jobrunner.web.on_worker import WorkerWebHandler
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
 T = TypeVar("T")
@@ -62,6 +64,18 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
         return runner.run(work)
 
 
+def load_master_web() -> "type[MasterWebHandler]":
+    from jobrunner.web.on_master import MasterWebHandler
+
+    return MasterWebHandler
+
+
+def load_worker_web() -> "type[WorkerWebHandler]":
+    from jobrunner.web.on_worker import WorkerWebHandler
+
+    return WorkerWebHandler
+
+
 def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, handle_sigint: bool) -> int:
     """Run master `slot` of a cluster directory in this process, and return its exit status.
 
@@ -76,7 +90,9 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
     gc.freeze()  # Exclude imported modules from garbage collection to keep pauses short.
     directory.recall_member(slot)
     config = _master_config(directory, slot)
-    serving = serve_master(config, None, address.host, address.port, handle_sigint=handle_sigint)
+    serving = serve_master(
+        config, None, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint
+    )
     file = config.directory / MEMBER_FILE
     try:
         status = run_loop(run_in_own_directory(serving, file, config.member))
@@ -154,7 +170,7 @@ def serve_worker_of(
         advertised_port=address.advertised_port,
         ignore_interrupt=not handle_sigint,
     )
-    status = run_worker_process(config, fork_server)
+    status = run_worker_process(config, fork_server, load_worker_web)
     if status and _reopen_deleted_log(directory, worker_directory / IDENTITY_FILE):
         text = "%s was deleted while it was in use: this worker starts again with an empty directory"
         logging.getLogger(__name__).warning(text, worker_directory)

@@ -13,11 +13,10 @@ Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 import asyncio
 import errno
 import hmac
-import importlib
 import logging
 import socket as sockets
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Protocol
+from typing import Generic, Protocol, TypeVar
 
 import msgspec
 from aiohttp import ClientError, web
@@ -271,11 +270,16 @@ class WebHandler(Protocol):
     async def close(self) -> None: ...
 
 
-class LazyHandler:
-    """A WebHandler that is imported on the first request and built by calling `make_handler(host)` in `module`."""
+Host = TypeVar("Host")
+# Imports a web handler, and returns the function that builds it for its host process.
+WebLoader = Callable[[], Callable[[Host], WebHandler]]
 
-    def __init__(self, module: str, host: object) -> None:
-        self._module = module
+
+class LazyHandler(Generic[Host]):
+    """A WebHandler that is loaded on the first request."""
+
+    def __init__(self, load: WebLoader[Host], host: Host) -> None:
+        self._load = load
         self._host = host
         self._made: asyncio.Task[WebHandler] | None = None
 
@@ -291,9 +295,8 @@ class LazyHandler:
 
     async def _make(self) -> WebHandler:
         # Import in a thread: blocking the loop for that long would trigger an election.
-        module = await asyncio.to_thread(importlib.import_module, self._module)
-        handler: WebHandler = module.make_handler(self._host)
-        return handler
+        make_handler = await asyncio.to_thread(self._load)
+        return make_handler(self._host)
 
     async def close(self) -> None:
         if self._made is not None and self._made.done() and not self._made.exception():

@@ -11,5 +11,6 @@
     report.py          single-file HTML report
     on_master.py, on_worker.py, on_client.py: setup for each kind of host process
 
-Daemons import this package lazily, on the first request from outside the cluster, so it costs nothing until it is used.
+`cluster/daemons.py` passes each daemon a function that imports its handler. The daemon calls it on the first request
+from outside the cluster, so this package costs nothing until it is used.
 """

@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Sequence
 
-from jobrunner.api.cluster_connection import connect_masters
+from jobrunner.discovery import connect_masters
 from jobrunner.protocol.client import AttemptInfo, ClusterInfo, GetCluster
 from jobrunner.protocol.values import Message
 from jobrunner.spec.settings import Settings

@@ -2,7 +2,7 @@
 
 from aiohttp import web
 
-from jobrunner.api.cluster_connection import connect_masters
+from jobrunner.discovery import connect_masters
 from jobrunner.errors import NotLeader, Unavailable
 from jobrunner.master.service.server import MasterParts
 from jobrunner.protocol.client import AttemptInfo, GetCluster
@@ -126,7 +126,3 @@ class MasterWebHandler:
         if self._team is not None:
             await self._team.close()
         await self._source.close()
-
-
-def make_handler(parts: MasterParts) -> MasterWebHandler:
-    return MasterWebHandler(parts)

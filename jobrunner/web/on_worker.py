@@ -117,7 +117,3 @@ class WorkerWebHandler:
         known = keys.items[0].modified if keys.items else 0
         self._generations[user] = time.monotonic(), known
         return known
-
-
-def make_handler(parts: WorkerParts) -> WorkerWebHandler:
-    return WorkerWebHandler(parts)

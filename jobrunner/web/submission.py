@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import aiohttp
 import msgspec
 
-from jobrunner.errors import JobrunnerError, SpecError, Unavailable, Unknown
+from jobrunner.errors import SpecError, Unavailable, Unknown
 from jobrunner.host import is_loopback
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.client import ClusterInfo, GetCluster
@@ -106,25 +106,7 @@ async def handle_submit(config: "AgentConfig", masters: tuple[str, ...], data: b
     return await asyncio.to_thread(_submit, config, masters, body)
 
 
-def _shares_output(config: "AgentConfig", masters: tuple[str, ...], url: str) -> bool:
-    """Return whether other hosts see the same storage at `url`. Raises JobrunnerError."""
-    from jobrunner.api.client import Client  # Slow to import.
-
-    if not is_local(url) or all(is_loopback(split_address(address)[0]) for address in masters):
-        return True
-    with Client(masters, token=config.cluster_token, cluster_id=config.cluster_id, settings=config.settings) as client:
-        return client.is_shared(url)
-
-
 def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -> tuple[int, str]:
-    try:
-        if not _shares_output(config, masters, body.output):
-            return (
-                _NOT_HERE,
-                f"output: the workers see different storage at {body.output}; run `jobrunner doctor` on it",
-            )
-    except JobrunnerError as error:
-        return 400 if isinstance(error, SpecError) else 503, str(error)
     with tempfile.TemporaryDirectory(prefix="jobrunner-submit-") as directory:
         token, settings = Path(directory, "token"), Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
@@ -137,6 +119,8 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         # Use --name=value and put inputs after `--`, so that user input is never parsed as an option.
         command = [sys.executable, "-m", "jobrunner", "submit"]
         command += [f"--{name}={value}" for name, value in options.items() if value is not None]
+        if is_local(body.output) and not all(is_loopback(split_address(address)[0]) for address in masters):
+            command.append("--require-shared-output")
         command += [f"--param={name}={value}" for name, value in body.params.items()]
         try:
             done = subprocess.run(

@@ -12,8 +12,8 @@ wait() returns. CPU time is the total of all processes, per job.
 
 cold: `jobrunner run`, compared with a process that only imports the libraries that a run needs.
 
-locks: one client that acquires and releases a lock, and then 32 clients with a lock each, on three masters. Time and CPU
-time are per 1,000 writes.
+locks: one client that acquires and releases a lock, and then 32 clients with a lock each, on three masters. Time and
+CPU time are per 1,000 writes.
 
 Runs are interleaved, and the output of each job is verified. Prints the medians of the rounds, and the median
 per-round ratio of this tree to each other side.
@@ -43,7 +43,7 @@ from tests.benchmarks.warm import count_again
 
 HERE = Path(__file__).resolve().parents[2]
 _JOBS = 40
-_LOCK_PAIRS = {1: 750, 32: 150}  # Number of clients -> acquire and release pairs of each.
+_LOCK_PAIRS = {1: 400, 32: 60}  # Number of clients -> acquire and release pairs of each.
 _LIBRARIES = """
 import gc, os
 gc.disable()

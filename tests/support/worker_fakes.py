@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.errors import SessionEnded, Unavailable
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.code_bundle import Bundle, StepCode, pack_code, pickle_code
@@ -288,7 +289,7 @@ class Cluster:
 
     async def __aenter__(self) -> "Cluster":
         address = await self.master.start()
-        self.agent = Agent(agent_config(self.root, (address,), slots=self._slots), self._fork_server)
+        self.agent = Agent(agent_config(self.root, (address,), slots=self._slots), self._fork_server, load_worker_web)
         self._life = asyncio.create_task(self.agent.run())
         await until(lambda: self.master.beats, "the first beat")
         return self

@@ -75,7 +75,7 @@ from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Answer, Connection
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
 from jobrunner.rpc.peers import PeerLinks
-from jobrunner.rpc.server import LazyHandler, RpcServer
+from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.named_sections import events_of
 from jobrunner.spec.settings_file import dump_toml
@@ -151,7 +151,7 @@ class MasterParts(msgspec.Struct, frozen=True):
 class MasterServer:
     """Wires together Raft, the state, the controller and the network. Must be created in a running event loop."""
 
-    def __init__(self, config: MasterConfig, store: Store) -> None:
+    def __init__(self, config: MasterConfig, store: Store, load_web: WebLoader[MasterParts]) -> None:
         self.settings = config.settings
         self.state = MasterState()
         self._snapshots = SnapshotEncoder()
@@ -201,7 +201,7 @@ class MasterServer:
             config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
         )
         parts = MasterParts(self, config, self._requests, self._driver, self._roster, self._server, self._http)
-        self._web_handler = self._server.frontend = LazyHandler("jobrunner.web.on_master", parts)
+        self._web_handler = self._server.frontend = LazyHandler(load_web, parts)
 
     def _make_links(self) -> PeerLinks:
         return PeerLinks(
@@ -601,7 +601,15 @@ class MasterServer:
 # --- daemon ----------------------------------------------------------------------------------------------------------
 
 
-async def serve_master(config: MasterConfig, sock: socket | None, host: str, port: int, *, handle_sigint: bool) -> int:
+async def serve_master(
+    config: MasterConfig,
+    sock: socket | None,
+    host: str,
+    port: int,
+    *,
+    load_web: WebLoader[MasterParts],
+    handle_sigint: bool,
+) -> int:
     """Run a master until SIGTERM or a fatal error. Return the exit status.
 
     Raises SpecError, CorruptData, LogTooNew or StorageFailed if the master cannot start.
@@ -612,7 +620,7 @@ async def serve_master(config: MasterConfig, sock: socket | None, host: str, por
     except CorruptData:
         store.close()
         raise
-    server = MasterServer(config, store)
+    server = MasterServer(config, store, load_web)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, *((signal.SIGINT,) if handle_sigint else ())):
         loop.add_signal_handler(number, server.request_stop)

@@ -33,7 +33,7 @@ from jobrunner.protocol.worker import BlockOffer, Failed, Instruct, OutputDone, 
 from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.server import LazyHandler
+from jobrunner.rpc.server import LazyHandler, WebLoader
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.blocks import delete_blocks, scan_blocks
@@ -74,9 +74,10 @@ _IDLE_MAX = 4  # Maximum number of idle jobs that may keep their processes.
 class Agent:
     """The main object of a worker. Create it inside a running event loop, then await `run`."""
 
-    def __init__(self, config: AgentConfig, fork_server: ForkServerHandle) -> None:
+    def __init__(self, config: AgentConfig, fork_server: ForkServerHandle, load_web: WebLoader[WorkerParts]) -> None:
         self.config = config
         self.address = ""
+        self._load_web = load_web
         self._settings = config.settings
         self._core = Attempts(
             config.slots,
@@ -116,7 +117,7 @@ class Agent:
             on_push=self._on_push, on_request=self._on_request, settings=self._settings,
         )  # fmt: skip
         parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
-        self._web_handler = self._server.frontend = LazyHandler("jobrunner.web.on_worker", parts)
+        self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
@@ -520,7 +521,7 @@ class Agent:
 # --- main ------------------------------------------------------------------------------------------------------------
 
 
-def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle) -> int:
+def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle, load_web: WebLoader[WorkerParts]) -> int:
     """Run the agent until SIGTERM, or SIGINT unless ignored, and return the exit status. The fork server exits too.
 
     `fork_server` comes from `start_fork_server`, called in this process or in the process that forked it.
@@ -528,14 +529,14 @@ def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle) -> in
     gc.freeze()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            return runner.run(_run(config, fork_server))
+            return runner.run(_run(config, fork_server, load_web))
         except JobrunnerError as error:
             logger.error("%s", error)
             return error.exit_status
 
 
-async def _run(config: AgentConfig, fork_server: ForkServerHandle) -> int:
-    agent = Agent(config, fork_server)
+async def _run(config: AgentConfig, fork_server: ForkServerHandle, load_web: WebLoader[WorkerParts]) -> int:
+    agent = Agent(config, fork_server, load_web)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, agent.stop)
     if config.ignore_interrupt:

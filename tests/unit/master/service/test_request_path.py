@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.cluster.daemons import load_master_web
 from jobrunner.ids import ClientId, MemberId
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.service.server import MasterServer
@@ -29,7 +30,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
     config = MasterConfig(CLUSTER, TOKEN, directory, 0, ME, {ME: (0, ADDRESS)}, settings)
 
     async def main() -> None:
-        server = MasterServer(config, Store.open(str(directory), raft_settings(settings)))
+        server = MasterServer(config, Store.open(str(directory), raft_settings(settings)), load_master_web)
         asked, left = _watched(server)
         address = await server.start(None, "127.0.0.1", 0)
         try:

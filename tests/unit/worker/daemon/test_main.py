@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
+from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.functions.context import param, task
 from jobrunner.functions.reducers import Sum
 from jobrunner.planner.code_bundle import StepCode
@@ -36,7 +37,7 @@ class Worker:
         if self.pid == 0:
             self.socket.close()
             try:
-                os._exit(run_worker_process(agent_config(root, (f"{host}:{port}",)), fork_server))
+                os._exit(run_worker_process(agent_config(root, (f"{host}:{port}",)), fork_server, load_worker_web))
             finally:
                 os._exit(99)
         fork_server.close()
