@@ -66,7 +66,7 @@ def python_values(column: Any) -> list[Any]:
         values: list[Any] = (column if kind == column.type else column.cast(kind)).to_pylist()
         return values
     except UnicodeDecodeError:
-        return list(map(_kept, column if kind == column.type else column.cast(kind)))
+        return list(map(_with_surrogates, column if kind == column.type else column.cast(kind)))
     except (pa.ArrowInvalid, OverflowError, ValueError) as error:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
 
@@ -100,16 +100,16 @@ def _narrowed(value: Any, dtype: str, reason: str) -> Any:
     return narrow
 
 
-def _kept(scalar: Any) -> Any:
+def _with_surrogates(scalar: Any) -> Any:
     """Convert a scalar to Python, preserving the lone surrogates encoded by `text_column`."""
     if not scalar.is_valid:
         return None
     if isinstance(scalar, pa.StringScalar):
         return scalar.as_buffer().to_pybytes().decode("utf-8", "surrogatepass")
     if isinstance(scalar, pa.StructScalar):
-        return {name: _kept(scalar[name]) for name in scalar}
+        return {name: _with_surrogates(scalar[name]) for name in scalar}
     if isinstance(scalar, pa.ListScalar) and not isinstance(scalar, pa.MapScalar):
-        return list(map(_kept, scalar.values))
+        return list(map(_with_surrogates, scalar.values))
     return scalar.as_py()
 
 

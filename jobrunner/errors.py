@@ -27,7 +27,7 @@ Errors carry fields. An error is sent to another process as its class name and f
 
 from typing import Any, ClassVar
 
-START_AGAIN = 75  # Exit status of a worker that must be restarted.
+RESTART_STATUS = 75  # Exit status of a worker that must be restarted.
 
 
 class JobrunnerError(Exception):
@@ -88,7 +88,7 @@ class DirectoryCopied(Refused):
     Field `number`: an unused worker number.
     """
 
-    exit_status = START_AGAIN
+    exit_status = RESTART_STATUS
 
 
 class UnknownJob(Refused):

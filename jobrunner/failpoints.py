@@ -69,7 +69,7 @@ class _Armed(msgspec.Struct):
 def parse(text: str) -> dict[str, _Armed]:
     """Parse `name=action[:n],...`. Raises SpecError naming the invalid part."""
     armed: dict[str, _Armed] = {}
-    for part in filter(None, (piece.strip() for piece in text.split(","))):
+    for part in filter(None, (item.strip() for item in text.split(","))):
         name, _, rest = part.partition("=")
         action, colon, count = rest.partition(":")
         if name not in NAMES:

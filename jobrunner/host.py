@@ -21,7 +21,7 @@ def this_host() -> HostInfo:
 
 def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = None) -> int:
     """Return the number of slots per worker: `slots` or `worker.slots` if set, else CPUs per worker, at least 1."""
-    return slots or settings.worker.slots or max(1, system.processors() // max(1, workers))
+    return slots or settings.worker.slots or max(1, system.cpu_count() // max(1, workers))
 
 
 def is_loopback(host: str) -> bool:
@@ -30,7 +30,7 @@ def is_loopback(host: str) -> bool:
     return ip.is_loopback if ip else host.lower() == "localhost"
 
 
-def pages_address(section: WebSection) -> tuple[str, int] | None:
+def ui_address(section: WebSection) -> tuple[str, int] | None:
     """Return the host and port of `web.listen`, or None if it is not set. Raises SpecError."""
     if not section.listen:
         return None

@@ -401,7 +401,7 @@ def pid_space() -> tuple[str, str]:
         return "", ""
 
 
-def processors() -> int:
+def cpu_count() -> int:
     """Return the number of CPUs that this process may use: its affinity, or its cgroup's quota, rounded up."""
     counts = [len(os.sched_getaffinity(0)) if LINUX else os.cpu_count() or 1]
     for group in _cgroups("cpu"):

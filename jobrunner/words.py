@@ -58,7 +58,7 @@ def split_words(texts: "pa.Array | pa.ChunkedArray") -> "pa.StringArray":
     codes = np.frombuffer(joined, np.uint8)
     if not len(codes):
         return pa.array([], pa.string())
-    if codes.max() < 128 and _only_blanks(codes):
+    if codes.max() < 128 and _has_only_simple_whitespace(codes):
         return _words(joined.to_pybytes(), np.less_equal)
     return _words(_replace_unicode_spaces(joined.to_pybytes()).translate(_SPACES), np.equal)
 
@@ -91,7 +91,7 @@ def _replace_unicode_spaces(block: bytes) -> bytes:
     return block
 
 
-def _only_blanks(codes: Any) -> bool:
+def _has_only_simple_whitespace(codes: Any) -> bool:
     """Return whether spaces and newlines are the only whitespace or control characters in the text."""
     import numpy as np
 
@@ -154,7 +154,7 @@ class _Text:
         # The trailing padding keeps 8-byte loads in bounds.
         self.bytes = b" " + _replace_unicode_spaces(block) + b" " * SHORT
         self.codes = np.frombuffer(self.bytes, np.uint8)
-        self._only_spaces = _only_blanks(self.codes)
+        self._only_spaces = _has_only_simple_whitespace(self.codes)
         self.zeros = not self._only_spaces and b"\x00" in block
         if not self._only_spaces:
             self.bytes = self.bytes.translate(_SPACES)

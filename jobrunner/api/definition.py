@@ -99,21 +99,21 @@ class Step:
 
     def __post_init__(self) -> None:
         if not callable(self.map):
-            raise _wrong("map", self.map, "a function of one record")
+            raise _invalid("map", self.map, "a function of one record")
         if is_batch(self.map) and takes_split(self.map):
             raise SpecError("map: found both @batch and @whole_split, allowed: one of them")
         if self.reduce is not None and not _can_reduce(self.reduce):
-            raise _wrong("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
+            raise _invalid("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
         if self.combine is not None and not _can_reduce(self.combine):
-            raise _wrong("combine", self.combine, "a function of key and values, a built-in reducer, or None")
+            raise _invalid("combine", self.combine, "a function of key and values, a built-in reducer, or None")
         if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
             allowed = "a function of key and number of reducers, TotalOrder(), or None"
-            raise _wrong("partition", self.partition, allowed)
+            raise _invalid("partition", self.partition, allowed)
         self._check_builtin_reducers()
         if isinstance(self.map, WordCounter) and (
             self.reduce is None or (isinstance(self.reduce, BuiltinReducer) and not isinstance(self.reduce, Sum))
         ):
-            raise _wrong(
+            raise _invalid(
                 "reduce", self.reduce, "Sum(), or a function that adds, because count_words() gives partial counts"
             )
         if self.reduce is None:
@@ -191,9 +191,9 @@ class JobDefinition:
         read_resource_request(self.cpus, self.memory, self.gpus)
         output_format(self.output_format)
         if self.on_error not in ("fail", "skip", "keep"):
-            raise _wrong("on_error", self.on_error, "'fail', 'skip' or 'keep'")
+            raise _invalid("on_error", self.on_error, "'fail', 'skip' or 'keep'")
         if not all(isinstance(source, Input) for source in self.inputs):
-            raise _wrong("inputs", self.inputs, "a list of Input(...)")
+            raise _invalid("inputs", self.inputs, "a list of Input(...)")
         if self.inputs and self.input_format != "text":
             raise SpecError("input_format: given together with inputs, allowed: in each Input(..., format)")
         functions = (self.map, self.reduce, self.combine, self.partition, self.sort_values or None)
@@ -201,18 +201,18 @@ class JobDefinition:
             keys = "map, reduce, combine, partition or sort_values"
             raise SpecError(f"steps: given together with {keys}, allowed: one or the other")
         if not all(isinstance(step, Step) for step in self.steps):
-            raise _wrong("steps", self.steps, "a list of Step(...)")
+            raise _invalid("steps", self.steps, "a list of Step(...)")
         for source in self.sources:
             if not self._graph:
                 replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
             if takes_blocks(source.map) and not isinstance(source.format, Text):
                 name = type(source.map).__name__
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
-        if isinstance(self.first.partition, TotalOrder) and not self.reads_alike:
+        if isinstance(self.first.partition, TotalOrder) and not self.has_uniform_inputs:
             raise SpecError("partition: found TotalOrder() with several formats or map functions, allowed: one of each")
         for key, paths in (("files", self.files), ("archives", self.archives)):
             if isinstance(paths, str | bytes) or not all(isinstance(path, str | PathLike) for path in paths):
-                raise _wrong(key, paths, "a list of paths")
+                raise _invalid(key, paths, "a list of paths")
         roots = {stage.step for stage in self._graph if not stage.parents}
         for number, step in enumerate(self.chain[1:], 2):
             _check_later_step(step, number, reads_files=number - 1 in roots)
@@ -234,7 +234,7 @@ class JobDefinition:
         return tuple(Input(one.urls, input_format(one.format), one.map or self.first.map) for one in self.inputs)
 
     @property
-    def reads_alike(self) -> bool:
+    def has_uniform_inputs(self) -> bool:
         """True if all inputs have the same format and the same map function."""
         first, *others = self.sources
         if others and self._graph:  # Each input belongs to a different stage.
@@ -295,5 +295,5 @@ def _can_reduce(value: Any) -> bool:
     return callable(value) or type(value).__module__ == "jobrunner.functions.reducers"
 
 
-def _wrong(key: str, found: object, allowed: str) -> SpecError:
+def _invalid(key: str, found: object, allowed: str) -> SpecError:
     return SpecError(f"{key}: found {found!r}, allowed: {allowed}")

@@ -96,7 +96,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
         yield problem("workers", nodes, "all workers are draining", "run `jobrunner workers resume N`, or add a worker")
 
 
-def silence_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
+def unresponsive_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
     for reason, nodes in _group(reasons).items():
         fix = "check the worker's log, and restart it if it hangs; on a busy machine, raise --timeout"
         yield problem("workers", nodes, f"{names(nodes)} did not respond ({reason})", fix)

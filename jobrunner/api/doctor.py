@@ -111,7 +111,11 @@ class Doctor:
             problems += found
         problems += await self._check_hosts(urls)
         problems += await self._check_links(masters)
-        problems = [*diagnosis.daemon_problems(cluster), *diagnosis.silence_problems(self._unresponsive), *problems]
+        problems = [
+            *diagnosis.daemon_problems(cluster),
+            *diagnosis.unresponsive_problems(self._unresponsive),
+            *problems,
+        ]
         return DoctorReport(not problems, len(masters), len(self._workers), checked, problems)
 
     async def is_shared(self, url: str) -> bool:

@@ -23,7 +23,17 @@ from jobrunner.api.sessions import LockSession, Sessions, lease_now
 from jobrunner.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
 from jobrunner.ids import Token
 from jobrunner.locks.lease import LeaseState
-from jobrunner.protocol.locks import Acquire, Answered, AnyOutcome, AwaitGrant, Busy, Granted, Queued, Release, Released
+from jobrunner.protocol.locks import (
+    Acquire,
+    AnyOutcome,
+    AwaitGrant,
+    Busy,
+    Granted,
+    OperationResponse,
+    Queued,
+    Release,
+    Released,
+)
 from jobrunner.spec.settings import LocksSection
 
 logger = logging.getLogger(__name__)
@@ -112,7 +122,7 @@ class LockHandle:
         left_ms = _POLL_MS if deadline is None else max(1, min(_POLL_MS, int((deadline - lease_now()) * 1000) + 1))
         message = AwaitGrant(session.client, self.name, ticket, left_ms)
         try:
-            return (await self._sessions.connection.request(message, Answered, long_poll_ms=left_ms)).outcome
+            return (await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)).outcome
         except SessionEnded as error:
             raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
 

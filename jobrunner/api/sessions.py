@@ -21,15 +21,15 @@ from jobrunner.errors import JobrunnerError, LockLost, Refused, SessionEnded, Un
 from jobrunner.ids import ClientId, Token
 from jobrunner.locks.lease import Lease, LeaseState
 from jobrunner.protocol.locks import (
-    Answered,
     AnyOperation,
     AnyOutcome,
-    Ask,
     ClientOpened,
     CloseClient,
     KeepAlive,
     KeptAlive,
     OpenClient,
+    OperationRequest,
+    OperationResponse,
     Transact,
 )
 from jobrunner.protocol.messages import Ack
@@ -132,8 +132,8 @@ class LockSession:
             self._open_requests.discard(sequence)
 
     async def _send(self, sequence: int, operation: AnyOperation, deadline_s: float | None) -> AnyOutcome:
-        message = Ask(self.client, sequence, min(self._open_requests), operation)
-        return (await self._connection.request(message, Answered, deadline_s=deadline_s)).outcome
+        message = OperationRequest(self.client, sequence, min(self._open_requests), operation)
+        return (await self._connection.request(message, OperationResponse, deadline_s=deadline_s)).outcome
 
     async def _cancel_abandoned(self, deadline_s: float | None) -> None:
         """Ensure that no abandoned request is applied after the next request.

@@ -272,7 +272,7 @@ def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...]
         if not job.inputs:
             raise SpecError("input: found none, allowed: at least one file, glob, directory or URL")
         return tuple(_urls(source.urls) for source in job.sources)
-    if not job.reads_alike:
+    if not job.has_uniform_inputs:
         reason = "because the job's own inputs have several formats or map functions"
         raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
     return (urls,)

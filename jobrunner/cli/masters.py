@@ -302,14 +302,15 @@ def _backup_text(file: Path, backup: "Backup", size: int) -> str:
 def _master_line(master: "SurvivingMaster") -> str:
     log = "" if master.log is None else f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
     if master.problem or master.log is None:
-        return f"master {master.slot}: cannot be used: {master.problem}" + (f" ({log})" if log else "")
-    return f"master {master.slot}: {log}, known to be committed up to {master.log.commit}"
+        return f"master {master.master_id}: cannot be used: {master.problem}" + (f" ({log})" if log else "")
+    return f"master {master.master_id}: {log}, known to be committed up to {master.log.commit}"
 
 
 def _recovery_lines(recovery: "Recovery") -> list[str]:
     return [
         *map(_master_line, recovery.masters),
-        f"recovering from master {recovery.best.slot}, with {len(recovery.masters)} new masters and a new cluster id",
+        f"recovering from master {recovery.best.master_id}, with {len(recovery.masters)} new masters "
+        "and a new cluster id",
         recovery.losses(),
     ]
 
@@ -318,11 +319,11 @@ def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
     return {
         "done": done,
         "cluster_id": recovery.cluster.cluster_id,
-        "from": recovery.best.slot,
+        "from": recovery.best.master_id,
         "may_be_lost": not recovery.has_quorum,
         "masters": [
             {
-                "id": master.slot,
+                "id": master.master_id,
                 "usable": not master.problem,
                 "last_index": master.log.last_index if master.log else None,
                 "commit_index": master.log.commit if master.log else None,
@@ -337,8 +338,9 @@ def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
 
 
 def add(
-    slot: Annotated[
-        int | None, typer.Option("--slot", metavar="N", help="Id of the new master.  [default: the lowest unused]")
+    master_id: Annotated[
+        int | None,
+        typer.Option("--id", "--slot", metavar="N", help="Id of the new master.  [default: the lowest unused]"),
     ] = None,
     replace: Annotated[int | None, typer.Option("--replace", metavar="N", help="Replace the lost master N.")] = None,
     directory: DirOpt = None,
@@ -360,22 +362,20 @@ def add(
     """
     from jobrunner.cluster.members import add_master, replace_master
 
-    if slot is not None and replace is not None:
-        raise SpecError("--slot and --replace: found both, allowed: one of them")
+    if master_id is not None and replace is not None:
+        raise SpecError("--id and --replace: found both, allowed: one of them")
     home, reach_s = directory or HOME, _reach_s(directory, reach_timeout)
     if replace is not None:
         replace_master(home, replace, reach_s=reach_s, log=_log)
     else:
-        add_master(home, slot, reach_s=reach_s, log=_log)
+        add_master(home, master_id, reach_s=reach_s, log=_log)
     _show(directory, reach_timeout, as_json=as_json)
 
 
 def remove(
     which: Annotated[
         str,
-        typer.Argument(
-            metavar="SLOT|MEMBER", help="Master id or member UUID, from `masters list`.", show_default=False
-        ),
+        typer.Argument(metavar="ID|MEMBER", help="Master id or member UUID, from `masters list`.", show_default=False),
     ],
     directory: DirOpt = None,
     reach_timeout: ReachOpt = None,

@@ -220,9 +220,9 @@ def _skew_lines(skew: JobSkew) -> list[str]:
 
 def error_line(error: JobError) -> str:
     where = f" in {error.attempt or error.task}" if error.attempt or error.task else ""
-    place = f", at byte {error.input.offset} of {error.input.url}" if error.input else ""
+    position = f", at byte {error.input.offset} of {error.input.url}" if error.input else ""
     record = f" ({shown_record(error.record)})" if error.record else ""
-    return f"{error.kind}{where}{place}{record}: {error.message}"
+    return f"{error.kind}{where}{position}{record}: {error.message}"
 
 
 def shown_record(record: str) -> str:
@@ -371,32 +371,32 @@ def _value_object(value: bytes) -> dict[str, object]:
 # --- event histories -------------------------------------------------------------------------------------------------
 
 
-def of_attempt(story: JobHistory, attempt: AttemptId) -> JobHistory:
+def of_attempt(history: JobHistory, attempt: AttemptId) -> JobHistory:
     """Filter a task's history to the events of one attempt and those not tied to any attempt."""
-    events = [event for event in story.events if event.attempt in (attempt.attempt, NO_TASK)]
+    events = [event for event in history.events if event.attempt in (attempt.attempt, NO_TASK)]
     own = [event for event in events if event.stage and event.attempt == attempt.attempt]
-    now = story.now
+    now = history.now
     if not own:
         now = "nothing is known of this attempt"
     elif own[-1].what != "assigned":
         now = f"ended: {own[-1].what}"
-    return JobHistory(events, story.dropped, now)
+    return JobHistory(events, history.dropped, now)
 
 
-def history_text(what: str, story: JobHistory) -> str:
+def history_text(what: str, history: JobHistory) -> str:
     """Return one line for each event, with the time since the first one."""
-    if not story.events:
-        return f"{what}: {story.now}\n(no events are kept)"
-    first = story.events[0]
+    if not history.events:
+        return f"{what}: {history.now}\n(no events are kept)"
+    first = history.events[0]
     lines = [f"{what}, from {rfc3339(first.at_ms)}"]
-    width = max(len(_what(event)) for event in story.events)
-    for event in story.events:
+    width = max(len(_event_text(event)) for event in history.events)
+    for event in history.events:
         seconds = max(0, event.at_ms - first.at_ms) / 1000
         details = ", ".join(text for text in (_at(event), event.cause) if text)
-        lines.append(f"{seconds:>10.3f} s  {_what(event).ljust(width)}  {details}".rstrip())
-    if story.dropped:
-        lines.append(f"({story.dropped} events of the job in between are no longer kept)")
-    lines.append(f"now: {story.now}")
+        lines.append(f"{seconds:>10.3f} s  {_event_text(event).ljust(width)}  {details}".rstrip())
+    if history.dropped:
+        lines.append(f"({history.dropped} events of the job in between are no longer kept)")
+    lines.append(f"now: {history.now}")
     return "\n".join(lines)
 
 
@@ -404,7 +404,7 @@ def _task(event: HistoryEvent) -> str:
     return f"{event.stage}/{event.partition}" if event.stage else ""
 
 
-def _what(event: HistoryEvent) -> str:
+def _event_text(event: HistoryEvent) -> str:
     if not event.stage:
         return event.what
     number = "" if event.attempt == NO_TASK else f"/{event.attempt}"
@@ -431,12 +431,12 @@ def cluster_history_text(found: ClusterEventLog) -> str:
 
 
 def lock_history_object(name: str, found: LockList) -> dict[str, object]:
-    return {"of": f"lock:{name}", **msgspec.structs.asdict(locks_view(_only(name, found)))}
+    return {"of": f"lock:{name}", **msgspec.structs.asdict(locks_view(_filter_lock(name, found)))}
 
 
 def lock_history_text(name: str, found: LockList) -> str:
     """Describe a lock's holders, waiters, lock delays and forced releases."""
-    own = _only(name, found)
+    own = _filter_lock(name, found)
     lines = [
         f"{rfc3339(forced.at_ms)}  an operator took it from {forced.owner} (token {forced.token}): {forced.reason}"
         for forced in own.forced
@@ -447,7 +447,7 @@ def lock_history_text(name: str, found: LockList) -> str:
     return "\n".join([f"lock {name}", *lines])
 
 
-def _only(name: str, found: LockList) -> LockList:
+def _filter_lock(name: str, found: LockList) -> LockList:
     return LockList(
         [info for info in found.locks if info.name == name], False,
         [forced for forced in found.forced if forced.name == name], found.now_ms,
@@ -462,6 +462,6 @@ def _state_lines(info: LockInfo, now_ms: int) -> list[str]:
                      f"for {age_s(holder, now_ms):.1f} s")  # fmt: skip
     for delay in info.delays:
         lines.append(f"{rfc3339(delay.since_ms)}  in lock delay: its holder {delay.owner} failed")
-    for place, waiter in enumerate(info.waiters, 1):
-        lines.append(f"{rfc3339(waiter.since_ms)}  {waiter.owner} is waiting, position {place} of {info.waiting}")
+    for position, waiter in enumerate(info.waiters, 1):
+        lines.append(f"{rfc3339(waiter.since_ms)}  {waiter.owner} is waiting, position {position} of {info.waiting}")
     return lines

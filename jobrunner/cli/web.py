@@ -81,7 +81,7 @@ def ui(
     def show(address: str, ticket: str) -> None:
         _show(f"http://{address}/{query}#t={ticket}", address, opens=browser)
 
-    if port is None and certificates_of(settings.cluster) is None and all(map(_is_here, addresses)):
+    if port is None and certificates_of(settings.cluster) is None and all(map(_is_loopback, addresses)):
         show(*_request_ticket(addresses, located.token, wanted))
         return
     try:
@@ -99,7 +99,7 @@ class _TicketRequest(msgspec.Struct, frozen=True):
     seconds: int
 
 
-def _is_here(address: str) -> bool:
+def _is_loopback(address: str) -> bool:
     return is_loopback(address.rpartition(":")[0])
 
 
@@ -138,12 +138,12 @@ async def _serve(
 ) -> None:
     """Serve the web UI locally until cancelled."""
     from jobrunner.web.authorization import Caller
-    from jobrunner.web.on_client import ClientSource, serve_pages
+    from jobrunner.web.on_client import ClientSource, serve_ui
 
     source = ClientSource(located.addresses, located.token, located.cluster_id, settings)
     try:
         caller = Caller(WebRole[wanted.role.upper()], wanted.user)
-        server, address, ticket = await serve_pages(source, caller, port=port, ticket_s=wanted.seconds)
+        server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=wanted.seconds)
         show(address, ticket)
         print("serving the web UI until you press Ctrl-C", file=sys.stderr)
         try:

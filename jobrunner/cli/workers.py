@@ -68,13 +68,13 @@ def drain(
                 break
             if time.monotonic() > deadline:
                 raise Unavailable(
-                    f"worker {worker} is not drained after {wait:g} s: {_rest(left.running, left.needed)}"
+                    f"worker {worker} is not drained after {wait:g} s: {_remaining_work(left.running, left.needed)}"
                 )
             time.sleep(_POLL_S)
     print(
         f"worker {worker} is drained and can be stopped"
         if left.drained
-        else f"worker {worker}: {_rest(left.running, left.needed)}"
+        else f"worker {worker}: {_remaining_work(left.running, left.needed)}"
     )
 
 
@@ -108,5 +108,5 @@ def forget(where: ClusterOptions, worker: WorkerArg) -> None:
     print(f"worker {worker} is no longer listed as lost")
 
 
-def _rest(running: int, needed: int) -> str:
+def _remaining_work(running: int, needed: int) -> str:
     return f"{running} attempts running, {needed} of its map outputs are needed"

@@ -23,9 +23,9 @@ from jobrunner.cluster.directory import (
     prepare_joining,
     set_aside,
 )
-from jobrunner.errors import START_AGAIN, CorruptData, JobrunnerError, SpecError
+from jobrunner.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
 from jobrunner.gc_pause import gc_paused
-from jobrunner.host import pages_address
+from jobrunner.host import ui_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
 from jobrunner.raft.storage.store import MEMBER_FILE
@@ -76,8 +76,8 @@ def load_worker_web() -> "type[WorkerWebHandler]":
     return WorkerWebHandler
 
 
-def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, handle_sigint: bool) -> int:
-    """Run master `slot` of a cluster directory in this process, and return its exit status.
+def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress, *, handle_sigint: bool) -> int:
+    """Run master `master_id` of a cluster directory in this process, and return its exit status.
 
     Raises JobrunnerError if the master cannot start or continue.
     """
@@ -88,8 +88,8 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()  # Exclude imported modules from garbage collection to keep pauses short.
-    directory.recall_member(slot)
-    config = _master_config(directory, slot)
+    directory.refresh_member(master_id)
+    config = _master_config(directory, master_id)
     serving = serve_master(
         config, None, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint
     )
@@ -104,17 +104,17 @@ def serve_master_of(directory: ClusterDir, slot: int, address: BindAddress, *, h
         raise
 
 
-def _master_config(directory: ClusterDir, slot: int) -> "MasterConfig":
+def _master_config(directory: ClusterDir, master_id: int) -> "MasterConfig":
     from jobrunner.master.config import MasterConfig
 
     settings = directory.settings()
-    pages_address(settings.web)  # Validate before anything starts; raises SpecError.
+    ui_address(settings.web)  # Validate before anything starts; raises SpecError.
     return MasterConfig(
         directory.cluster_id,
         directory.token,
-        directory.path / f"master-{slot}",
-        slot,
-        MemberId(directory.master(slot).member),
+        directory.path / f"master-{master_id}",
+        master_id,
+        MemberId(directory.master(master_id).member),
         directory.members(),
         settings,
         directory.file.hash_seed,
@@ -133,8 +133,8 @@ def serve_worker_of(
 ) -> int:
     """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
-    Return the exit status, which is START_AGAIN if the worker's directory was a copy or was deleted while the cluster
-    directory remains.
+    Return the exit status, which is RESTART_STATUS if the worker's directory was a copy or was deleted while the
+    cluster directory remains.
     """
     with gc_paused():
         from jobrunner.rpc.listener import raise_descriptor_limit
@@ -174,7 +174,7 @@ def serve_worker_of(
     if status and _reopen_deleted_log(directory, worker_directory / IDENTITY_FILE):
         text = "%s was deleted while it was in use: this worker starts again with an empty directory"
         logging.getLogger(__name__).warning(text, worker_directory)
-        return START_AGAIN
+        return RESTART_STATUS
     return status
 
 
@@ -196,7 +196,7 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
     return True
 
 
-def run_master(config: Path, slot: int, *, init: bool, join: bool, bind: str | None = None) -> int:
+def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: str | None = None) -> int:
     """Implement `jobrunner master --config DIR/cluster.toml --id N [--init | --join] [--bind ADDRESS]`."""
     start_logging()
     path = config.parent
@@ -207,14 +207,14 @@ def run_master(config: Path, slot: int, *, init: bool, join: bool, bind: str | N
                 create_cluster_dir(path, settings, workers=0, slots=0)
     environ = {name: value for name, value in os.environ.items() if name == "JOBRUNNER_CLUSTER__BIND"}
     settings = override_section(ClusterDir.read(path).settings(), "cluster", {"bind": bind}, environ)
-    if (init or join) and not _make_member(path, slot, settings, join=join):
+    if (init or join) and not _make_member(path, master_id, settings, join=join):
         return 0
     directory = ClusterDir.read(path)
-    address = master_address(directory.master(slot), settings)
-    return run_logged(lambda: serve_master_of(directory, slot, address, handle_sigint=True))
+    address = master_address(directory.master(master_id), settings)
+    return run_logged(lambda: serve_master_of(directory, master_id, address, handle_sigint=True))
 
 
-def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bool:
+def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) -> bool:
     """Create the member directory, if missing, for a master started by hand or by a service manager.
 
     A master that lost its disk has forgotten its votes and must not vote under its old identity, so query the other
@@ -223,33 +223,33 @@ def _make_member(path: Path, slot: int, settings: Settings, *, join: bool) -> bo
     """
     with locked(path, wait_s=_LOCK_S):
         directory = ClusterDir.read(path)
-        is_new = join and all(master.id != slot for master in directory.file.masters)
-        is_lost = not is_new and not directory.recall_member(slot)
+        is_new = join and all(master.id != master_id for master in directory.file.masters)
+        is_lost = not is_new and not directory.refresh_member(master_id)
         alone = len(directory.file.masters) == 1
         if join or (is_lost and not alone):
-            prepare_joining(directory, slot)
+            prepare_joining(directory, master_id)
             return True
-        if alone or (directory.has_member(slot) and not _is_unused(directory, slot)):
-            make_directory(directory, directory.master(slot))
+        if alone or (directory.has_member(master_id) and not _is_unused(directory, master_id)):
+            make_directory(directory, directory.master(master_id))
             return True
     with gc_paused():
         from jobrunner.master.group.bootstrap import wait_admission
         from jobrunner.raft.core.admission import Admission
 
-    address = master_address(directory.master(slot), settings)
-    admission = run_loop(wait_admission(_master_config(directory, slot), None, address.host, address.port))
+    address = master_address(directory.master(master_id), settings)
+    admission = run_loop(wait_admission(_master_config(directory, master_id), None, address.host, address.port))
     with locked(path, wait_s=_LOCK_S):
         directory = ClusterDir.read(path)
         if admission is Admission.JOIN:
-            logging.getLogger(__name__).warning("master %d has lost its log: it joins as a new member", slot)
-            set_aside(directory.path / f"master-{slot}")
-            prepare_joining(directory, slot)
+            logging.getLogger(__name__).warning("master %d has lost its log: it joins as a new member", master_id)
+            set_aside(directory.path / f"master-{master_id}")
+            prepare_joining(directory, master_id)
         elif admission is Admission.BOOTSTRAP:
-            make_directory(directory, directory.master(slot))
+            make_directory(directory, directory.master(master_id))
     return admission is not Admission.WAIT
 
 
-def _is_unused(directory: ClusterDir, slot: int) -> bool:
+def _is_unused(directory: ClusterDir, master_id: int) -> bool:
     """Return True if no master has yet run in this member directory of a restored or recovered cluster.
 
     Such a directory does not prove that the master is new: an operator may have copied it again after a disk loss.
@@ -258,7 +258,7 @@ def _is_unused(directory: ClusterDir, slot: int) -> bool:
         from jobrunner.master.config import raft_settings
         from jobrunner.raft.storage.store import is_unused
 
-    return is_unused(str(directory.path / f"master-{slot}"), raft_settings(directory.settings()))
+    return is_unused(str(directory.path / f"master-{master_id}"), raft_settings(directory.settings()))
 
 
 def run_worker(config: Path, number: int | None, options: Mapping[str, str | int | None]) -> int:
@@ -279,7 +279,7 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
     fork_server = start_fork_server()
     chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
-    if status == START_AGAIN:
+    if status == RESTART_STATUS:
         _restart_worker(directory, config, chosen, options)
     return status
 

@@ -22,11 +22,11 @@ import msgspec
 
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.files import write_atomically
-from jobrunner.host import default_slots, is_loopback, pages_address
+from jobrunner.host import default_slots, is_loopback, ui_address
 from jobrunner.ids import MemberId
 from jobrunner.raft.core.messages import Member
 from jobrunner.raft.core.snapshot import Snapshot
-from jobrunner.raft.storage.store import FOUNDING_FILE, MEMBER_FILE, init_store, read_identity
+from jobrunner.raft.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
@@ -161,26 +161,26 @@ class ClusterDir(msgspec.Struct, frozen=True):
     def members(self) -> dict[MemberId, tuple[int, str]]:
         return {MemberId(daemon.member): (daemon.id, daemon.address) for daemon in self.file.masters}
 
-    def master(self, slot: int) -> Daemon:
+    def master(self, master_id: int) -> Daemon:
         """Return the master with this id. Raises SpecError if there is none."""
         for daemon in self.file.masters:
-            if daemon.id == slot:
+            if daemon.id == master_id:
                 return daemon
         slots = ", ".join(str(daemon.id) for daemon in self.file.masters)
-        raise SpecError(f"master: found {slot}, allowed: {slots} (masters of this cluster)")
+        raise SpecError(f"master: found {master_id}, allowed: {slots} (masters of this cluster)")
 
-    def has_member(self, slot: int) -> bool:
-        """Return True if this directory contains the identity and log of master `slot`."""
-        return (self.path / f"master-{slot}" / MEMBER_FILE).exists()
+    def has_member(self, master_id: int) -> bool:
+        """Return True if this directory contains the identity and log of master `master_id`."""
+        return (self.path / f"master-{master_id}" / MEMBER_FILE).exists()
 
-    def recall_member(self, slot: int) -> bool:
-        """Update the UUID of master `slot` in `file` to match its local member directory.
+    def refresh_member(self, master_id: int) -> bool:
+        """Update the UUID of master `master_id` in `file` to match its local member directory.
 
         They differ if a lost member was replaced and the original cluster.json was later restored. Return False if the
         member directory was created here but is missing. Raises SpecError if it belongs to another cluster.
         """
-        daemon, directory = self.master(slot), self.path / f"master-{slot}"
-        if not self.has_member(slot):
+        daemon, directory = self.master(master_id), self.path / f"master-{master_id}"
+        if not self.has_member(master_id):
             return not daemon.founded
         identity = read_identity(str(directory))
         if identity.cluster_id != self.cluster_id:
@@ -196,39 +196,39 @@ class ClusterDir(msgspec.Struct, frozen=True):
         """Return the group's initial members."""
         return tuple(Member(MemberId(m.member), m.id, m.address) for m in self.file.masters if not m.joins)
 
-    def init_master(self, slot: int) -> None:
+    def init_master(self, master_id: int) -> None:
         """Create a master's directory if it does not exist. Call `write` afterwards to record this in cluster.json.
 
         Raises CorruptData if the directory was created earlier and is now missing.
         """
         self.settle()
-        daemon, directory = self.master(slot), self.path / f"master-{slot}"
-        if not self.has_member(slot):
+        daemon, directory = self.master(master_id), self.path / f"master-{master_id}"
+        if not self.has_member(master_id):
             if daemon.founded:
-                remedy = f"replace it: jobrunner masters add --replace {slot} --dir {self.path}"
+                remedy = f"replace it: jobrunner masters add --replace {master_id} --dir {self.path}"
                 if len(self.file.masters) == 1:
                     remedy = "it was the only one: restore a backup (jobrunner masters restore) to a new directory"
                 raise CorruptData(
                     f"{directory} is incomplete: it has no {MEMBER_FILE}. Without its log this master may not "
                     f"vote again; {remedy}"
                 )
-            self.make_member(slot, directory)
+            self.make_member(master_id, directory)
         daemon.founded = True
 
-    def make_member(self, slot: int, directory: Path, begin: Snapshot | None = None) -> None:
-        """Write the identity and an empty log for master `slot`. `begin` is a restored cluster's initial snapshot."""
-        daemon = self.master(slot)
+    def make_member(self, master_id: int, directory: Path, begin: Snapshot | None = None) -> None:
+        """Write a master's identity and an empty log. `begin` is a restored cluster's initial snapshot."""
+        daemon = self.master(master_id)
         init_store(
-            str(directory), cluster_id=self.cluster_id, member=MemberId(daemon.member), slot=slot,
+            str(directory), cluster_id=self.cluster_id, member=MemberId(daemon.member), master_id=master_id,
             members=() if daemon.joins else self.first_members(), snapshot=begin,
         )  # fmt: skip
 
     # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing
     # cluster.json is the commit point, and `settle` renames them. If the command is killed, the next one finishes.
 
-    def staged(self, slot: int) -> Path:
+    def staged(self, master_id: int) -> Path:
         """Return the staging path for a master's new directory."""
-        return self.path / f".master-{slot}.{self.master(slot).member}"
+        return self.path / f".master-{master_id}.{self.master(master_id).member}"
 
     def drop_staged(self) -> None:
         """Delete directories staged by a command that was killed before it replaced cluster.json."""
@@ -249,7 +249,7 @@ def set_aside(directory: Path) -> Path | None:
     if not directory.exists():
         return None
     with suppress(OSError):
-        (directory / FOUNDING_FILE).unlink()  # A directory that holds only this file was never used.
+        (directory / BOOTSTRAP_FILE).unlink()  # A directory that holds only this file was never used.
         directory.rmdir()
         return None
     number = 1
@@ -286,7 +286,7 @@ def create_cluster_dir(
     if foreign:
         raise SpecError(f"{path} is not empty and not a cluster directory (it holds {foreign[0]!r}): choose another")
     host = canonical_host(settings.cluster.host)
-    pages_address(settings.web)
+    ui_address(settings.web)
     check_hosts([host, *(address.rpartition(":")[0] for address in addresses)], settings)
     ports = free_ports(host, workers if addresses else settings.cluster.masters + workers)
     if not addresses:
@@ -316,25 +316,25 @@ def add_worker(directory: ClusterDir, *, port: int) -> Daemon:
     return daemon
 
 
-def add_master_entry(directory: ClusterDir, slot: int) -> Daemon:
+def add_master_entry(directory: ClusterDir, master_id: int) -> Daemon:
     """Add an entry for a joining master to `file`, without writing it."""
     host = directory.file.masters[0].address.rpartition(":")[0]
     address = f"{host}:{free_ports(host, 1)[0]}"
-    daemon = Daemon(slot, address, _argv("master", directory.path, slot), member=uuid.uuid4().hex, joins=True)
+    daemon = Daemon(master_id, address, _argv("master", directory.path, master_id), member=uuid.uuid4().hex, joins=True)
     directory.file.masters.append(daemon)
     directory.file.masters.sort(key=lambda one: one.id)
     return daemon
 
 
-def prepare_joining(directory: ClusterDir, slot: int) -> None:
+def prepare_joining(directory: ClusterDir, master_id: int) -> None:
     """Create a joining master's cluster.json entry and directory, if missing.
 
     If only the directory is missing, the master gets a new UUID.
     """
-    daemon = next((one for one in directory.file.masters if one.id == slot), None)
+    daemon = next((one for one in directory.file.masters if one.id == master_id), None)
     if daemon is None:
-        daemon = add_master_entry(directory, slot)
-    elif not directory.has_member(slot):
+        daemon = add_master_entry(directory, master_id)
+    elif not directory.has_member(master_id):
         renew_master(directory, daemon)
     make_directory(directory, daemon)
 

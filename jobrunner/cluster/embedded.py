@@ -56,9 +56,9 @@ logger = logging.getLogger(__name__)
 _STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
 _CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
 _RESTARTS_MAX = 100
-_FALSE_STARTS_MAX = 5  # This many consecutive false starts are a crash loop.
-_FALSE_START_S = 10.0  # An exit within this time of starting is a false start.
-_RESTART_PAUSE_S = 0.2
+_EARLY_EXITS_MAX = 5  # This many consecutive false starts are a crash loop.
+_EARLY_EXIT_S = 10.0  # An exit within this time of starting is a false start.
+_RESTART_DELAY_S = 0.2
 _FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat.
 
 
@@ -133,8 +133,8 @@ class EmbeddedLauncher:
             section = msgspec.structs.replace(settings.cluster, masters=masters)
             settings = msgspec.structs.replace(settings, cluster=section)
             directory = create_cluster_dir(path, settings, workers=workers, slots=slots)
-            for slot in range(masters):
-                directory.init_master(slot)
+            for master_id in range(masters):
+                directory.init_master(master_id)
             mark_temporary(path)
             self._supervisor.sendall(str(path).encode() + b"\n")
         except BaseException as error:
@@ -260,7 +260,7 @@ class _Supervisor:
                 self._start(Path(path[:-1].decode()))
                 self._supervise()
         finally:
-            self._end_all()
+            self._stop_all()
             if self._fork_server is not None:
                 self._fork_server.close()
         return 0
@@ -297,14 +297,14 @@ class _Supervisor:
             self._fork_server.close()  # The worker owns it now, and starts a new one after a restart.
             self._fork_server = None
 
-    def _master(self, directory: "ClusterDir", slot: int) -> int:
+    def _master(self, directory: "ClusterDir", master_id: int) -> int:
         from jobrunner.cluster.addresses import BindAddress
         from jobrunner.cluster.daemons import run_logged, serve_master_of
 
         if self._fork_server is not None:
             self._fork_server.close()
-        address = BindAddress(*directory.master(slot).bound)
-        return run_logged(lambda: serve_master_of(directory, slot, address, handle_sigint=False))
+        address = BindAddress(*directory.master(master_id).bound)
+        return run_logged(lambda: serve_master_of(directory, master_id, address, handle_sigint=False))
 
     def _worker(self, directory: "ClusterDir", number: int) -> int:
         from jobrunner.cluster.addresses import BindAddress
@@ -352,15 +352,15 @@ class _Supervisor:
             for child in self._children:
                 if child.pid == pid:
                     child.pid = 0
-                    at_once = os.WIFEXITED(status) and time.monotonic() - child.started < _FALSE_START_S
+                    at_once = os.WIFEXITED(status) and time.monotonic() - child.started < _EARLY_EXIT_S
                     child.false_starts = child.false_starts + 1 if at_once else 0
                     final = os.WIFEXITED(status) and os.WEXITSTATUS(status) in _FINAL_STATUSES
-                    if final or child.restarts == _RESTARTS_MAX or child.false_starts == _FALSE_STARTS_MAX:
+                    if final or child.restarts == _RESTARTS_MAX or child.false_starts == _EARLY_EXITS_MAX:
                         child.is_crash_looping = True
                         self._report_crash_loop(child)
                     else:
                         child.restarts += 1
-                        child.due = time.monotonic() + _RESTART_PAUSE_S
+                        child.due = time.monotonic() + _RESTART_DELAY_S
 
     def _report_crash_loop(self, last: _Child) -> None:
         """Send the name of the last failed child to the command if all workers are in a crash loop."""
@@ -368,7 +368,7 @@ class _Supervisor:
             with contextlib.suppress(OSError):  # The command is gone.
                 self._command.sendall(last.name.encode())
 
-    def _end_all(self) -> None:
+    def _stop_all(self) -> None:
         """Stop workers with SIGTERM, so that they terminate their slots, and masters with SIGKILL.
 
         Masters have persisted everything they acknowledged, and there is no successor to transfer leadership to.

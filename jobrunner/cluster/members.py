@@ -68,10 +68,10 @@ async def group_of(cluster: ClusterDir, reach_s: float) -> AsyncIterator[Group]:
         await masters.close()
 
 
-def add_master(directory: Path, slot: int | None, *, reach_s: float, log: Log) -> Daemon:
+def add_master(directory: Path, master_id: int | None, *, reach_s: float, log: Log) -> Daemon:
     """Add a master to the group and return once it is a voter.
 
-    If `slot` is None, resume an interrupted addition, or else use the lowest unused id. Raises SpecError,
+    If `master_id` is None, resume an interrupted addition, or else use the lowest unused id. Raises SpecError,
     MemberRefused, or Unavailable if the group is unreachable or the master does not catch up.
     """
 
@@ -79,7 +79,7 @@ def add_master(directory: Path, slot: int | None, *, reach_s: float, log: Log) -
         async with group_of(cluster, reach_s) as group:
             members = await group.members()
             voting = {member.member for member in members if member.votes}
-            daemon = _master_to_add(cluster, members, voting, slot)
+            daemon = _master_to_add(cluster, members, voting, master_id)
             if daemon.member not in voting:
                 await _join(cluster, group, daemon, log)
             log(f"master {daemon.id} (member {daemon.member}) is now a voter")
@@ -89,20 +89,20 @@ def add_master(directory: Path, slot: int | None, *, reach_s: float, log: Log) -
         return asyncio.run(work(_read_original(directory)))
 
 
-def replace_master(directory: Path, slot: int, *, reach_s: float, log: Log) -> Daemon:
-    """Replace the lost master `slot` with a new member and directory. Return once the old member is removed.
+def replace_master(directory: Path, master_id: int, *, reach_s: float, log: Log) -> Daemon:
+    """Replace the lost master `master_id` with a new member and directory. Return once the old member is removed.
 
     Raises SpecError if there is no such master or its process is alive, Unavailable, or MemberRefused.
     """
 
     async def work(cluster: ClusterDir) -> Daemon:
         async with group_of(cluster, reach_s) as group:
-            members = [member for member in await group.members() if member.id == slot]
-            daemon = _daemon_of(cluster, slot, members)
+            members = [member for member in await group.members() if member.id == master_id]
+            daemon = _daemon_of(cluster, master_id, members)
             lost = [member for member in members if member.member != daemon.member]
             if any(member.votes and member.member == daemon.member for member in members) and not lost:
                 if await group.is_reachable(daemon.member):
-                    log(f"master {slot} (member {daemon.member}) is a running voter: there is nothing to replace")
+                    log(f"master {master_id} (member {daemon.member}) is a running voter: there is nothing to replace")
                     return daemon
                 lost = members
                 renew_master(cluster, daemon)
@@ -111,7 +111,7 @@ def replace_master(directory: Path, slot: int, *, reach_s: float, log: Log) -> D
                     await group.call(RemoveMaster(member.member))
             if not any(member.votes and member.member == daemon.member for member in members):
                 await _join(cluster, group, daemon, log)
-                log(f"master {slot} (member {daemon.member}) is now a voter")
+                log(f"master {master_id} (member {daemon.member}) is now a voter")
             for member in lost:
                 await group.call(RemoveMaster(member.member))
                 log(f"the old member {member.member} is removed")
@@ -129,18 +129,18 @@ def remove_master(directory: Path, which: str, *, reach_s: float, log: Log) -> N
 
     async def leave(cluster: ClusterDir) -> tuple[str, int]:
         async with group_of(cluster, reach_s) as group:
-            member, slot = _find_member(cluster, await group.members(), which)
+            member, master_id = _find_member(cluster, await group.members(), which)
             await group.call(RemoveMaster(member))
-            log(f"master {slot} (member {member}) is removed")
-            return member, slot
+            log(f"master {master_id} (member {member}) is removed")
+            return member, master_id
 
     with locked(directory):
         cluster = _read_original(directory)
-        member, slot = asyncio.run(leave(cluster))
+        member, master_id = asyncio.run(leave(cluster))
         for daemon in [daemon for daemon in cluster.file.masters if daemon.member == member]:
             _wait_ended(daemon)
             stop_daemons([daemon])
-            aside = set_aside(cluster.path / f"master-{slot}")
+            aside = set_aside(cluster.path / f"master-{master_id}")
             if aside is not None:
                 log(f"its directory is kept as {aside}")
             cluster.file.masters.remove(daemon)
@@ -156,16 +156,16 @@ def _read_original(directory: Path) -> ClusterDir:
     return cluster
 
 
-def new_member(cluster: ClusterDir, slot: int, address: str) -> Daemon:
-    """Create the entry and directory for a new member that replaces the lost master `slot` at a new address."""
-    daemon = cluster.master(slot)
+def new_member(cluster: ClusterDir, master_id: int, address: str) -> Daemon:
+    """Create the entry and directory for a new member that replaces the lost master `master_id` at a new address."""
+    daemon = cluster.master(master_id)
     daemon.member, daemon.address, daemon.joins, daemon.founded = uuid.uuid4().hex, address, True, False
     make_directory(cluster, daemon)
     return daemon
 
 
-def replace_lost_master(cluster: ClusterDir, slot: int, *, reach_s: float, log: Log) -> None:
-    """Add the new master `slot`, wait until it is a voter, and remove the lost member with the same id.
+def replace_lost_master(cluster: ClusterDir, master_id: int, *, reach_s: float, log: Log) -> None:
+    """Add the new master `master_id`, wait until it is a voter, and remove the lost member with the same id.
 
     The caller keeps the new master's process running. Idempotent. Raises MemberRefused, or Unavailable if the group is
     unreachable or the master does not catch up.
@@ -173,15 +173,15 @@ def replace_lost_master(cluster: ClusterDir, slot: int, *, reach_s: float, log: 
 
     async def work() -> None:
         async with group_of(cluster, reach_s) as group:
-            daemon = cluster.master(slot)
+            daemon = cluster.master(master_id)
             members = await group.members()
             if not any(member.votes and member.member == daemon.member for member in members):
                 await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
                 await _promote(cluster, group, daemon, log)
             for member in members:
-                if member.id == slot and member.member != daemon.member:
+                if member.id == master_id and member.member != daemon.member:
                     await group.call(RemoveMaster(member.member))
-                    log(f"master {slot}: the old member {member.member} is removed")
+                    log(f"master {master_id}: the old member {member.member} is removed")
 
     asyncio.run(work())
 
@@ -231,41 +231,41 @@ def _wait_ended(daemon: Daemon) -> None:
 # --- finding masters -------------------------------------------------------------------------------------------------
 
 
-def _master_to_add(cluster: ClusterDir, members: list[MasterMember], voting: set[str], slot: int | None) -> Daemon:
-    if slot is None:
+def _master_to_add(cluster: ClusterDir, members: list[MasterMember], voting: set[str], master_id: int | None) -> Daemon:
+    if master_id is None:
         begun = [daemon for daemon in cluster.file.masters if daemon.joins and daemon.member not in voting]
         free = [daemon for daemon in begun if not any(one.votes and one.id == daemon.id for one in members)]
-        return free[0] if free else add_master_entry(cluster, _free_slot(cluster, members))
-    if slot < 0:
-        raise SpecError(f"--slot: found {slot}, allowed: 0 and above")
-    daemon = next((one for one in cluster.file.masters if one.id == slot), None)
-    voter = next((member for member in members if member.votes and member.id == slot), None)
+        return free[0] if free else add_master_entry(cluster, _free_master_id(cluster, members))
+    if master_id < 0:
+        raise SpecError(f"--id: found {master_id}, allowed: 0 and above")
+    daemon = next((one for one in cluster.file.masters if one.id == master_id), None)
+    voter = next((member for member in members if member.votes and member.id == master_id), None)
     if voter is not None and (daemon is None or daemon.member != voter.member):
-        raise SpecError(f"--slot: {slot} is the slot of member {voter.member}: to replace it, add --replace {slot}")
-    return daemon or add_master_entry(cluster, slot)
+        raise SpecError(f"--id: {master_id} belongs to member {voter.member}: to replace it, use --replace {master_id}")
+    return daemon or add_master_entry(cluster, master_id)
 
 
-def _free_slot(cluster: ClusterDir, members: list[MasterMember]) -> int:
+def _free_master_id(cluster: ClusterDir, members: list[MasterMember]) -> int:
     taken = {daemon.id for daemon in cluster.file.masters} | {member.id for member in members}
-    return next(slot for slot in range(len(taken) + 1) if slot not in taken)
+    return next(master_id for master_id in range(len(taken) + 1) if master_id not in taken)
 
 
-def _daemon_of(cluster: ClusterDir, slot: int, members: list[MasterMember]) -> Daemon:
-    """Return the entry for master `slot`, creating one if the master is in the group but not in cluster.json."""
+def _daemon_of(cluster: ClusterDir, master_id: int, members: list[MasterMember]) -> Daemon:
+    """Return the entry for master `master_id`, creating one if the master is in the group but not in cluster.json."""
     for daemon in cluster.file.masters:
-        if daemon.id == slot:
+        if daemon.id == master_id:
             return daemon
     if not members:
         slots = ", ".join(str(daemon.id) for daemon in cluster.file.masters)
-        raise SpecError(f"--replace: found {slot}, allowed: {slots} (masters of this cluster)")
-    return add_master_entry(cluster, slot)
+        raise SpecError(f"--replace: found {master_id}, allowed: {slots} (masters of this cluster)")
+    return add_master_entry(cluster, master_id)
 
 
 def _find_member(cluster: ClusterDir, members: list[MasterMember], which: str) -> tuple[str, int]:
     """Return a master's UUID and id, even if it remains only in cluster.json."""
     known = {member.member: member.id for member in members}
     known.update({daemon.member: daemon.id for daemon in cluster.file.masters if daemon.id not in known.values()})
-    matches = [(member, slot) for member, slot in known.items() if which in (member, str(slot))]
+    matches = [(member, master_id) for member, master_id in known.items() if which in (member, str(master_id))]
     if len(matches) > 1:
         uuids = ", ".join(member for member, _ in matches)
         raise SpecError(f"number {which} has {len(matches)} members; name one of them: {uuids}")

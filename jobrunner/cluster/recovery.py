@@ -37,7 +37,7 @@ from jobrunner.worker.directory import adopt_directory
 class SurvivingMaster(msgspec.Struct, frozen=True):
     """The directory of one master after a disaster."""
 
-    slot: int
+    master_id: int
     path: Path
     log: LogSummary | None  # None if unreadable.
     problem: str = ""  # Why this log cannot seed a new group; empty if it can.
@@ -71,13 +71,13 @@ class Recovery:
     def __init__(self, directory: Path) -> None:
         self.cluster = cluster = ClusterDir.read(directory)
         _check_stopped(cluster)
-        _check_silent(cluster)
+        _check_unreachable(cluster)
         cluster.settle()
         self.settings = cluster.settings()
         self.masters = [_examine(cluster, daemon.id) for daemon in cluster.file.masters]
         usable = [one for one in self.masters if not one.problem]
         if not usable:
-            problems = "; ".join(f"master {one.slot}: {one.problem}" for one in self.masters)
+            problems = "; ".join(f"master {one.master_id}: {one.problem}" for one in self.masters)
             raise CorruptData(
                 f"no master of {directory} can be used: {problems}. Restore a backup instead: "
                 "jobrunner masters restore BACKUP --dir NEW"
@@ -110,7 +110,7 @@ class Recovery:
         if self.has_quorum:
             return f"{left} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
         return (
-            f"{left} of {count} masters are left. The log of master {self.best.slot} ends at entry "
+            f"{left} of {count} masters are left. The log of master {self.best.master_id} ends at entry "
             f"{log.last_index} of epoch {log.last_term}. Any later entries that the others committed are lost, "
             "even if they were acknowledged to clients: submitted jobs, ended tasks and jobs, locks, and "
             "keys of the key-value store"
@@ -202,8 +202,8 @@ def _highest_term(masters: list[SurvivingMaster]) -> int:
     return max(one.log.term for one in masters if one.log is not None)
 
 
-def _examine(cluster: ClusterDir, slot: int) -> SurvivingMaster:
-    path = cluster.path / f"master-{slot}"
+def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
+    path = cluster.path / f"master-{master_id}"
     stops: list[StopMaster] = []
 
     def check(data: bytes) -> None:
@@ -218,7 +218,7 @@ def _examine(cluster: ClusterDir, slot: int) -> SurvivingMaster:
 
     try:
         log = inspect_log(str(path), raft_settings(cluster.settings()), check)
-        member = MemberId(cluster.master(slot).member)
+        member = MemberId(cluster.master(master_id).member)
         if log.identity.member != member:
             raise CorruptData(f"{path} belongs to member {log.identity.member}, not {member}")
         if not log.voters:
@@ -226,12 +226,12 @@ def _examine(cluster: ClusterDir, slot: int) -> SurvivingMaster:
     except JobrunnerError as error:
         if isinstance(error, SpecError):
             raise  # The directory is in use by another process.
-        return SurvivingMaster(slot, path, None, str(error))
+        return SurvivingMaster(master_id, path, None, str(error))
     for stop in stops:
         if stop.member == member:
             since = f"its state differed from the other masters' since entry {stop.index} or before"
-            return SurvivingMaster(slot, path, log, f"{since}, and it was told to stop: {stop.reason}")
-    return SurvivingMaster(slot, path, log)
+            return SurvivingMaster(master_id, path, log, f"{since}, and it was told to stop: {stop.reason}")
+    return SurvivingMaster(master_id, path, log)
 
 
 def _check_stopped(cluster: ClusterDir) -> None:
@@ -244,9 +244,9 @@ def _check_stopped(cluster: ClusterDir) -> None:
                 )
 
 
-def _check_silent(cluster: ClusterDir) -> None:
+def _check_unreachable(cluster: ClusterDir) -> None:
     """Raise SpecError if any master responds: two groups with the same state would run the same jobs."""
-    from jobrunner.master.group.bootstrap import ask
+    from jobrunner.master.group.bootstrap import fetch_peer_statuses
     from jobrunner.rpc.dialing import new_session
     from jobrunner.rpc.tls import certificates_of
 
@@ -254,7 +254,7 @@ def _check_silent(cluster: ClusterDir) -> None:
         http = new_session(cluster.token, certificates_of(cluster.settings().cluster))
         try:
             masters = {MemberId(daemon.member): daemon.address for daemon in cluster.file.masters}
-            return list(await ask(http, MemberId("nobody"), masters))
+            return list(await fetch_peer_statuses(http, MemberId("nobody"), masters))
         finally:
             await http.close()
 

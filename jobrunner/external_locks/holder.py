@@ -44,7 +44,7 @@ class ExternalLockReport(msgspec.Struct, frozen=True):
     """The session that holds the locks, and the state of each lock according to the lock service."""
 
     session: str
-    answers: list[ExternalLockResponse] = []
+    responses: list[ExternalLockResponse] = []
 
 
 class LockHolder:
@@ -131,26 +131,26 @@ class LockHolder:
         return f"which returned an invalid response: {type(error).__name__}"
 
     def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
-        answers, users = [], dict[str, JobId]()
+        responses, users = [], dict[str, JobId]()
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
             if lock.is_over:
                 session.release(name, job)
-                answers.append(ExternalLockResponse(job, None))
+                responses.append(ExternalLockResponse(job, None))
             elif name in users:  # Outputs that differ only in `/` and `:` share a lock, and a session queues only once.
-                answers.append(
+                responses.append(
                     ExternalLockResponse(job, ExternalLockState.WAITING, f"held by jobrunner job {users[name]}")
                 )
             else:
                 users[name] = job
                 holder = " ".join(session.take(name, job).split())[:_CHARS_MAX]
                 state = ExternalLockState.WAITING if holder else ExternalLockState.HELD
-                answers.append(ExternalLockResponse(job, state, f"held by {holder}" if holder else ""))
+                responses.append(ExternalLockResponse(job, state, f"held by {holder}" if holder else ""))
         if users:
-            return ExternalLockReport(session.id, answers)
+            return ExternalLockReport(session.id, responses)
         session.end()
         self._session = None
-        return ExternalLockReport("", answers)
+        return ExternalLockReport("", responses)
 
     def _leave(self) -> None:
         session, self._session = self._session, None

@@ -28,11 +28,11 @@ class Lease:
         """`sent_at` is when the request that opened the session was first sent."""
         self.ttl_s = ttl_s
         self._grace_s = grace_s
-        self._until = sent_at + self._good_s
+        self._until = sent_at + self._safe_ttl_s
         self._ended = False
 
     @property
-    def _good_s(self) -> float:
+    def _safe_ttl_s(self) -> float:
         return self.ttl_s * (1 - MARGIN)
 
     @property
@@ -49,7 +49,7 @@ class Lease:
     def confirmed(self, *, sent_at: float, now: float) -> None:
         """Record the acknowledgement of a keepalive first sent at `sent_at`. A lost lease stays lost."""
         if self.state(now) is not LeaseState.LOST:
-            self._until = max(self._until, sent_at + self._good_s)
+            self._until = max(self._until, sent_at + self._safe_ttl_s)
 
     def ended(self) -> None:
         """Record that the masters have ended the session."""

@@ -56,8 +56,8 @@ class NamedLock:
         """Return whether the holders and delays permit a grant in this mode, ignoring the wait queue."""
         if self.job is not None:
             return False
-        standing = [*self.holders.values(), *self.delays.values()]
-        return all(request.shared for request in standing) if shared else not standing
+        owners = [*self.holders.values(), *self.delays.values()]
+        return all(request.shared for request in owners) if shared else not owners
 
     def owner(self) -> str:
         """Describe the holder, else the failed holder, else the first waiter, for display."""

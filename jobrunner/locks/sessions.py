@@ -118,8 +118,8 @@ class SessionTable:
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
 
 
-class ClientSession(msgspec.Struct):
-    """A client session. Requests below `lowest` are refused. `answers` caches later responses by sequence number."""
+class ClientSession(msgspec.Struct, rename={"responses": "answers"}):
+    """A client session. Requests below `lowest` are refused. `responses` caches later responses by sequence number."""
 
     id: ClientId
     key: str
@@ -127,7 +127,7 @@ class ClientSession(msgspec.Struct):
     ttl_ms: int
     opened_ms: int  # For display.
     lowest: int = 1
-    answers: dict[int, AnyOutcome] = msgspec.field(default_factory=dict)
+    responses: dict[int, AnyOutcome] = msgspec.field(default_factory=dict)
 
 
 class ClientTable:
@@ -174,14 +174,14 @@ class ClientTable:
         session = self.session(id)
         if lowest > session.lowest:
             session.lowest = lowest
-            for old in [number for number in session.answers if number < lowest]:
-                del session.answers[old]
+            for old in [number for number in session.responses if number < lowest]:
+                del session.responses[old]
         if sequence < session.lowest:
             raise Refused(f"request {sequence} of client {id} was given up: {session.lowest} is the lowest now")
-        known = session.answers.get(sequence)
-        if known is None and len(session.answers) >= limits.unanswered_max:
-            raise Refused(f"client {id} has {len(session.answers)} unacknowledged requests: locks.unanswered_max")
+        known = session.responses.get(sequence)
+        if known is None and len(session.responses) >= limits.unanswered_max:
+            raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests: locks.unanswered_max")
         return known
 
-    def save_response(self, id: ClientId, sequence: int, answer: AnyOutcome) -> None:
-        self.live[id].answers[sequence] = answer
+    def save_response(self, id: ClientId, sequence: int, response: AnyOutcome) -> None:
+        self.live[id].responses[sequence] = response

@@ -18,7 +18,7 @@ class MasterConfig(msgspec.Struct, frozen=True):
     cluster_id: str
     cluster_token: str
     directory: Path
-    slot: int
+    master_id: int
     member: MemberId
     members: dict[MemberId, tuple[int, str]]
     settings: Settings

@@ -38,12 +38,12 @@ from jobrunner.spec.settings import SinkSection
 
 logger = logging.getLogger(__name__)
 
-PAUSES_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Delay before each attempt, about an hour in total.
+BACKOFF_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Delay before each attempt, about an hour in total.
 _POLL_S = 0.1
 _CONCURRENCY_MAX = 4  # Concurrent requests per sink, so that a hung sink cannot block the others.
 _POST_S = 10.0
 _RECORD_S = 1.0  # Retry interval for recording a result.
-assert len(PAUSES_S) == TRIES_MAX
+assert len(BACKOFF_S) == TRIES_MAX
 
 Key = tuple[JobId, str, str]  # (job, sink, event) of a notification.
 
@@ -101,7 +101,9 @@ class NotificationSender:
                 ):
                     continue  # The last two conditions keep a job's notifications in order.
                 sinks.add(notification.sink)
-                pause_s = PAUSES_S[notification.tries]  # A new leader restarts the delay: attempt times are not logged.
+                pause_s = BACKOFF_S[
+                    notification.tries
+                ]  # A new leader restarts the delay: attempt times are not logged.
                 if notification.sink in self._sinks and now >= self._due.setdefault(_key(notification), now + pause_s):
                     task = asyncio.create_task(self._send(session, notification))
                     self._sending[job, notification.sink] = task
@@ -125,7 +127,7 @@ class NotificationSender:
                 logger.warning(
                     "notification %s of %s for %s: %s", notification.event, notification.job, notification.sink, problem
                 )
-                self._due[_key(notification)] = self._now() + PAUSES_S[min(notification.tries + 1, TRIES_MAX - 1)]
+                self._due[_key(notification)] = self._now() + BACKOFF_S[min(notification.tries + 1, TRIES_MAX - 1)]
         finally:
             del self._sending[notification.job, notification.sink]
 

@@ -38,7 +38,7 @@ def webhook_body(notification: Notification, status: JobStatus, page: str) -> by
     url = f"{page.rstrip('/')}/?job={notification.job}" if page else None
     view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
     webhook = Webhook(
-        f"job.{notification.event}", rfc3339(notification.at_ms), sentence(notification, status), url, view
+        f"job.{notification.event}", rfc3339(notification.at_ms), summary_line(notification, status), url, view
     )
     body = msgspec.json.encode(webhook)
     if len(body) <= BYTES_MAX:
@@ -54,7 +54,7 @@ def _short(error: JobError | None) -> JobError | None:
     return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
 
 
-def sentence(notification: Notification, status: JobStatus) -> str:
+def summary_line(notification: Notification, status: JobStatus) -> str:
     """Summarize the event in one sentence."""
     seconds = max(0, notification.at_ms - status.submitted_ms) / 1000
     text = f"{status.name} {'runs' if notification.event == 'running' else notification.event} after {seconds:.1f} s"

@@ -404,7 +404,7 @@ class JobsFound(Message, frozen=True):
     count: int
 
 
-class AttemptInfo(Value, frozen=True):
+class AttemptInfo(Value, frozen=True, rename={"position": "place"}):
     """A running, failed or winning attempt. `worker` serves its logs."""
 
     attempt: AttemptId
@@ -415,7 +415,7 @@ class AttemptInfo(Value, frozen=True):
     message: str
     traceback: str
     tail: str
-    place: RecordPosition | None = None
+    position: RecordPosition | None = None
     began_ms: int | None = None  # Unix time on the masters' clock. None: unknown, or still queued on the worker.
     ended_ms: int | None = None
     worker_id: int | None = None  # The N of worker-N.

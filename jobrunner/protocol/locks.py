@@ -164,7 +164,7 @@ class CloseClient(Message, frozen=True):
     client: ClientId
 
 
-class Ask(Message, frozen=True):
+class OperationRequest(Message, frozen=True, tag="Ask"):
     """Apply an operation at most once. Sequence numbers below `lowest` are acknowledged and will not be reused.
 
     Raises SessionEnded if the session has ended. The operation will then never be applied in the future, but may
@@ -177,7 +177,7 @@ class Ask(Message, frozen=True):
     operation: AnyOperation
 
 
-class Answered(Message, frozen=True):
+class OperationResponse(Message, frozen=True, tag="Answered"):
     outcome: AnyOutcome
 
 
@@ -298,6 +298,6 @@ class KeyChanges(Message, frozen=True):
 
 
 LockMessage = (
-    OpenClient | ClientOpened | KeepAlive | KeptAlive | CloseClient | Ask | Answered | AwaitGrant | ListLocks | LockList
-    | ForceRelease | ReadKeys | Keys | WatchKeys | KeyChanges
+    OpenClient | ClientOpened | KeepAlive | KeptAlive | CloseClient | OperationRequest | OperationResponse
+    | AwaitGrant | ListLocks | LockList | ForceRelease | ReadKeys | Keys | WatchKeys | KeyChanges
 )  # fmt: skip

@@ -287,7 +287,7 @@ def attempt_view(info: AttemptInfo) -> AttemptView:
         message=info.message or None,
         traceback=info.traceback or None,
         tail=info.tail or None,
-        input=info.place,
+        input=info.position,
         record=info.record or None,
     )
 

@@ -125,7 +125,7 @@ class Denial(Value, frozen=True, array_like=True):
     reason: str
 
 
-class Failed(Value, tag=True, frozen=True, omit_defaults=True):
+class Failed(Value, tag=True, frozen=True, omit_defaults=True, rename={"position": "place"}):
     """An attempt has ended without a result. With `denials`, the failure counts against the worker, not the task."""
 
     attempt: AttemptId
@@ -134,7 +134,7 @@ class Failed(Value, tag=True, frozen=True, omit_defaults=True):
     message: str
     traceback: str = ""
     tail: str = ""  # The last attempt.tail_bytes_max bytes of its stdout and stderr.
-    place: RecordPosition | None = None
+    position: RecordPosition | None = None
     record: str = ""  # A prefix of the record that caused the failure. "" if attempt.show_record is false.
     ran_ms: Natural = 0
     denials: tuple[Denial, ...] = ()
@@ -321,7 +321,7 @@ class Forget(Value, tag=True, frozen=True):
 Instruction = Start | Stop | Forget
 
 
-class Instruct(Message, frozen=True):
+class Instruct(Message, frozen=True, rename={"wants_heartbeat": "ask", "responses": "answers"}):
     """Instructions for a worker.
 
     The worker rejects instructions from a lower epoch or for another session, and those whose sequence number or token
@@ -333,10 +333,12 @@ class Instruct(Message, frozen=True):
     sequence: int
     items: list[Instruction]
     void: int = 0  # Instructions up to this sequence number are void if they have not arrived yet.
-    ask: bool = False  # Requests an immediate heartbeat, because the leader needs the list of held attempts.
+    wants_heartbeat: bool = (
+        False  # Requests an immediate heartbeat, because the leader needs the list of held attempts.
+    )
     blobs: tuple[bytes, ...] = ()  # Small blobs that these attempts need, piggybacked to save a round trip.
     # Piggybacked responses to the first requests that these attempts would send.
-    answers: dict[Token, MapOutputs | Winners] = msgspec.field(default_factory=dict)
+    responses: dict[Token, MapOutputs | Winners] = msgspec.field(default_factory=dict)
 
 
 AgentMessage = (

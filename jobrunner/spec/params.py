@@ -84,19 +84,19 @@ def _has_same_types(one: Iterable[Any], other: Iterable[Any]) -> bool:
     return one is other or list(map(type, one)) == list(map(type, other))
 
 
-def _wrong(name: str, text: str, expected: str) -> SpecError:
+def _invalid(name: str, text: str, expected: str) -> SpecError:
     return SpecError(f"param {name!r} is {text!r:.200}, not {expected}", key=f"params.{name}")
 
 
 def _scalar(name: str, text: str, kind: Any) -> Any:
     if kind.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
         if text.lower() not in _BOOLS:
-            raise _wrong(name, text, "true or false")
+            raise _invalid(name, text, "true or false")
         return _BOOLS[text.lower()]
     try:
         return kind.fromisoformat(text) if issubclass(kind, (date, time)) else kind(text)
     except (TypeError, ValueError, ArithmeticError) as error:
-        raise _wrong(name, text, f"a {kind.__name__}") from error
+        raise _invalid(name, text, f"a {kind.__name__}") from error
 
 
 def _collection(name: str, text: str, default: Any) -> Any:
@@ -105,7 +105,7 @@ def _collection(name: str, text: str, default: Any) -> Any:
     if isinstance(default, Mapping):
         return _literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
     if kind not in (list, tuple, set, frozenset):
-        raise _wrong(name, text, f"a {kind.__name__}: make the default a list, tuple, set or dict")
+        raise _invalid(name, text, f"a {kind.__name__}: make the default a list, tuple, set or dict")
     expected = 'a list in JSON, such as ["a", "b"]'
     if _LITERAL.fullmatch(text.strip()):
         items = _literal(name, text, (list, tuple, set), expected)
@@ -113,12 +113,12 @@ def _collection(name: str, text: str, default: Any) -> Any:
         texts = [item.strip() for item in text.split(",")] if text.strip() else []
         kinds = _item_kinds(default, len(texts))
         if kinds is None:
-            raise _wrong(name, text, f"{expected}, which a default with nested or mixed items needs")
+            raise _invalid(name, text, f"{expected}, which a default with nested or mixed items needs")
         items = [_scalar(name, *item) for item in zip(texts, kinds, strict=True)]
     try:
         return kind(items)
     except TypeError as error:  # A set cannot hold lists.
-        raise _wrong(name, text, f"a {kind.__name__}: {error}") from error
+        raise _invalid(name, text, f"a {kind.__name__}: {error}") from error
 
 
 def _item_kinds(default: Any, count: int) -> list[type] | None:
@@ -144,4 +144,4 @@ def _literal(name: str, text: str, kinds: tuple[type, ...], expected: str) -> An
             continue
         if isinstance(value, kinds):
             return value
-    raise _wrong(name, text, expected)
+    raise _invalid(name, text, expected)

@@ -175,13 +175,13 @@ def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:
             with filesystem.open(path, "rb") as source:
                 shutil.copyfileobj(source, file, _COPY_BYTES)
         if file.tell() < size:
-            raise cut_short(path, received=file.tell(), size=size)
+            raise truncated_download(path, received=file.tell(), size=size)
         file.seek(0)
         on_error.pop_all()
     return cast(BinaryIO, file.detach())
 
 
-def cut_short(path: str, *, received: int, size: int) -> OSError:
+def truncated_download(path: str, *, received: int, size: int) -> OSError:
     return OSError(errno.EIO, f"the download was cut short at byte {received} of {size}", shown_url(path))
 
 
@@ -336,7 +336,7 @@ class RangedFile(io.RawIOBase):
         self._data = ahead[1].result() if ahead is not None and ahead[0] == start else self._range(start)
         self._start = start
         if not self._data:
-            raise cut_short(self._path, received=start, size=self._size)
+            raise truncated_download(self._path, received=start, size=self._size)
         after = start + len(self._data)
         if not self._file_server and self._data and after < self._size and (follows or start == 0):
             if self._thread is None:

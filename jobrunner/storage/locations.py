@@ -18,7 +18,7 @@ from typing import Any
 
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage.filesystem import open_filesystem
-from jobrunner.storage.mounts import OWN_DISKS, Mount, at_mount_of, read_mounts
+from jobrunner.storage.mounts import LOCAL_DISKS, Mount, at_mount_of, read_mounts
 from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
 
 logger = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ def _host_behind(mount: Mount, own: DataHost) -> DataHost | None:
     if mount.kind in _SERVED:  # The source is server:/path or //server/share.
         address = next((one.removeprefix("addr=") for one in mount.options.split(",") if one.startswith("addr=")), "")
         return DataHost(mount.source.lstrip("/").partition("/")[0].removesuffix(":"), address)
-    return own if mount.kind in OWN_DISKS else None
+    return own if mount.kind in LOCAL_DISKS else None
 
 
 def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int, list[Extent]]]:

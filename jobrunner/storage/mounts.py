@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from jobrunner.storage.urls import is_local, local_path
 from jobrunner.system import MOUNTS
 
-OWN_DISKS = frozenset(
+LOCAL_DISKS = frozenset(
     {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
      "vfat", "xfs", "zfs"}
 )  # fmt: skip
@@ -49,7 +49,7 @@ def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
 def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
     """Return False only if an absolute path traverses nothing but local disks. Never touches other mounts."""
     for prefix in accumulate(path.split("/"), "{}/{}".format):
-        if (prefix in mounts and mounts[prefix].kind not in OWN_DISKS) or os.path.islink(prefix):
+        if (prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS) or os.path.islink(prefix):
             return True
     return "" not in mounts
 

@@ -18,7 +18,7 @@ from jobrunner.storage.object_store import UNKNOWN_REQUEST, Head, Kind, Sink, St
 
 _PART_BYTES = 8 << 20
 _PARTS_IN_FLIGHT = 3  # Per file. Each part is held in memory.
-_PARTS_A_SIZE = 1_000  # The part size grows after this many parts, because an upload is limited to 10,000.
+_PARTS_PER_SIZE = 1_000  # The part size grows after this many parts, because an upload is limited to 10,000.
 _ABSENT = frozenset({404})
 _REFUSED = frozenset({409, 412})  # 409: a concurrent conditional request for the same path won.
 
@@ -192,7 +192,7 @@ class Upload:
 
     def write(self, data: memoryview) -> None:
         self._data += data
-        while len(self._data) >= (size := _PART_BYTES * (1 + self._count // _PARTS_A_SIZE)):
+        while len(self._data) >= (size := _PART_BYTES * (1 + self._count // _PARTS_PER_SIZE)):
             self._send(bytes(self._data[:size]))
             del self._data[:size]
 

@@ -121,8 +121,8 @@ def run_inline(
 
 def _cut_splits(job: Job, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
     """Return (input index, records) for each split. Raises SpecError."""
-    inputs = [list(records)] if job.reads_alike else [list(some) for some in records]
-    if not job.reads_alike and len(inputs) != len(job.sources):
+    inputs = [list(records)] if job.has_uniform_inputs else [list(some) for some in records]
+    if not job.has_uniform_inputs and len(inputs) != len(job.sources):
         raise SpecError(f"records: found {len(inputs)} lists, allowed: {len(job.sources)}, one for each of Job.inputs")
     splits = []
     for source, some in enumerate(inputs):
@@ -135,7 +135,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
     """Plan the job as a client does, with one file for each split. Raises SpecError."""
     request = make_request(
         job,
-        input=_URL if job.reads_alike else (),
+        input=_URL if job.has_uniform_inputs else (),
         output=_URL,
         reducers=reducers if any(step.reduce is not None for step in job.chain) else None,
         params=params,

@@ -125,7 +125,7 @@ class App:
             params = from_query(route.parameters, values, query)
 
         async def handle() -> View | TextResponse | StreamResult:
-            async with nullcontext() if route.waits else self._turn():
+            async with nullcontext() if route.waits else self._acquire_permit():
                 return await route.handler(self._source, params, caller)
 
         if isinstance(route.response, str):
@@ -135,9 +135,9 @@ class App:
             assert isinstance(result, TextResponse)
             return _text_response(route.response, result)
 
-        return await self._share(request, route, handle)
+        return await self._cached(request, route, handle)
 
-    async def _share(
+    async def _cached(
         self, request: web.Request, route: Route, handle: Callable[[], Awaitable[View | TextResponse | StreamResult]]
     ) -> web.Response:
         """Return the result of `handle` as JSON, or a sufficiently recent cached response."""
@@ -164,7 +164,7 @@ class App:
         return web.Response(status=status, body=made.body, content_type="application/json", headers=headers)
 
     @asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def _acquire_permit(self) -> AsyncIterator[None]:
         """Wait for a place under the concurrency limit. Raises Unavailable on timeout."""
         try:
             async with asyncio.timeout(_BUSY_S):

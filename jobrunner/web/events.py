@@ -25,7 +25,7 @@ from jobrunner.web.source import Source
 logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 64
-_PAUSE_S = 0.25
+_INTERVAL_S = 0.25
 _LAST = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # An event id; see EventBatch.id.
 _SEND_S = 30.0  # A client that reads nothing for this long is disconnected.
 
@@ -74,7 +74,7 @@ class EventStreams:
                         # Only the last event has the id, so a client that misses it gets the whole batch again.
                         id = batch.id if number == len(batch.events) else None
                         await stream.send(event.data, event=event.kind, id=id)
-                    await asyncio.sleep(_PAUSE_S - asyncio.get_running_loop().time() % _PAUSE_S)
+                    await asyncio.sleep(_INTERVAL_S - asyncio.get_running_loop().time() % _INTERVAL_S)
                     batch = await self._after(source, job, batch)
         except (ConnectionError, TimeoutError, JobrunnerError) as error:
             logger.debug("event stream closed: %s", error)  # The client is gone or will reconnect.
@@ -84,7 +84,7 @@ class EventStreams:
 
     async def _after(self, source: Source, job: JobId | None, last: EventBatch) -> EventBatch:
         """Return the batch following `last`, shared among the streams that request it on the same tick."""
-        moment = int(asyncio.get_running_loop().time() / _PAUSE_S)
+        moment = int(asyncio.get_running_loop().time() / _INTERVAL_S)
         if moment != self._moment:
             self._moment, self._next = moment, {}
         key = (job, last.id)
@@ -102,12 +102,12 @@ async def batch_after(source: Source, job: JobId | None, last: EventBatch) -> Ev
     assert isinstance(changes, Changes)
     events, seen = [Event(kind, _json(data)) for kind, data in events_of(changes, job)], last.seen
     while job is not None and events:
-        story = await source.ask(GetHistory(job, after=seen, stale=True))
-        assert isinstance(story, JobHistory)
-        if story.events:
-            events.append(Event("story", _json({"events": history_view(job, story).events})))
-            seen = story.events[-1].number
-        if not story.more:
+        history = await source.ask(GetHistory(job, after=seen, stale=True))
+        assert isinstance(history, JobHistory)
+        if history.events:
+            events.append(Event("story", _json({"events": history_view(job, history).events})))
+            seen = history.events[-1].number
+        if not history.more:
             break
     return EventBatch(events, changes.index, seen)
 

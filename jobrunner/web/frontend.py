@@ -18,7 +18,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.errors import Denied, SpecError
-from jobrunner.host import pages_address
+from jobrunner.host import ui_address
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.listener import Listener
 from jobrunner.rpc.server import bind, http_logger
@@ -40,11 +40,11 @@ HEADERS = {
 
 
 class HealthCheck(msgspec.Struct, frozen=True):
-    """The result of one health check. A `vital` check also counts for liveness: only a restart can fix it."""
+    """The result of one health check. A `critical` check also counts for liveness: only a restart can fix it."""
 
     name: str
     ok: bool
-    vital: bool = False
+    critical: bool = False
 
 
 class FrontEnd:
@@ -59,7 +59,7 @@ class FrontEnd:
         """Create a front end that passes authenticated requests to `handler`."""
         self.login = Login(authorizer)
         # Callbacks for authenticated requests, which keep their connections open (see listener.py).
-        self.let_in: list[Callable[[web.Request], None]] = []
+        self.on_authenticated: list[Callable[[web.Request], None]] = []
         self._authorizer = authorizer
         self._handle = handler
         self._health = health
@@ -67,7 +67,7 @@ class FrontEnd:
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         try:
-            response = await self._pass(request)
+            response = await self._dispatch(request)
         except Denied as error:
             response = refuse(403, error)
         except SpecError as error:
@@ -78,7 +78,7 @@ class FrontEnd:
             response.headers.setdefault("Cache-Control", "no-store")
         return response
 
-    async def _pass(self, request: web.Request) -> web.StreamResponse:
+    async def _dispatch(self, request: web.Request) -> web.StreamResponse:
         authorizer, path = self._authorizer, request.path
         authorizer.check_name(request.headers)
         if request.method in READS:
@@ -97,14 +97,14 @@ class FrontEnd:
             return refuse(401, error)
         if caller.role is WebRole.NONE:
             return refuse(401, Denied("sign in, or send a token: see `jobrunner ui` and `jobrunner token create`"))
-        for let_in in self.let_in:
-            let_in(request)
+        for on_authenticated in self.on_authenticated:
+            on_authenticated(request)
         if path == TICKETS and request.method == "POST":
             return await self.login.handle_tickets(request, caller)
         return await self._handle(request, caller)
 
     def _probe(self, request: web.Request) -> web.Response:
-        checks = [check for check in self._health() if check.vital or request.path == "/readyz"]
+        checks = [check for check in self._health() if check.critical or request.path == "/readyz"]
         lines = [f"{check.name}: {'ok' if check.ok else 'failed'}" for check in checks]
         ok = all(check.ok for check in checks)
         shown = lines if "verbose" in request.query else ["ok" if ok else "failed"]
@@ -137,7 +137,7 @@ _RENEW_S = 60.0
 _RETRY_S = 10.0
 
 
-class PageServer:
+class UiServer:
     def __init__(self, frontend: FrontEnd) -> None:
         self._frontend = frontend
         self._runner: web.AppRunner | None = None
@@ -154,7 +154,7 @@ class PageServer:
         await self._runner.setup()
         assert self._runner.server is not None
         listener = Listener(sock, self._runner.server, authenticate_s=_UNAUTHENTICATED_S, context=context)
-        self._frontend.let_in.append(lambda request: listener.authenticated(request.protocol))
+        self._frontend.on_authenticated.append(lambda request: listener.authenticated(request.protocol))
         self._listener = listener
         listener.start()
         return join_address(*sock.getsockname()[:2])
@@ -166,7 +166,7 @@ class PageServer:
             await self._runner.cleanup()
 
 
-class TeamPages:
+class SharedUiServer:
     """The web UI server at `web.listen`, running until `close`.
 
     Masters on one machine share the port, so it stays available while any of them is alive. A certificate replaced on
@@ -174,7 +174,7 @@ class TeamPages:
     """
 
     def __init__(self, frontend: FrontEnd, section: WebSection) -> None:
-        self._server = PageServer(frontend)
+        self._server = UiServer(frontend)
         self._section = section
         self._task = asyncio.create_task(self._serve())
 
@@ -185,7 +185,7 @@ class TeamPages:
 
     async def _serve(self) -> None:
         section, context = self._section, None
-        address = pages_address(section)
+        address = ui_address(section)
         assert address is not None, "web.listen is not set"
         # A busy port or missing file must not crash the master: the cluster does not depend on the web UI.
         message = ""

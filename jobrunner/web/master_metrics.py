@@ -19,7 +19,7 @@ from jobrunner.raft.core.interfaces import RoleName
 from jobrunner.web.events import STREAMS
 from jobrunner.web.metrics import build_info, counter, durations, gauge, histogram
 
-_JOBS_AT_ONCE, _LOCKS_AT_ONCE = 25, 1_000  # Batch sizes between yields to the event loop.
+_JOBS_BATCH, _LOCKS_BATCH = 25, 1_000  # Batch sizes between yields to the event loop.
 _OTHER = "other"
 
 
@@ -35,7 +35,7 @@ async def master_metrics(
         gauge("raft_applied_index", "Index of the last log entry applied by this master.", status.applied_index),
         gauge("raft_log_bytes", "Size of the log on this master's disk, without snapshots.", usage.log_bytes),
         gauge("raft_peer_connected", "1 if this master is connected to the peer.",
-              {(str(slot),): float(up) for slot, up in parts.roster.connected().items()}, ("peer",)),
+              {(str(master_id),): float(up) for master_id, up in parts.roster.connected().items()}, ("peer",)),
         counter("raft_elections", "Elections started by this master.", usage.elections),
         durations("raft_sync_duration_seconds", "Time to write and sync log entries.", {(): usage.sync_times}),
         durations("http_request_duration_seconds", "REST request duration, excluding event streams.",
@@ -64,13 +64,13 @@ async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int)
     tasks = Counter({(kind, of): 0 for kind in ("map", "reduce") for of in ("open", "running", "done")})
     stalled = 0
     for position, job in enumerate(list(state.active.values())):
-        if position % _JOBS_AT_ONCE == 0:
+        if position % _JOBS_BATCH == 0:
             await asyncio.sleep(0)
         totals.add_attempts(job)
         if job.ended:
             continue
         jobs[str(job.state),] += 1
-        stalled += job.state != JobState.QUEUED and job.story.latest_ms <= stalled_before_ms
+        stalled += job.state != JobState.QUEUED and job.history.latest_ms <= stalled_before_ms
         for stage in job.stages.values():
             kind = str(stage.spec.kind)
             tasks[kind, "open"] += stage.open_count
@@ -91,7 +91,7 @@ def _ended(state: MasterState) -> Iterator[Metric]:
 
 def _notifications(state: MasterState) -> Iterator[Metric]:
     none = {(sink,): 0.0 for sink in state.outbox.wanted}
-    pending = Counter((one.sink,) for notices in state.outbox.pending.values() for one in notices)
+    pending = Counter((one.sink,) for notifications in state.outbox.pending.values() for one in notifications)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
     yield gauge("notices_pending", "Notifications awaiting delivery.", none | pending, ("sink",))
     yield counter("notices_failed", "Notifications dropped after failed delivery.", none | given_up, ("sink",))
@@ -113,7 +113,7 @@ def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
 async def _locks(state: MasterState) -> list[Metric]:
     modes, waiters = Counter({("exclusive",): 0, ("shared",): 0}), 0
     locks = iter(list(state.service.names.locks.values()))
-    while some := list(islice(locks, _LOCKS_AT_ONCE)):
+    while some := list(islice(locks, _LOCKS_BATCH)):
         for lock in some:
             modes.update(("shared" if one.shared else "exclusive",) for one in lock.holders.values())
             waiters += len(lock.waiters)

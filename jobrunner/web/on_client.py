@@ -9,7 +9,7 @@ from jobrunner.protocol.values import Message
 from jobrunner.spec.settings import Settings
 from jobrunner.web.app import App
 from jobrunner.web.authorization import Authorizer, Caller
-from jobrunner.web.frontend import FrontEnd, HealthCheck, PageServer
+from jobrunner.web.frontend import FrontEnd, HealthCheck, UiServer
 from jobrunner.web.source import LogChunk, read_log
 
 _RESPONSE_TIMEOUT_S = 10.0
@@ -44,7 +44,7 @@ class ClientSource:
         return 0
 
 
-async def serve_pages(source: ClientSource, caller: Caller, *, port: int, ticket_s: int) -> tuple[PageServer, str, str]:
+async def serve_ui(source: ClientSource, caller: Caller, *, port: int, ticket_s: int) -> tuple[UiServer, str, str]:
     """Serve the web UI on loopback. Return the server, its "host:port" and a ticket for `caller`.
 
     Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
@@ -59,6 +59,6 @@ async def serve_pages(source: ClientSource, caller: Caller, *, port: int, ticket
     frontend = FrontEnd(
         authorizer, App(source).answer, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
     )
-    server = PageServer(frontend)
+    server = UiServer(frontend)
     address = await server.start("127.0.0.1", port)
     return server, address, frontend.login.make_ticket(caller, ticket_s)

@@ -10,7 +10,7 @@ from jobrunner.protocol.values import Message
 from jobrunner.rpc.client import MasterClient
 from jobrunner.web.app import App
 from jobrunner.web.authorization import READS, Authorizer, Caller, generation_key
-from jobrunner.web.frontend import FrontEnd, HealthCheck, TeamPages
+from jobrunner.web.frontend import FrontEnd, HealthCheck, SharedUiServer
 from jobrunner.web.master_metrics import master_metrics
 from jobrunner.web.metrics import METRICS, metrics_response
 from jobrunner.web.source import LogChunk, read_log
@@ -36,7 +36,7 @@ class MasterSource:
             except Unavailable:
                 pass
         try:
-            response = await self._parts.requests.answer(message)
+            response = await self._parts.requests.handle(message)
         except NotLeader:
             return await self._call_leader(message)
         assert isinstance(response, Message)
@@ -96,8 +96,8 @@ class MasterWebHandler:
         )
         self._app = App(self._source)
         self._frontend = FrontEnd(authorizer, self._handle, health=self._health)
-        self._frontend.let_in.append(parts.server.mark_authenticated)
-        self._team = TeamPages(self._frontend, settings.web) if settings.web.listen else None
+        self._frontend.on_authenticated.append(parts.server.mark_authenticated)
+        self._team = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         return await self._frontend.answer(request)
@@ -116,8 +116,8 @@ class MasterWebHandler:
     def _health(self) -> list[HealthCheck]:
         status = self._parts.driver.status()
         return [
-            HealthCheck("event loop", ok=True, vital=True),  # Implied by handling this request.
-            HealthCheck("disk", ok=not status.disk_hangs, vital=True),
+            HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
+            HealthCheck("disk", ok=not status.disk_hangs, critical=True),
             HealthCheck("leader", ok=status.leader is not None),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
         ]

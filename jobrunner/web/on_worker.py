@@ -70,7 +70,7 @@ class WorkerWebHandler:
             generation=self._generation,
         )
         self._frontend = FrontEnd(authorizer, self._handle, health=self._health, has_page=False)
-        self._frontend.let_in.append(parts.server.mark_authenticated)
+        self._frontend.on_authenticated.append(parts.server.mark_authenticated)
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         return await self._frontend.answer(request)
@@ -92,7 +92,7 @@ class WorkerWebHandler:
 
     def _health(self) -> list[HealthCheck]:
         return [
-            HealthCheck("event loop", ok=True, vital=True),  # Implied by handling this request.
+            HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
             HealthCheck("session", ok=bool(self._parts.core.session)),
         ]
 

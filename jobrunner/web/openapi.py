@@ -98,10 +98,10 @@ def _operation(table: Table, route: Route, inputs: dict[str, Any]) -> dict[str, 
     return operation
 
 
-def _parameter(place: str, name: str, schema: dict[str, Any], *, required: bool) -> dict[str, Any]:
+def _parameter(location: str, name: str, schema: dict[str, Any], *, required: bool) -> dict[str, Any]:
     schema = dict(schema)
     description = schema.pop("description", "")
-    found = {"name": name, "in": place, "required": required, "schema": schema}
+    found = {"name": name, "in": location, "required": required, "schema": schema}
     return {**found, "description": description} if description else found
 
 

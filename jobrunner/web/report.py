@@ -20,7 +20,7 @@ from jobrunner.web.static_files import join_files
 TASKS_MAX = 65_536  # The timeline is omitted for larger jobs.
 LOGS_MAX = 20  # Maximum number of attempts whose logs are included.
 _LOG_BYTES = 65_536  # Size of the tail included from each log.
-_ALIKE_MAX = 3  # Maximum number of those attempts with the same error message.
+_SIMILAR_MAX = 3  # Maximum number of those attempts with the same error message.
 
 Get = Callable[[str], bytes]  # Returns the body of GET /api/v1/PATH. Raises errors from errors.py.
 
@@ -62,7 +62,7 @@ def _sample_failures(failed: list[dict[str, Any]], first: str | None) -> list[st
     alike: dict[str, list[str]] = {}
     for attempt in failed:
         alike.setdefault(attempt["message"], []).append(attempt["attempt"])
-    chosen = [attempt for group in alike.values() for attempt in group[:_ALIKE_MAX] if attempt != first]
+    chosen = [attempt for group in alike.values() for attempt in group[:_SIMILAR_MAX] if attempt != first]
     return ([first] if first else []) + chosen[: LOGS_MAX - 1]
 
 

@@ -110,5 +110,5 @@ def _convert(given: dict[str, Any], kind: type[Parameters]) -> Parameters:
     try:
         return msgspec.convert(given, kind, strict=False)  # Numbers in a path or query arrive as strings.
     except msgspec.ValidationError as error:
-        text, _, place = str(error).partition(" - at `$.")
-        raise SpecError(f"{place.rstrip('`')}: {text}" if place else text) from None
+        text, _, location = str(error).partition(" - at `$.")
+        raise SpecError(f"{location.rstrip('`')}: {text}" if location else text) from None

@@ -73,7 +73,7 @@ async def read_log(
     for worker in (info.worker, *islice(others, _OTHERS_MAX)):
         with contextlib.suppress(Unavailable):
             return await log_of_worker(http, replace(info, worker=worker), stream, offset)
-    return kept_log(info, stream, offset)
+    return retained_log(info, stream, offset)
 
 
 async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
@@ -94,7 +94,7 @@ async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offse
         raise Unavailable(f"{info.worker}: {error}") from error
 
 
-def kept_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+def retained_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Return a chunk of the log tail or traceback that the masters keep for a failed attempt."""
     text = info.traceback if stream == "traceback" else info.tail if stream == "stderr" else ""
     data = text.encode()

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 PATH = "/submit"
 _SUBMIT_S = 120.0  # Listing a large input can be slow.
 _TRIES = 3
-_NOT_HERE = 409  # The request is invalid on this host but may be valid on another.
+_WRONG_WORKER = 409  # The request is invalid on this host but may be valid on another.
 _ERROR = re.compile(r"^jobrunner: (.*)$", re.MULTILINE)
 
 JobText = Annotated[
@@ -87,7 +87,7 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
                         return JobId(text)
                     if response.status == 400:
                         raise SpecError(text)
-                    failures.append(SpecError(text) if response.status == _NOT_HERE else Unavailable(text))
+                    failures.append(SpecError(text) if response.status == _WRONG_WORKER else Unavailable(text))
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             failures.append(error)
     if not failures:
@@ -134,4 +134,4 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         message = " ".join(_ERROR.findall(done.stderr)) or done.stderr[-500:]
         if done.returncode != SpecError.exit_status:
             return 503, message
-        return _NOT_HERE if message.startswith(("input: ", "output: ")) else 400, message
+        return _WRONG_WORKER if message.startswith(("input: ", "output: ")) else 400, message

@@ -205,17 +205,17 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
         # Side files and temporary files are prefixed with the hash.
         names = os.listdir(directory.below("blobs"))
         paths += [directory.below("blobs", name) for name in names if name.partition(".")[0] in blobs]
-    doomed = []
+    expired = []
     for path in paths:
         trash = directory.below("trash", uuid.uuid4().hex)
         try:
             os.rename(path, trash)
         except OSError:
             if os.path.lexists(path):
-                doomed.append(path)
+                expired.append(path)
         else:
-            doomed.append(trash)
-    return doomed
+            expired.append(trash)
+    return expired
 
 
 def delete_leftovers(directory: Directory) -> None:

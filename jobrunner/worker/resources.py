@@ -11,7 +11,7 @@ from jobrunner.errors import SpecError
 from jobrunner.ids import Token
 from jobrunner.protocol.values import Capacity
 from jobrunner.spec.settings import Settings
-from jobrunner.system import machine_bytes, private_bytes, processors, recent_children
+from jobrunner.system import cpu_count, machine_bytes, private_bytes, recent_children
 
 # --- gpus ------------------------------------------------------------------------------------------------------------
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
@@ -110,7 +110,7 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
     """Return the per-slot limit in bytes, or 0 if the machine's memory size is unknown."""
     if worker_bytes:
         return worker_bytes // slots
-    return int(machine_bytes() * _SHARE) // max(slots, processors())  # Other workers may run on this machine.
+    return int(machine_bytes() * _SHARE) // max(slots, cpu_count())  # Other workers may run on this machine.
 
 
 def tree_bytes(pid: int) -> int:
@@ -129,5 +129,5 @@ def worker_capacity(
     `has_reservation` means that an external scheduler, such as Ray, has reserved one CPU per slot. Raises SpecError.
     """
     gpus = gpus_of_worker(find_gpus(settings.worker.gpus), number, workers)
-    milli_cpus = 1_000 * slots if has_reservation else 1_000 * processors() // workers
+    milli_cpus = 1_000 * slots if has_reservation else 1_000 * cpu_count() // workers
     return Capacity(milli_cpus, memory_share(settings.worker.memory_bytes, slots=slots) * slots, len(gpus)), gpus

@@ -142,7 +142,7 @@ def kill_leaders(tasks: int) -> dict[str, Any]:
     settings = load_settings(sets=["input.split_bytes=2"])
     with tempfile.TemporaryDirectory(prefix="jobrunner-busy-") as name:
         with LocalCluster(3, 1, 2, settings=settings) as cluster:
-            root, struck = Path(name), []
+            root, fired = Path(name), []
             (root / "in").write_bytes(b"x\n" * tasks)
             (root / "starts").touch()
             job = cluster.client.submit(
@@ -150,14 +150,14 @@ def kill_leaders(tasks: int) -> dict[str, Any]:
             )
             for third in (1, 2):
                 _wait_for_size(root / "starts", third * tasks // 3 * _LINE)
-                struck.append(time.time())
+                fired.append(time.time())
                 cluster.kill_leader()
                 if third == 1:
                     time.sleep(_RESTART_S)
                     cluster.start_missing()
             job.wait(3_600)
             begun_at = sorted(float(line) for line in (root / "starts").read_text().split())
-    return {"seconds": [_pause_s(begun_at, at) for at in struck], "tasks_per_s": [_pace(begun_at, at) for at in struck]}
+    return {"seconds": [_pause_s(begun_at, at) for at in fired], "tasks_per_s": [_pace(begun_at, at) for at in fired]}
 
 
 def _wait_for_size(file: Path, size: int) -> None:
@@ -168,11 +168,11 @@ def _pace(begun_at: list[float], until: float, seconds: float = 2.0) -> float:
     return (bisect(begun_at, until) - bisect(begun_at, until - seconds)) / seconds
 
 
-def _pause_s(begun_at: list[float], struck: float) -> float:
-    before, at = _pace(begun_at, struck), struck
+def _pause_s(begun_at: list[float], fired: float) -> float:
+    before, at = _pace(begun_at, fired), fired
     while _pace(begun_at, at + 0.5, 0.5) < _SAME_PACE * before and at < begun_at[-1]:
         at += 0.01
-    return at - struck
+    return at - fired
 
 
 # --- both sides -------------------------------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ def cpu_s(pids: list[int]) -> float:
     return total
 
 
-class Bench:
+class LockHarness:
     def __init__(self, cluster: LocalCluster, root: Path) -> None:
         self._cluster = cluster
         self._root = root
@@ -111,7 +111,7 @@ def main() -> None:
     settings = load_settings(sets=["input.split_bytes=2", *asked.sets])
     with tempfile.TemporaryDirectory(prefix="jobrunner-noop-") as name:
         with LocalCluster(asked.masters, asked.workers, asked.slots, settings=settings) as cluster:
-            bench = Bench(cluster, Path(name))
+            bench = LockHarness(cluster, Path(name))
             bench.run(100)  # Warm up connections and lazy imports.
             spies = record(asked.profile, [*cluster.masters, *cluster.workers], 20) if asked.profile else []
             rates = []

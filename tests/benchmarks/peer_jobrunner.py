@@ -23,14 +23,14 @@ from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.protocol.locks import (
     Acquire,
-    Answered,
     AnyOperation,
     AnyOutcome,
-    Ask,
     AwaitGrant,
     ClientOpened,
     Granted,
     OpenClient,
+    OperationRequest,
+    OperationResponse,
     Put,
     Release,
     Transact,
@@ -210,8 +210,8 @@ class _Session:
 
     async def ask(self, operation: AnyOperation) -> AnyOutcome:
         self.sequence += 1
-        answer = await self._masters.call(Ask(self._client, self.sequence, self.sequence, operation))
-        assert isinstance(answer, Answered)
+        answer = await self._masters.call(OperationRequest(self._client, self.sequence, self.sequence, operation))
+        assert isinstance(answer, OperationResponse)
         return answer.outcome
 
     async def put(self, key: str, value: bytes) -> None:
@@ -223,7 +223,7 @@ class _Session:
         ticket = self.sequence
         while not isinstance(outcome, Granted):
             answer = await self._masters.call(AwaitGrant(self._client, name, ticket, 5_000))
-            assert isinstance(answer, Answered)
+            assert isinstance(answer, OperationResponse)
             outcome = answer.outcome
         return ticket
 

@@ -64,7 +64,7 @@ async def ask(requests: Requests, asked: dict[str, msgspec.Struct], rounds: int)
         times, size = [], 0
         for _ in range(rounds):
             began = time.process_time()
-            size = len(msgspec.msgpack.encode(await requests.answer(question)))
+            size = len(msgspec.msgpack.encode(await requests.handle(question)))
             times.append(time.process_time() - began)
         print(f"| {name} | {1000 * min(times):.2f} ms | {size:,} bytes |")
 

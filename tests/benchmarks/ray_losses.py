@@ -26,7 +26,7 @@ def measure_losses(cluster: RayCluster, nodes: Nodes, times: Times) -> None:
             live = [one.pid for one in info.workers if one.state == "live"]
             return len(up) == 3 == len(info.masters) and len(live) == 2 and not {*up, *live} & set(pids)
 
-        def wait_whole(*pids: int) -> None:
+        def wait_healthy(*pids: int) -> None:
             wait_until(lambda: whole_without(*pids), timeout_s=180, what="a whole cluster")
 
         info = client.cluster()
@@ -40,7 +40,7 @@ def measure_losses(cluster: RayCluster, nodes: Nodes, times: Times) -> None:
 
             def lose(actor: dict[str, int] = actor) -> None:
                 os.kill(actor["actor_pid"], 9)
-                wait_whole(actor["pid"])
+                wait_healthy(actor["pid"])
 
             times.timed(f"loss: whole again after the kill of a {what}'s actor", lose)
         leader = client.cluster().leader
@@ -51,5 +51,5 @@ def measure_losses(cluster: RayCluster, nodes: Nodes, times: Times) -> None:
         times.add("loss: a node is killed, Ray's part of it", gone - began)
         wait_until(lambda: client.cluster().leader not in (leader, None), timeout_s=60, what="another leader")
         times.add("loss: from there on, until another master leads and answers", time.monotonic() - gone)
-        wait_whole(lost["pid"])
+        wait_healthy(lost["pid"])
         times.add("loss: from the kill of the node, until a new member votes in its place", time.monotonic() - began)

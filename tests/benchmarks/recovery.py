@@ -67,7 +67,7 @@ class Round:
         return rows
 
 
-def wait_whole(cluster: LocalCluster) -> None:
+def wait_healthy(cluster: LocalCluster) -> None:
     """Wait until every master is a leader or follower, since one killed earlier may still be starting."""
     wait_until(lambda: all(master.role in ("leader", "follower") for master in cluster.status().masters))
     time.sleep(_CALM_S)
@@ -88,7 +88,7 @@ def leader_stopped(cluster: LocalCluster, root: Path) -> float:
 
 
 def _without_leader(cluster: LocalCluster, root: Path, strike: Callable[[Daemon], object]) -> float:
-    wait_whole(cluster)
+    wait_healthy(cluster)
     work = Round(cluster, root, tasks=100, seconds=_SHORT_S)
     wait_until(lambda: len(work.started()) > 20)
     epoch, leader = cluster.status().epoch, cluster.leader()
@@ -114,7 +114,7 @@ def assigned_after(cluster: LocalCluster, job: JobId, epoch: Epoch, *, except_sl
 
 
 def worker_killed(cluster: LocalCluster, root: Path) -> float:
-    wait_whole(cluster)
+    wait_healthy(cluster)
     work = Round(cluster, root, tasks=2, seconds=_LONG_S)
     wait_until(lambda: len(work.started()) == 2)
     running = {attempt: worker.id for worker in cluster.status().workers for attempt in worker.running}

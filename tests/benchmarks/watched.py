@@ -22,7 +22,7 @@ from aiohttp import ClientSession, ClientTimeout
 
 from jobrunner.spec.load import load_settings
 from jobrunner.testing.local import LocalCluster
-from tests.benchmarks.noop import Bench
+from tests.benchmarks.noop import LockHarness
 from tests.support.loop_thread import LoopThread
 
 OFTEN_S, PAUSE, WHOLE_S, WHOLE_PAUSE = 1.0, 10, 2.0, 20  # As in the web UI.
@@ -87,7 +87,7 @@ def main() -> None:
         LocalCluster(masters=3, workers=1, slots=2, settings=settings, directory=f"{directory}/cluster") as cluster,
         closing(LoopThread("readers")) as loop,
     ):
-        bench = Bench(cluster, Path(directory))
+        bench = LockHarness(cluster, Path(directory))
         bench.run(1000)
         token = Path(directory, "cluster/token").read_text().strip()
         times, used = [], []

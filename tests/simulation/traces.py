@@ -45,7 +45,7 @@ def play_hosts(seed: int) -> ControlWorld:
     return world
 
 
-def play_notices(seed: int) -> ControlWorld:
+def play_notifications(seed: int) -> ControlWorld:
     """Simulate a cluster that delivers job notifications at least once."""
     return play_control(seed, notices=True)
 

@@ -11,7 +11,7 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Requests
 from jobrunner.master.state.commands import CommandEntry, EndClient
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.locks import Ask
+from jobrunner.protocol.locks import OperationRequest
 from jobrunner.spec.settings import Settings
 from tests.support.master_invariants import check_state
 
@@ -63,14 +63,18 @@ class FakeMasters:
             raise Unavailable("nobody answers")
         self.asked.append(message)
         if self.doubled:
-            await self.requests.answer(message)
-        return await self.requests.answer(message)
+            await self.requests.handle(message)
+        return await self.requests.handle(message)
 
     async def close(self) -> None:
         pass
 
     def sent(self, kind: type) -> list[Any]:
-        return [each.operation for each in self.asked if isinstance(each, Ask) and isinstance(each.operation, kind)]
+        return [
+            each.operation
+            for each in self.asked
+            if isinstance(each, OperationRequest) and isinstance(each.operation, kind)
+        ]
 
     def end_all(self) -> None:
         for client in list(self.state.service.clients.live):

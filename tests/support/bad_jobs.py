@@ -87,7 +87,7 @@ def exit_in_reduce(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]
     yield key, sum(values)
 
 
-def unsteady(line: str) -> Iterator[tuple[str, int]]:
+def nondeterministic(line: str) -> Iterator[tuple[str, int]]:
     """Count words, adding random values that sum to 0, so that no two runs have the same digest."""
     if line.startswith("slow0"):
         noise = int.from_bytes(os.urandom(6), "big")
@@ -96,7 +96,7 @@ def unsteady(line: str) -> Iterator[tuple[str, int]]:
     yield from words(line)
 
 
-def bulky(line: str) -> Iterator[tuple[str, str]]:
+def incompressible(line: str) -> Iterator[tuple[str, str]]:
     """Emit 100 kB of incompressible data per line."""
     yield line, os.urandom(50_000).hex()
 
@@ -116,5 +116,5 @@ held = Job(map=held_words, reduce=held_total, partition=by_slow_word)
 lopsided = Job(map=words, reduce=Sum(), partition=all_to_first)
 orphans = Job(map=leave_child, reduce=Sum())
 bad_reduce = Job(map=words, reduce=exit_in_reduce)
-random_map = Job(map=unsteady, reduce=held_total, partition=by_slow_word)
-large = Job(map=bulky, reduce=count_values)
+random_map = Job(map=nondeterministic, reduce=held_total, partition=by_slow_word)
+large = Job(map=incompressible, reduce=count_values)

@@ -73,7 +73,7 @@ def run_job(commit: AnyCommit, parts: int = 2) -> None:
     commit.clean_up()
 
 
-def run_job_struck(commit: AnyCommit) -> None:
+def run_job_with_failpoint(commit: AnyCommit) -> None:
     """Run a two-part job in which an armed failpoint may abort any step once; a new attempt then repeats the step."""
     with contextlib.suppress(StorageFailed):
         commit.set_up()

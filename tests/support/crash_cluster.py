@@ -87,11 +87,11 @@ def check_output(cluster: LocalCluster, status: JobStatus, text: Text) -> None:
     assert read_counts(output) == text.counts
     report = verify_output(str(output))
     assert report.ok, report.problems
-    check_alone(output)
+    check_no_temporary_files(output)
     audit_seals(cluster, status.id)
 
 
-def check_alone(output: Path) -> None:
+def check_no_temporary_files(output: Path) -> None:
     """Assert that no temporary files are left next to the output, which may itself be absent."""
     left = [entry.name for entry in output.parent.iterdir() if ".jr-" in entry.name]
     assert not left, f"left behind: {left}"

@@ -34,17 +34,17 @@ class Faults:
         draft.write_text(action)
         draft.rename(self._directory / (f"{name}@{pid}" if pid else name))
 
-    def struck(self, name: str) -> int:
+    def fired(self, name: str) -> int:
         """Return the pid of the process in which the failpoint fired, or 0. Does not wait."""
         found = list(self._directory.glob(f"{name}.[0-9]*"))
         return int(found[0].name.rpartition(".")[2]) if found else 0
 
-    def wait_struck(self, name: str) -> int:
-        wait_until(lambda: self.struck(name), what=f"passing {name}")
-        return self.struck(name)
+    def wait_fired(self, name: str) -> int:
+        wait_until(lambda: self.fired(name), what=f"passing {name}")
+        return self.fired(name)
 
     def wait_paused(self, name: str) -> int:
-        pid = self.wait_struck(name)
+        pid = self.wait_fired(name)
         wait_until(lambda: process_state(pid) == "T", what=f"pausing at {name}")
         return pid
 

@@ -38,7 +38,7 @@ def total(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
 
 def misbehave(line: str) -> Iterator[tuple[str, int]]:
     """Count words, but misbehave as `how` specifies on the line "bad", unless the file `once` exists."""
-    if line == "bad" and not _already():
+    if line == "bad" and not _has_misbehaved():
         how = param("how")
         if how == "exit":
             os._exit(7)
@@ -68,7 +68,7 @@ def numbered(line: str) -> list[tuple[str, int]] | int:
     return 5 if line == "bad" else []
 
 
-def _already() -> bool:
+def _has_misbehaved() -> bool:
     """Return True if the parameter `once` is set and the job has already misbehaved."""
     path = param("once", default="")
     if not path:

@@ -152,9 +152,11 @@ class FakeCluster:
         assert isinstance(verdicts, list)
         return Verdict(verdicts[0])
 
-    def fail(self, session: SessionId, start: Start, cause: EndCause, place: RecordPosition | None = None) -> Verdict:
+    def fail(
+        self, session: SessionId, start: Start, cause: EndCause, position: RecordPosition | None = None
+    ) -> Verdict:
         self.held[session].pop(start.token, None)
-        return self.report(session, Failed(start.attempt, start.token, cause, "boom", "tb", place=place))
+        return self.report(session, Failed(start.attempt, start.token, cause, "boom", "tb", position=position))
 
     def finish_all(self, stage: str) -> list[Verdict]:
         return [self.finish(s, h) for s, h in self.running(stage)]

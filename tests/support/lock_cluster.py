@@ -41,11 +41,11 @@ class LockCluster(FakeCluster):
                 self.propose(proposal.command)
                 self.leader.settled(proposal.key)
 
-    def lives(self, client: ClientId) -> bool:
+    def is_live(self, client: ClientId) -> bool:
         return client in self.state.service.clients.live
 
 
-class Front:
+class MasterStub:
     """The master interface that Requests needs, backed by a LockCluster."""
 
     def __init__(self, cluster: LockCluster) -> None:
@@ -78,7 +78,7 @@ class Front:
         pass
 
     async def ask(self, message: Any) -> Any:
-        return await self.requests.answer(message)
+        return await self.requests.handle(message)
 
 
 def run(work: Awaitable[Any]) -> Any:

@@ -9,7 +9,7 @@ from jobrunner.protocol.locks import Acquire, AnyOutcome, Granted, Release
 from tests.support.lock_invariants import broken_locks
 
 
-class Bench:
+class LockHarness:
     """A lock service with named `clients`. Each request uses the client's next sequence number by default."""
 
     def __init__(self, **limits: int) -> None:

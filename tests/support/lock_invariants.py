@@ -21,10 +21,10 @@ def _clients(service: LockService) -> Iterator[str]:
     if {session.key: id for id, session in live.items()} != service.clients.by_key:
         yield "sessions by key disagree with the live ones"
     for session in live.values():
-        if any(number < session.lowest for number in session.answers):
+        if any(number < session.lowest for number in session.responses):
             yield f"client {session.id}: an answer is kept that it has acknowledged"
-        if len(session.answers) > service.limits.unanswered_max:
-            yield f"client {session.id}: {len(session.answers)} answers are kept"
+        if len(session.responses) > service.limits.unanswered_max:
+            yield f"client {session.id}: {len(session.responses)} answers are kept"
 
 
 def _lock(service: LockService, lock: NamedLock) -> Iterator[str]:

@@ -33,7 +33,7 @@ def _broken(state: MasterState) -> Iterator[str]:
             yield f"{id}: notices of a job that is forgotten, or none"
         if any(one.event not in state.outbox.wanted.get(one.sink, ()) for one in notices):
             yield f"{id}: notices that no sink wants"
-    for id, lock in state.guards.locks.items():
+    for id, lock in state.external_locks.locks.items():
         owner = state.active.get(id)
         if lock.is_over != (owner is None) or (owner and owner.lacks_lock != (lock.state != ExternalLockState.HELD)):
             yield f"{id}: its lock at a guard is {lock}"
@@ -123,7 +123,7 @@ def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
         yield f"running {sorted(running)}, attempts {sorted(stage.running)}"
     if stage.started != sum(stage.ends.values()) + len(stage.attempts()):
         yield f"{stage.started} started, {sum(stage.ends.values())} ended, {len(stage.attempts())} running"
-    for partition, second in stage.extra.items():
+    for partition, second in stage.speculative.items():
         first = stage.running.get(partition)
         if first is None or first.session == second.session or first.token >= second.token:
             yield f"task {partition} has a second attempt {second}, and the first is {first}"

@@ -63,7 +63,7 @@ class Proxy:
     def cut(self) -> None:
         self._loop.call(self._open.clear)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         self._loop.call(self._open.set)
 
     def close(self) -> None:

@@ -41,7 +41,7 @@ class Disk:
         self.directory, self.files = directory, files
 
     def init(self) -> None:
-        init_store(self.directory, cluster_id="c", member=MEMBER, slot=1, members=MEMBERS, files=self.files)
+        init_store(self.directory, cluster_id="c", member=MEMBER, master_id=1, members=MEMBERS, files=self.files)
 
     def open(self, settings: RaftSettings = SETTINGS) -> Store:
         return Store.open(self.directory, settings, self.files)

@@ -54,7 +54,9 @@ class Group:
 
     def __init__(self, directory: Path, count: int, settings: RaftSettings = SETTINGS) -> None:
         self.settings = settings
-        self.members = tuple(Member(MemberId(f"m{slot}"), slot, f"h{slot}:1") for slot in range(1, count + 1))
+        self.members = tuple(
+            Member(MemberId(f"m{master_id}"), master_id, f"h{master_id}:1") for master_id in range(1, count + 1)
+        )
         self.directory = directory
         self.drivers: dict[MemberId, Driver] = {}
         self.machines: dict[MemberId, Counter] = {}
@@ -62,7 +64,11 @@ class Group:
         self.cut: set[MemberId] = set()
         for member in self.members:
             init_store(
-                str(directory / member.id), cluster_id="c", member=member.id, slot=member.slot, members=self.members
+                str(directory / member.id),
+                cluster_id="c",
+                member=member.id,
+                master_id=member.master_id,
+                members=self.members,
             )
 
     async def start(self, member: MemberId, *, campaign: bool = False, store: Store | None = None) -> Driver:

@@ -20,7 +20,7 @@ from jobrunner.raft.core.snapshot import Snapshot, encode_head
 SETTINGS = RaftSettings(heartbeat_ms=50, election_ms=500, sync_hang_ms=5_000)
 
 
-class Lowest:
+class MinimumRandom:
     def randint(self, a: int, b: int, /) -> int:
         return a
 
@@ -34,7 +34,7 @@ class InFlight(NamedTuple):
         return f"{self.sender} -> {self.to} {self.message}"
 
 
-class Kept:
+class StoredSnapshotStub:
     """A stored snapshot."""
 
     def __init__(self, snapshot: Snapshot) -> None:
@@ -88,15 +88,17 @@ class RaftGroup:
     engines: dict[MemberId, Engine] = field(default_factory=dict)
     network: list[InFlight] = field(default_factory=list)
     saving: dict[MemberId, tuple[Save, tuple[Send, ...]]] = field(default_factory=dict)
-    story: list[str] = field(default_factory=list)
+    trace: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.members = tuple(Member(MemberId(f"m{slot}"), slot, f"h{slot}:1") for slot in range(1, self.count + 1))
+        self.members = tuple(
+            Member(MemberId(f"m{master_id}"), master_id, f"h{master_id}:1") for master_id in range(1, self.count + 1)
+        )
         self._seen: dict[MemberId, tuple[str, int]] = {}
         for member in self.members:
             self.disks[member.id] = Disk([first_entry(self.members)])
             self.restart(member.id)
-        self.story.clear()
+        self.trace.clear()
 
     def join(self, member: MemberId) -> Engine:
         """Start a member from a fresh directory, unknown to the group."""
@@ -107,7 +109,7 @@ class RaftGroup:
         self.engines[member].change_members(wanted)
         self.pump(member)
 
-    def give_log(self, member: MemberId, terms: list[int], *, term: int | None = None) -> Engine:
+    def set_log(self, member: MemberId, terms: list[int], *, term: int | None = None) -> Engine:
         """Restart `member` with a log of the first entry and one entry for each of `terms`."""
         entries = entries_of_terms(self.members, terms)
         self.disks[member] = Disk(entries, HardState(term or entries[-1].term, None, 1))
@@ -119,7 +121,7 @@ class RaftGroup:
         self.saving.pop(member, None)
         self.network = [sent for sent in self.network if sent.to != member]
         log = load_log(list(disk.entries), self.settings)
-        engine = Engine(member=member, log=log, state=disk.state, settings=self.settings, rng=Lowest())
+        engine = Engine(member=member, log=log, state=disk.state, settings=self.settings, rng=MinimumRandom())
         self.engines[member] = engine
         self._seen[member] = (describe_role(engine), engine.commit_index)
         return engine
@@ -127,14 +129,14 @@ class RaftGroup:
     def pump(self, member: MemberId) -> None:
         """Collect an engine's output: put its messages in flight and record its pending save."""
         engine = self.engines[member]
-        self._tell(engine)
+        self._trace_changes(engine)
         engine.applied(engine.commit_index)
         ready = engine.ready()
-        self.story += [f"{member} may serve read {read.number} at {read.index}" for read in ready.reads]
+        self.trace += [f"{member} may serve read {read.number} at {read.index}" for read in ready.reads]
         self._put(member, ready.send_now)
         if ready.save is not None:
             self.saving[member] = (ready.save, ready.after_persist)
-            self.story.append(f"{member} saves {describe_save(ready.save)}")
+            self.trace.append(f"{member} saves {describe_save(ready.save)}")
 
     def save(self, member: MemberId) -> None:
         """Make the pending save durable."""
@@ -142,7 +144,7 @@ class RaftGroup:
         self.disks[member].write(save)
         self._put(member, after)
         if save.snapshot is not None:
-            self.engines[member].installed(Kept(save.snapshot))
+            self.engines[member].installed(StoredSnapshotStub(save.snapshot))
         else:
             self.engines[member].saved()
         self.pump(member)
@@ -150,7 +152,7 @@ class RaftGroup:
     def deliver(self, sent: InFlight) -> None:
         if sent in self.network:
             self.network.remove(sent)
-        self.story.append(str(sent))
+        self.trace.append(str(sent))
         self.engines[sent.to].step(sent.sender, sent.message)
         self.pump(sent.to)
 
@@ -190,7 +192,10 @@ class RaftGroup:
         term = engine.log.term_at(engine.applied_index)
         assert term is not None
         engine.compact(
-            Kept(Snapshot(engine.applied_index, term, engine.log.memberships.at(engine.applied_index), b"state")), 0
+            StoredSnapshotStub(
+                Snapshot(engine.applied_index, term, engine.log.memberships.at(engine.applied_index), b"state")
+            ),
+            0,
         )
         engine.log.compact(engine.applied_index)  # Also discards entries retained for responsive followers.
 
@@ -205,13 +210,13 @@ class RaftGroup:
     def _put(self, sender: MemberId, sends: tuple[Send, ...]) -> None:
         self.network += [InFlight(sender, send.to, send.message) for send in sends]
 
-    def _tell(self, engine: Engine) -> None:
+    def _trace_changes(self, engine: Engine) -> None:
         seen, now = self._seen[engine.member], (describe_role(engine), engine.commit_index)
         self._seen[engine.member] = now
         if seen[0] != now[0]:
-            self.story.append(f"{engine.member} is {now[0]}")
+            self.trace.append(f"{engine.member} is {now[0]}")
         if seen[1] != now[1]:
-            self.story.append(f"{engine.member} commits {now[1]}")
+            self.trace.append(f"{engine.member} commits {now[1]}")
 
 
 def describe_role(engine: Engine) -> str:

@@ -35,18 +35,18 @@ class RaftScript:
     def run(self, line: str) -> str:
         """Run one command and return its output."""
         name, *words = line.split()
-        self.group.story.clear()
+        self.group.trace.clear()
         try:
             lines = getattr(self, "do_" + name.replace("-", "_"))(*words)
         except JobrunnerError as error:
             lines = [f"{type(error).__name__}: {error}"]
-        return "\n".join((lines or []) + self.group.story) or "ok"
+        return "\n".join((lines or []) + self.group.trace) or "ok"
 
     def do_members(self, count: str, append_bytes_max: str = "65536") -> None:
         self.group = RaftGroup(int(count), replace(SETTINGS, append_bytes_max=int(append_bytes_max)))
 
     def do_log(self, member: str, *terms: str) -> None:
-        self.group.give_log(MemberId(member), [int(term) for term in terms])
+        self.group.set_log(MemberId(member), [int(term) for term in terms])
 
     def do_term(self, member: str, term: str) -> None:
         self.group.disks[MemberId(member)].state = HardState(int(term), None, 1)
@@ -86,8 +86,8 @@ class RaftScript:
         self.group.join(MemberId(member))
 
     def do_add(self, member: str, new: str) -> None:
-        slot = int(new[1:])
-        self.group.change(MemberId(member), AddLearner(Member(MemberId(new), slot, f"h{slot}:1")))
+        master_id = int(new[1:])
+        self.group.change(MemberId(member), AddLearner(Member(MemberId(new), master_id, f"h{master_id}:1")))
 
     def do_promote(self, member: str, peer: str) -> None:
         self.group.change(MemberId(member), Promote(MemberId(peer)))
@@ -102,18 +102,18 @@ class RaftScript:
         self.group.save(MemberId(member))
 
     def do_deliver(self, link: str, kind: str = "") -> list[str]:
-        batch = self._under_way(link, kind)
+        batch = self._in_flight(link, kind)
         for sent in batch:
             self.group.deliver(sent)
         return [] if batch else ["nothing is under way"]
 
     def do_repeat(self, link: str, kind: str = "") -> None:
-        for sent in self._under_way(link, kind):
+        for sent in self._in_flight(link, kind):
             self.group.deliver(sent)
             self.group.network.append(sent)
 
     def do_drop(self, link: str, kind: str = "") -> list[str]:
-        batch = self._under_way(link, kind)
+        batch = self._in_flight(link, kind)
         for sent in batch:
             self.group.network.remove(sent)
         return [f"lost: {sent}" for sent in batch] or ["nothing is under way"]
@@ -130,7 +130,7 @@ class RaftScript:
             lines.append(f"{line}, log [{terms}]{group}")
         return lines
 
-    def _under_way(self, link: str, kind: str) -> list[InFlight]:
+    def _in_flight(self, link: str, kind: str) -> list[InFlight]:
         sender, to = link.split("->")
         return [
             sent

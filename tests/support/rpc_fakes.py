@@ -29,12 +29,12 @@ class Answer(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     data: bytes = b""
 
 
-class Leads(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class LeaderPush(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     epoch: int
     address: str
 
 
-_decoder = msgspec.msgpack.Decoder(Ask | Answer | Leads)
+_decoder = msgspec.msgpack.Decoder(Ask | Answer | LeaderPush)
 decode: Callable[[bytes], msgspec.Struct] = _decoder.decode
 
 SETTINGS = Settings(

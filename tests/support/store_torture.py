@@ -36,7 +36,7 @@ torture = [pytest.mark.torture, pytest.mark.skipif(not os.environ.get("JOBRUNNER
 
 
 @dataclass
-class Field:
+class Testbed:
     cluster: LocalCluster
     faults: Faults
     text: Text
@@ -61,7 +61,7 @@ class Field:
         assert status.not_promised
         path = status.output.partition("://")[2]
         assert counts_of(self.store, path, status.id) == self.text.counts
-        listed = [f"{path}/{place_of(part)}" for part in read_manifest(self.store, path)["parts"]]
+        listed = [f"{path}/{relative_path(part)}" for part in read_manifest(self.store, path)["parts"]]
         assert self.store.list_files(path) == sorted([f"{path}/_SUCCESS", *listed]) and self.store.uploads(path) == []
 
 
@@ -76,7 +76,7 @@ def read_manifest(store: ObjectStore, path: str) -> dict[str, Any]:
     return json.loads(store.read(f"{path}/_SUCCESS")[0])  # type: ignore[no-any-return]
 
 
-def place_of(part: dict[str, Any]) -> str:
+def relative_path(part: dict[str, Any]) -> str:
     """Return a part's path relative to the output."""
     return part.get("path") or part["name"]  # type: ignore[no-any-return]
 
@@ -85,7 +85,7 @@ def count_parts(store: ObjectStore, path: str, manifest: dict[str, Any]) -> dict
     """Return the counts in all parts, which must exist and match the manifest."""
     counts: Counter[str] = Counter()
     for part in manifest["parts"]:
-        data = store.read(f"{path}/{place_of(part)}")[0]
+        data = store.read(f"{path}/{relative_path(part)}")[0]
         assert len(data) == part["bytes"], f"{part['name']} is not what was committed"
         for line in data.decode().splitlines():
             word, count = line.split("\t")
@@ -152,7 +152,7 @@ class Poller:
 
 
 @contextmanager
-def field_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Field]:
+def testbed_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Testbed]:
     """Run a cluster whose daemons, like this process, locate the store's server through `env`."""
     faults = Faults(root / "faults")
     text = make_text(root / "in", files=2, lines=50)
@@ -163,14 +163,14 @@ def field_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Field]:
         for file in text.directory.iterdir():
             store.put(f"test/words/{file.name}", file.read_bytes())
         with cluster_for(root, workers=3, slots=1, env={**faults.env, **env}) as cluster:
-            yield Field(cluster, faults, text, store, scheme)
+            yield Testbed(cluster, faults, text, store, scheme)
     finally:
         os.environ.clear()
         os.environ.update(before)
 
 
 @contextmanager
-def ready(field: Field) -> Iterator[None]:
+def ready(field: Testbed) -> Iterator[None]:
     """Prepare for a test: ensure that every daemon is running and that no earlier fault is still armed."""
     field.faults.clear()
     make_ready(field.cluster, workers=2)

@@ -35,7 +35,7 @@ SECRET = "c" * 64
 NOW = 1_800_000_000.0
 
 
-def make_guard(generations: Mapping[str, int] = {}, wall: float = NOW) -> Authorizer:
+def make_authorizer(generations: Mapping[str, int] = {}, wall: float = NOW) -> Authorizer:
     async def generation(user: str) -> int:
         return generations.get(user, 0)
 

@@ -43,12 +43,12 @@ class Worker:
         self.core.tick(100.0)
         self._sequence = itertools.count(1)
 
-    def tell(self, *items: Instruction, epoch: int = 3) -> list[todo.Action]:
+    def instruct(self, *items: Instruction, epoch: int = 3) -> list[todo.Action]:
         return self.core.instruct(Instruct(Epoch(epoch), SessionId(7), next(self._sequence), list(items)))
 
     def run(self, *items: Start, timeout_s: float = 10.0) -> list[todo.Action]:
         """Start and prepare attempts, and return the resulting actions."""
-        self.tell(*items)
+        self.instruct(*items)
         return [action for item in items for action in self.core.prepared(item.token, timeout_s)]
 
 

@@ -146,7 +146,7 @@ class FakeMaster:
         self.session_over = False
         self.keep = True  # The response to offered blocks.
         self.mute = False  # Respond to everything with Unavailable.
-        self.encloses = False
+        self.piggybacks = False
         self.asked: list[str] = []  # Requests for blobs, map outputs and winners.
         self.beat_ms = 50
         self.session = 100
@@ -171,27 +171,33 @@ class FakeMaster:
     def token(self) -> int:
         return next(self._tokens)
 
-    def tell(self, *items: Instruction, ask: bool = False) -> None:
-        message = Instruct(Epoch(self.epoch), SessionId(self.session), next(self._sequence), list(items), ask=ask)
-        if self.encloses:
-            message = self._enclose(message)
+    def instruct(self, *items: Instruction, wants_heartbeat: bool = False) -> None:
+        message = Instruct(
+            Epoch(self.epoch),
+            SessionId(self.session),
+            next(self._sequence),
+            list(items),
+            wants_heartbeat=wants_heartbeat,
+        )
+        if self.piggybacks:
+            message = self._piggyback(message)
         for connection in self._connections:
             connection.push(message)
 
-    def _enclose(self, message: Instruct) -> Instruct:
+    def _piggyback(self, message: Instruct) -> Instruct:
         """Piggyback everything that the worker would otherwise request."""
-        answers: dict[Token, MapOutputs | Winners] = {}
+        responses: dict[Token, MapOutputs | Winners] = {}
         for item in message.items:
             if isinstance(item, Start) and item.reads:
-                answers[item.token] = self._map_outputs(GetMapOutputs(item.attempt.job, item.reads, item.version))
+                responses[item.token] = self._map_outputs(GetMapOutputs(item.attempt.job, item.reads, item.version))
             elif isinstance(item, Start) and item.kind is TaskKind.PUBLISH:
-                answers[item.token] = self._winners(GetWinners(item.attempt.job))
-        return msgspec.structs.replace(message, blobs=tuple(self.blobs.values()), answers=answers)
+                responses[item.token] = self._winners(GetWinners(item.attempt.job))
+        return msgspec.structs.replace(message, blobs=tuple(self.blobs.values()), responses=responses)
 
     async def do(self, job: FakeJob, kind: TaskKind, partition: int = 0, **options: int) -> Ended:
         """Run one attempt and wait for it to finish."""
         start = job.start(self.token(), kind, partition, **options)
-        self.tell(start)
+        self.instruct(start)
         return await self.end_of(start)
 
     async def end_of(self, start: Start) -> Ended:

@@ -63,7 +63,7 @@ def find_modules(
         else:
             search.need(name)
     modules = search.finish()
-    return modules, sorted(name for name in installed if _is_here(name))
+    return modules, sorted(name for name in installed if _is_installed_here(name))
 
 
 def is_local_module(name: str) -> bool:
@@ -184,7 +184,7 @@ class _ModuleSearch:
         return None if search is None else PathFinder.find_spec(name, search)
 
 
-def _is_here(name: str) -> bool:
+def _is_installed_here(name: str) -> bool:
     """Return True if `name` is a third-party top-level module installed here, and hence required on workers."""
     if name in sys.stdlib_module_names or name == jobrunner.__name__:
         return False

@@ -58,7 +58,7 @@ def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, *, bytes_max: int, 
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     files = _side_files(job, bytes_max)
     requirements = _requirements(job)
-    texts = _texts(snapshot.codes, modules)
+    texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.reuse_processes)
     sizes = {module.name: len(module.source) for module in modules}
     sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
@@ -97,7 +97,7 @@ def _requirements(job: JobDefinition) -> Requirements | None:
     return read_requirements(job)
 
 
-def _texts(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:
+def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:
     """Return the source of functions defined outside the job's modules, such as in notebook cells, for tracebacks."""
     known = {module.file for module in modules}
     files = {code.co_filename for code in codes}

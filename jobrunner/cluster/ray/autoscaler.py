@@ -29,7 +29,7 @@ from jobrunner.cluster.ray.daemon import (
     DaemonStatus,
     files_of_others,
     home_of,
-    is_founded,
+    is_bootstrapped,
     read_files,
     write_files,
 )
@@ -62,7 +62,7 @@ logger = logging.getLogger(__name__)
 
 AUTOSCALER = "-scaler-0"  # Suffix of the actor's name.
 REASON = "not needed, or its node is to go"  # Marks the autoscaler's own drains, so that it leaves others alone.
-_REACH_S = 30.0
+_CONNECT_S = 30.0
 _CALL_TIMEOUT_S = 5.0  # Timeout for actor calls.
 _PAUSE_S = 1.0
 
@@ -84,13 +84,13 @@ class Autoscaler:
     def stop(self) -> None:
         """Stop scaling. After this returns, no worker is added or removed."""
         self._stopping.set()
-        self._thread.join(_REACH_S)
+        self._thread.join(_CONNECT_S)
         self._request_nodes([])
 
     # --- the thread --------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        while not is_founded(read_files(self._home)):
+        while not is_bootstrapped(read_files(self._home)):
             if files := files_of_others(self._spec):
                 write_files(self._home, files)
             elif self._stopping.wait(_PAUSE_S):
@@ -107,7 +107,7 @@ class Autoscaler:
 
     async def _scale(self, cluster: ClusterDir) -> None:
         section = cluster.settings().ray
-        async with group_of(cluster, _REACH_S) as group:
+        async with group_of(cluster, _CONNECT_S) as group:
             while not self._stopping.is_set():
                 leaving = await asyncio.to_thread(draining_nodes)
                 if section.workers_max or leaving:
@@ -120,28 +120,28 @@ class Autoscaler:
         `leaving` maps draining nodes to the seconds until Ray removes them.
         """
         section = cluster.settings().ray
-        info = await group.masters.call(GetCluster(), deadline_s=_REACH_S)
+        info = await group.masters.call(GetCluster(), deadline_s=_CONNECT_S)
         assert isinstance(info, ClusterInfo), info
         actors = await asyncio.to_thread(actors_of, cluster)
-        going = await asyncio.to_thread(_on_leaving_nodes, actors, leaving) if leaving else {}
-        await _lead_elsewhere(group, info, _of_role(going, "master"))
+        draining = await asyncio.to_thread(_on_draining_nodes, actors, leaving) if leaving else {}
+        await _transfer_leadership(group, info, _of_role(draining, "master"))
         worker_actors = _of_role(actors, "worker")
-        workers = self._workers(worker_actors, info.workers, _of_role(going, "worker"), time.monotonic())
+        workers = self._workers(worker_actors, info.workers, _of_role(draining, "worker"), time.monotonic())
         leave_s = section.leave_ms / 1000
         if not section.workers_max:
-            await self._carry_out(cluster, group, plan_moves(workers, leave_s), worker_actors)
+            await self._apply_plan(cluster, group, plan_moves(workers, leave_s), worker_actors)
             return
         active = info.jobs.get(JobState.RUNNING, 0) + info.jobs.get(JobState.QUEUED, 0)
         queued = sum(map(open_tasks, await _jobs(group))) if active else 0
         limits = Limits(section.workers_min, section.workers_max, cluster.file.slots, section.idle_ms / 1000, leave_s)
         plan = plan_workers(workers, queued, limits)
-        await self._carry_out(cluster, group, plan, worker_actors)
+        await self._apply_plan(cluster, group, plan, worker_actors)
         placed = sum(worker.live for worker in workers)
         bundles = [worker_bundle(cluster)] * plan.wanted if plan.wanted > placed else []
         await asyncio.to_thread(self._request_nodes, bundles)
 
     def _workers(
-        self, actors: dict[int, Any], infos: list[WorkerInfo], going: dict[int, float], now: float
+        self, actors: dict[int, Any], infos: list[WorkerInfo], node_deadlines: dict[int, float], now: float
     ) -> list[Worker]:
         known = {info.id: info for info in infos if info.state != "lost"}
         workers = []
@@ -152,12 +152,12 @@ class Autoscaler:
             draining = info is not None and info.state == "draining" and info.reason == REASON
             workers.append(
                 Worker(number, info is not None, len(info.running) if info else 0, info.needed if info else 0, draining,
-                       0.0 if busy else now - since, number in going, going.get(number, math.inf))
+                       0.0 if busy else now - since, number in node_deadlines, node_deadlines.get(number, math.inf))
             )  # fmt: skip
         self._idle_since = {number: since for number, since in self._idle_since.items() if number in actors}
         return workers
 
-    async def _carry_out(self, cluster: ClusterDir, group: Group, plan: Plan, actors: dict[int, Any]) -> None:
+    async def _apply_plan(self, cluster: ClusterDir, group: Group, plan: Plan, actors: dict[int, Any]) -> None:
         for number in plan.start:
             actors[number] = await asyncio.to_thread(daemon_actor, cluster, "worker", number)
             logger.info("added worker %d", number)
@@ -166,7 +166,7 @@ class Autoscaler:
             self._started.add(number)
         for number, on in [*((n, True) for n in plan.drain), *((n, False) for n in plan.resume)]:
             with contextlib.suppress(Refused):  # The worker has just exited.
-                await group.masters.call(DrainWorker(number, on, REASON), deadline_s=_REACH_S)
+                await group.masters.call(DrainWorker(number, on, REASON), deadline_s=_CONNECT_S)
                 logger.info("worker %d %s", number, "drains" if on else "is needed again")
         for number in plan.move:
             await asyncio.to_thread(_end, actors[number], restart=True)
@@ -200,7 +200,7 @@ async def _jobs(group: Group) -> list[JobStatus]:
     jobs: list[JobStatus] = []
     last: JobId | None = None
     while True:
-        page = await group.masters.call(ListJobs(after=last), deadline_s=_REACH_S)
+        page = await group.masters.call(ListJobs(after=last), deadline_s=_CONNECT_S)
         assert isinstance(page, JobList), page
         jobs, last = jobs + page.jobs, page.last
         if not page.more:
@@ -212,7 +212,7 @@ def _of_role(by_name: dict[str, T], role: str) -> dict[int, T]:
     return {int(name.rpartition("-")[2]): value for name, value in by_name.items() if f"-{role}-" in name}
 
 
-def _on_leaving_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dict[str, float]:
+def _on_draining_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dict[str, float]:
     """Return the actors on draining nodes by name, with the seconds until each node is removed."""
     ray = import_ray()
     calls = {name: actor.status.remote() for name, actor in actors.items() if not name.endswith(AUTOSCALER)}
@@ -226,13 +226,13 @@ def _on_leaving_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dict
     return seconds
 
 
-async def _lead_elsewhere(group: Group, info: ClusterInfo, going: Collection[int]) -> None:
+async def _transfer_leadership(group: Group, info: ClusterInfo, draining: Collection[int]) -> None:
     """Transfer leadership to another node if the leader's node is draining."""
     followers = [master.id for master in info.masters if master.role == "follower"]
-    better = better_leader(info.leader, followers, going)
+    better = better_leader(info.leader, followers, draining)
     if better is not None:
         with contextlib.suppress(Refused, Unavailable):  # The next `_reconcile` retries.
-            await group.masters.call(TransferLeadership(better), deadline_s=_REACH_S)
+            await group.masters.call(TransferLeadership(better), deadline_s=_CONNECT_S)
             logger.info("transferred leadership to master %d from %s, whose node is draining", better, info.leader)
 
 
@@ -240,7 +240,7 @@ def _end(actor: Any, *, restart: bool = False) -> None:
     """Stop a worker's daemon and kill its actor. With `restart`, Ray restarts the actor on another node."""
     ray = import_ray()
     with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
-        ray.get(actor.stop.remote(), timeout=_REACH_S)
+        ray.get(actor.stop.remote(), timeout=_CONNECT_S)
     ray.kill(actor, no_restart=not restart)
 
 

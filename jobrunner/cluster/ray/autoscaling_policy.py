@@ -28,13 +28,13 @@ class Worker(msgspec.Struct, frozen=True):
     needed: int = 0  # Map outputs that reduce tasks still need. Known only while draining.
     draining: bool = False  # True only for drains requested by the autoscaler.
     idle_s: float = 0.0  # Time spent idle or without a node.
-    node_goes: bool = False
+    node_draining: bool = False
     left_s: float = math.inf  # Time until its node is removed, if Ray gave a deadline.
 
     def may_stop(self, leave_s: float) -> bool:
         """Return True if the worker is no longer needed or its node is about to be removed."""
         done = self.draining and not self.running and not self.needed
-        return self.live and (done or (self.node_goes and self.left_s <= leave_s))
+        return self.live and (done or (self.node_draining and self.left_s <= leave_s))
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -54,18 +54,18 @@ def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Pl
     tasks = running + queued
     wanted = min(limits.most, max(limits.least, -(-tasks // limits.slots)))
     plan = Plan(wanted)
-    plan.drain.extend(w.number for w in workers if w.node_goes and w.live and not w.draining)
+    plan.drain.extend(w.number for w in workers if w.node_draining and w.live and not w.draining)
     plan.stop.extend(w.number for w in workers if w.may_stop(limits.leave_s))
-    staying = [w for w in workers if not w.node_goes and not w.draining]
-    missing = wanted - len(staying)
+    remaining = [w for w in workers if not w.node_draining and not w.draining]
+    missing = wanted - len(remaining)
     if missing > 0:
-        back = sorted(w.number for w in workers if w.draining and w.live and not w.node_goes)[:missing]
+        back = sorted(w.number for w in workers if w.draining and w.live and not w.node_draining)[:missing]
         plan.resume.extend(back)
         plan.stop[:] = [number for number in plan.stop if number not in back]
         taken = {w.number for w in workers}
         free = (number for number in range(len(taken) + missing) if number not in taken)
         plan.start.extend(number for number, _ in zip(free, range(missing - len(back)), strict=False))
-    idle = sorted((w for w in staying if not w.running and w.idle_s >= limits.idle_s), key=lambda w: -w.number)
+    idle = sorted((w for w in remaining if not w.running and w.idle_s >= limits.idle_s), key=lambda w: -w.number)
     for worker in idle[: max(0, -missing)]:
         (plan.drain if worker.live else plan.stop).append(worker.number)
     return plan
@@ -74,15 +74,15 @@ def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Pl
 def plan_moves(workers: Collection[Worker], leave_s: float) -> Plan:
     """Plan for a fixed-size cluster, whose workers only move off draining nodes."""
     plan = Plan(len(workers))
-    plan.drain.extend(w.number for w in workers if w.node_goes and w.live and not w.draining)
-    plan.move.extend(w.number for w in workers if w.node_goes and w.may_stop(leave_s))
+    plan.drain.extend(w.number for w in workers if w.node_draining and w.live and not w.draining)
+    plan.move.extend(w.number for w in workers if w.node_draining and w.may_stop(leave_s))
     return plan
 
 
-def better_leader(leader: int | None, followers: Collection[int], going: Collection[int]) -> int | None:
+def better_leader(leader: int | None, followers: Collection[int], draining: Collection[int]) -> int | None:
     """Return the master that should take over from a leader on a draining node, or None for no change.
 
     Masters on draining nodes remain voters, and are replaced only once they are lost.
     """
-    staying = sorted(set(followers) - set(going))
-    return staying[0] if leader in going and staying else None
+    remaining = sorted(set(followers) - set(draining))
+    return remaining[0] if leader in draining and remaining else None

@@ -84,7 +84,7 @@ def cluster_file(files: dict[str, bytes]) -> ClusterFile:
     return msgspec.json.decode(files[CLUSTER_FILE], type=ClusterFile)
 
 
-def is_founded(files: dict[str, bytes]) -> bool:
+def is_bootstrapped(files: dict[str, bytes]) -> bool:
     """Return True if all masters' directories have been created, so that daemons may run with these files."""
     return bool(files) and all(daemon.founded or daemon.joins for daemon in cluster_file(files).masters)
 
@@ -96,7 +96,7 @@ def write_files(home: Path, files: dict[str, bytes], *, overwrite: bool = False)
     are rewritten for this node. cluster.json is written last because it marks a cluster directory.
     """
     with locked(home, wait_s=LOCK_S):
-        if not overwrite and is_founded(read_files(home)):
+        if not overwrite and is_bootstrapped(read_files(home)):
             return
         for name in sorted(files, key=lambda name: name == CLUSTER_FILE):
             write_private(home / name, files[name])
@@ -115,11 +115,11 @@ logger = logging.getLogger(__name__)
 
 # Exit statuses that a restart would only repeat.
 FINAL_STATUSES = frozenset({CorruptData.exit_status, StorageFailed.exit_status, LogTooNew.exit_status})
-_PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0  # Initial and maximum restart backoff.
+_BACKOFF_S, _BACKOFF_S_MAX = 0.1, 5.0  # Initial and maximum restart backoff.
 _STOP_S = 15.0  # Grace period between SIGTERM and SIGKILL.
 _CALL_TIMEOUT_S = 5.0  # Timeout for calls to other actors.
 _CHECK_S = 1.0  # Interval for polling for the cluster's files.
-_REACH_S = 30.0  # Timeout for reaching the masters.
+_CONNECT_S = 30.0  # Timeout for reaching the masters.
 
 
 class DaemonSpec(msgspec.Struct, frozen=True):
@@ -219,7 +219,7 @@ class DaemonActor:
     def files(self) -> dict[str, bytes]:
         """Return the cluster's files on this node, or an empty dict unless the cluster is founded."""
         files = read_files(self._home)
-        return files if is_founded(files) else {}
+        return files if is_bootstrapped(files) else {}
 
     def status(self) -> DaemonStatus:
         process = self._process
@@ -284,7 +284,7 @@ class DaemonActor:
             self._wanted.wait(_CHECK_S)
         if self._spec.role == "master":
             self._replace_lost_master()
-        pause_s = _PAUSE_S
+        pause_s = _BACKOFF_S
         while not self._stopping.is_set():
             if not self.files() and not self._recover_files():
                 return
@@ -298,7 +298,7 @@ class DaemonActor:
                 logger.critical("%s %d ended with status %d: see %s", self._spec.role, self._spec.number, self._status,
                                 self._log_path())  # fmt: skip
                 return
-            pause_s = _PAUSE_S if time.monotonic() - began > _PAUSE_S_MAX else min(2 * pause_s, _PAUSE_S_MAX)
+            pause_s = _BACKOFF_S if time.monotonic() - began > _BACKOFF_S_MAX else min(2 * pause_s, _BACKOFF_S_MAX)
             self._stopping.wait(pause_s)
 
     def _start_new(self, files: dict[str, bytes]) -> None:
@@ -344,7 +344,7 @@ class DaemonActor:
         if self._spec.role != "master" or self._was_replaced or self._stopping.is_set():
             return False
         try:
-            wait_for_quorum(ClusterDir.read(self._home), reach_s=_REACH_S)
+            wait_for_quorum(ClusterDir.read(self._home), reach_s=_CONNECT_S)
         except JobrunnerError as error:
             logger.warning(
                 "master %d is not replaced, because the others are unreachable: %s", self._spec.number, error
@@ -367,12 +367,12 @@ class DaemonActor:
         while cluster.master(self._spec.number).joins and not self._stopping.is_set():
             try:
                 replace_lost_master(
-                    cluster, self._spec.number, reach_s=_REACH_S, log=lambda line: logger.info("%s", line)
+                    cluster, self._spec.number, reach_s=_CONNECT_S, log=lambda line: logger.info("%s", line)
                 )
                 return
             except JobrunnerError as error:
                 logger.warning("master %d does not vote yet: %s", self._spec.number, error)
-                self._stopping.wait(_PAUSE_S_MAX)
+                self._stopping.wait(_BACKOFF_S_MAX)
 
     def _was_restarted(self) -> bool:
         ray: Any = importlib.import_module("ray")

@@ -21,7 +21,7 @@ from jobrunner.system import process_alive, process_started
 _HEAD_S = 120.0  # Startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
-_REACH_S = 3.0  # Connect timeout for Ray's GCS.
+_CONNECT_S = 3.0  # Connect timeout for Ray's GCS.
 _HANDSHAKE_S = 10.0  # Timeout for the GCS's first response.
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
 _SETTINGS_FRAME = 4
@@ -139,7 +139,7 @@ def is_reachable(address: str) -> bool:
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536 or address.startswith("ray://"):
         raise SpecError(f"--ray: found {address!r}, allowed: the host:port of a running Ray's GCS")
     try:
-        with socket.create_connection((host, int(port)), _REACH_S) as connection:
+        with socket.create_connection((host, int(port)), _CONNECT_S) as connection:
             if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
                 return True
             connection.settimeout(_HANDSHAKE_S)

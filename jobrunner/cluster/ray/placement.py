@@ -179,7 +179,7 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
     except ValueError:
         group, homes = _new_group(cluster, count, []), directories(cluster)
         ref.bundles = assign_bundles(_nodes_of(group, count), homes, count)
-        if homes and not _are_mostly_home(_nodes_of(group, count), homes, ref.bundles):
+        if homes and not _are_mostly_on_own_nodes(_nodes_of(group, count), homes, ref.bundles):
             group = _bound_group(cluster, group, homes, count)
             warnings = ["masters are bound to the nodes that have their directories: if one of these is lost for good, "
                         "`cluster down` and `cluster up --ray` place a new master elsewhere"]  # fmt: skip
@@ -211,7 +211,7 @@ def assign_bundles(nodes: Sequence[str], homes: Mapping[str, set[int]], count: i
     return [chosen[number] if number in chosen else free.pop(0) for number in range(count)]
 
 
-def _are_mostly_home(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: Sequence[int]) -> bool:
+def _are_mostly_on_own_nodes(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: Sequence[int]) -> bool:
     """Return True if a majority of the masters are on the nodes that store their directories."""
     at_home = sum(number in homes.get(nodes[bundle], set()) for number, bundle in enumerate(bundles))
     return 2 * at_home > len(bundles)
@@ -301,7 +301,7 @@ def directories(cluster: ClusterDir) -> dict[str, set[int]]:
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     ray = import_ray()
-    check = ray.remote(num_cpus=0)(_masters_here)
+    check = ray.remote(num_cpus=0)(_local_masters)
     root = cluster.settings().ray.directory
     calls = [
         check.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)).remote(
@@ -315,7 +315,7 @@ def directories(cluster: ClusterDir) -> dict[str, set[int]]:
     }
 
 
-def _masters_here(root: str, cluster_id: str) -> tuple[str, list[tuple[int, str]]]:
+def _local_masters(root: str, cluster_id: str) -> tuple[str, list[tuple[int, str]]]:
     """Return this node's id and the (id, UUID) of each master with a directory here. Runs as a Ray task."""
     ray: Any = importlib.import_module("ray")
     node = ray.get_runtime_context().get_node_id()

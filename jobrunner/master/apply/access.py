@@ -130,7 +130,7 @@ def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
                 yield stage, requirement(job, stage, first)
 
 
-def able_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
+def eligible_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
     """Yield the live workers that are large enough for a task and not known to violate its requirement.
 
     A draining worker counts only while it is still running attempts of the job.
@@ -156,7 +156,7 @@ def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
     if not job.exclusions.has_any or state.sessions.all_drain():
         return None
     open_ones = open_requirements(job)
-    return next((needed for stage, needed in open_ones if not any(able_workers(state, job, stage, needed))), None)
+    return next((needed for stage, needed in open_ones if not any(eligible_workers(state, job, stage, needed))), None)
 
 
 # --- worker reports ---------------------------------------------------------------------------------------------------
@@ -211,8 +211,8 @@ def choose_unreachable(state: MasterState, job: JobRecord) -> None:
     # A reader that blames many workers is probably at fault itself.
     few = min(SOURCES_MAX, max(1, len(state.sessions.live) // 3))
     readers = list(exclusions.cut_off.values())
-    complaints = Counter(source.id for reader in readers if len(reader.sources) <= few for source in reader.sources)
-    agreed = [source for source, count in complaints.items() if count > 1]
+    reports = Counter(source.id for reader in readers if len(reader.sources) <= few for source in reader.sources)
+    agreed = [source for source, count in reports.items() if count > 1]
     for_one_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
     for choice in (agreed, [], *for_one_reader):
         exclusions.unreachable = choice
@@ -241,7 +241,7 @@ def forget_worker(state: MasterState, job: JobRecord, session: WorkerSession) ->
 # --- stranded jobs ---------------------------------------------------------------------------------------------------
 
 
-def is_outcome_open(job: JobRecord) -> bool:
+def is_outcome_unknown(job: JobRecord) -> bool:
     """Return whether the output may have been published without any worker reporting it."""
     return job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) and _has_begun(job.commit_stages[_PUBLISH])
 
@@ -260,14 +260,14 @@ def _denials_of(job: JobRecord, needed: Requirement) -> list[tuple[DeniedWorker,
 def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement) -> int:
     """Return how long a stranded job should wait. The result is 0 unless a worker or its storage may recover."""
     rules = job.submit.rules
-    if is_outcome_open(job):
+    if is_outcome_unknown(job):
         return rules.commit_timeout_ms
     if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
         if _has_begun(job.commit_stages[_CLEANUP]):
             return 0  # Cleanup deletes the proof of access, so a lost cleanup report is indistinguishable from this.
         if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
             return 0
-    if _may_return(state, job, needed):
+    if _may_recover(state, job, needed):
         return rules.access_timeout_ms
     lost = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
     if DenialKind.TEMPORARY in lost:
@@ -275,7 +275,7 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
     return min(_REMOUNT_MS, rules.access_timeout_ms) if lost - {DenialKind.CHANGED} else 0
 
 
-def _may_return(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
+def _may_recover(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
     """Return whether a possibly eligible worker is lost, is draining, or restarted before its mount was ready."""
     exclusions = job.exclusions
     missing = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
@@ -309,20 +309,20 @@ def give_up(state: MasterState, job: JobRecord) -> None:
     if needed is None:
         return
     output = job.submit.output
-    problem = f"no worker can {describe_requirement(job, needed)}: {describe_lacking(state, job, needed)}"
+    problem = f"no worker can {describe_requirement(job, needed)}: {describe_ineligible(state, job, needed)}"
     if job.ended:
         is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
         if is_set_up and (job.phase == JobPhase.COMMITTED or not _has_begun(job.commit_stages[_CLEANUP])):
             job.cleanup_error = f"no worker can access {output}; `jobrunner gc` deletes temporary files there"
         _end_clean_up(state, job)
-    elif is_outcome_open(job):
-        leave_outcome_open(state, job, problem)
+    elif is_outcome_unknown(job):
+        fail_with_unknown_outcome(state, job, problem)
     else:
         job.error = job.error or _stranded_error(state, job, needed, problem)
         state.move_job(job, JobEvent.GIVE_UP)
 
 
-def leave_outcome_open(state: MasterState, job: JobRecord, problem: str) -> None:
+def fail_with_unknown_outcome(state: MasterState, job: JobRecord, problem: str) -> None:
     """Fail a job whose publication no worker can finish or roll back. Its staged files are kept."""
     advice = f"run `jobrunner recover {job.submit.output}` on a host that can access it"
     job.error = JobError(UNKNOWN_OUTCOME_ERROR, f"the output may or may not be published: {problem}; {advice}")
@@ -343,7 +343,7 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
         return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
     attempt, paths = denials[-1][0].attempt, {denial.path for _, denial in denials}
     differs = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
-    if differs and len(paths) == 1 and _confirmed(job) >> min(paths) & 1 and not _may_return(state, job, needed):
+    if differs and len(paths) == 1 and _confirmed(job) >> min(paths) & 1 and not _may_recover(state, job, needed):
         message = f"{problem}; inputs must not change while the job runs"
         return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
     advice = "use storage that the workers share with the submitter; `jobrunner doctor URL` tests it"
@@ -355,7 +355,7 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
 # --- status messages --------------------------------------------------------------------------------------------------
 
 
-def describe_lacking(state: MasterState, job: JobRecord, needed: Requirement) -> str:
+def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement) -> str:
     """List some of the workers that do not meet a requirement, each with its reason."""
     rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]

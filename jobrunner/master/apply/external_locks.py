@@ -17,31 +17,31 @@ from jobrunner.protocol.values import EndCause, TaskKind
 
 def add_lock(state: MasterState, submit: SubmitJob) -> None:
     """Make a new job wait for the external lock on its output."""
-    state.guards.put(submit.job, ExternalLock(submit.guard, submit.output, state.at_ms))
+    state.external_locks.put(submit.job, ExternalLock(submit.guard, submit.output, state.at_ms))
     state.jobs[submit.job].lacks_lock = True
 
 
-def doubt_locks(state: MasterState) -> None:
+def mark_locks_in_doubt(state: MasterState) -> None:
     """Mark all held locks as in doubt after a leader change, since the old leader may have failed long ago."""
-    for id, lock in list(state.guards.locks.items()):
+    for id, lock in list(state.external_locks.locks.items()):
         if lock.state == ExternalLockState.HELD:
             _change(state, id, lock, ExternalLockState.IN_DOUBT, "for which a new leader asks")
 
 
 def record_external_lock(state: MasterState, command: RecordExternalLock) -> None:
-    guards = state.guards
-    if command.session != guards.sessions.get(command.guard, ""):
-        guards.begin_session(command.guard, command.session)
-        for id, lock in guards.of(command.guard).items():
+    external_locks = state.external_locks
+    if command.session != external_locks.sessions.get(command.guard, ""):
+        external_locks.begin_session(command.guard, command.session)
+        for id, lock in external_locks.of(command.guard).items():
             if lock.state != ExternalLockState.WAITING:
                 _change(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
-    for response in command.answers:
-        wanted = guards.locks.get(response.job)
+    for response in command.responses:
+        wanted = external_locks.locks.get(response.job)
         if wanted is None or wanted.guard != command.guard:
             continue
         if response.state is None:
             if wanted.is_over:
-                guards.remove(response.job)
+                external_locks.remove(response.job)
             continue
         _change(state, response.job, wanted, response.state, response.detail)
         job = state.active.get(response.job)
@@ -53,7 +53,7 @@ def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLock
     after = lock.after(now, detail, state.at_ms)
     if after == lock:
         return
-    state.guards.put(id, after)
+    state.external_locks.put(id, after)
     job = state.active.get(id)
     if job is None:
         return

@@ -85,7 +85,7 @@ def _restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) 
 def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_announced: bool = False) -> None:
     """Drop the attempts of a worker whose session has ended, and recompute its map output where still needed."""
     worker = f"worker {session.name} ({session.address})"
-    state.chronicle.add(state.at_ms, worker, "lost", reason)
+    state.event_log.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
     is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
     counts = state.level >= HOSTS_LEVEL and not (is_announced or state.sessions.is_draining(session))
@@ -96,7 +96,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
         state.drop_attempt(running, EndCause.LOST_WORKER, cause, number=session.name)
     state.assigned.end_session(session.id)
     if culprit is not None:
-        _give_up_culprit(state, culprit)
+        _fail_culprit(state, culprit)
     for job in state.active.values():
         if job.phase == JobPhase.RUNNING:
             for stage, count in _rerun_outputs_at(state, job, session.id):
@@ -137,7 +137,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     return task if len(job.losses[task.stage][task.partition]) >= job.submit.rules.losses_max else None
 
 
-def _give_up_culprit(state: MasterState, attempt: AttemptId) -> None:
+def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:
     job = state.jobs[attempt.job]
     stage = job.stage(attempt.stage)
     assert stage is not None
@@ -149,7 +149,7 @@ def _give_up_culprit(state: MasterState, attempt: AttemptId) -> None:
         "task fails, or raise attempt.losses_max"
     )
     if stage.spec.kind == TaskKind.RETRACT:
-        access.leave_outcome_open(state, job, message)
+        access.fail_with_unknown_outcome(state, job, message)
     else:
         state.give_up_task(job, stage, JobError(EndCause.LOST_WORKER, message, str(attempt.task), str(attempt)))
 
@@ -187,7 +187,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     readers = job.stages.get(reader.stage)
     for running in readers.attempts_of(reader.partition) if readers is not None else ():
         if running.attempt == reader:
-            state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_some(lost)}")
+            state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_list_attempts(lost)}")
             if is_tracked and broken:
                 access.cut_off(state, job, running.session, broken)
                 evacuate_unreachable(state, job)
@@ -222,7 +222,7 @@ def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt
     return True
 
 
-def _some(lost: list[AttemptId]) -> str:
+def _list_attempts(lost: list[AttemptId]) -> str:
     shown = ", ".join(str(attempt) for attempt in lost[:3])
     return shown if len(lost) <= 3 else f"{shown} and {len(lost) - 3} more"
 
@@ -232,7 +232,7 @@ def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[in
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         kept_max = job.submit.attempts_kept_max
-        job.story.add_of_task(stage.spec.name, partition, state.at_ms, "output lost", kept_max=kept_max)
+        job.history.add_of_task(stage.spec.name, partition, state.at_ms, "output lost", kept_max=kept_max)
     if partitions:
         stage.version += len(partitions)
         job.version += len(partitions)

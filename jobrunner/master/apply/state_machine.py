@@ -16,7 +16,7 @@ from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, Ses
 from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access, lost_output, transitions
-from jobrunner.master.apply.external_locks import add_lock, doubt_locks, record_external_lock, stop_publication
+from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.state.commands import (
     HOSTS_LEVEL,
     Assign,
@@ -147,8 +147,8 @@ def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
     if entry.epoch < state.epoch:
         return NotLeader("proposed by a leader that has since been replaced", leader="")
     state.at_ms = entry.at_ms
-    if entry.epoch != state.epoch and state.guards.locks:
-        doubt_locks(state)
+    if entry.epoch != state.epoch and state.external_locks.locks:
+        mark_locks_in_doubt(state)
     state.epoch = entry.epoch
     state.service.names.granted.clear()
     try:
@@ -182,7 +182,7 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
     if replaced is not None:
         lost_output.worker_lost(state, replaced, "its directory registered again")
     state.assigned.begin_session(session.id, session.slots, session.capacity)
-    state.chronicle.add(state.at_ms, state.describe_worker(session.id), "joined")
+    state.event_log.add(state.at_ms, state.describe_worker(session.id), "joined")
     return session.id
 
 
@@ -205,7 +205,7 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
     for session in sessions:
         if state.sessions.is_draining(session) != command.on:
             what = "draining" if command.on else "working again"
-            state.chronicle.add(state.at_ms, state.describe_worker(session.id), what, command.reason)
+            state.event_log.add(state.at_ms, state.describe_worker(session.id), what, command.reason)
         state.sessions.drain(session, on=command.on, reason=command.reason)
     state.assigned.mark_changed(session.id for session in sessions)
     return [session.id for session in sessions if state.sessions.is_draining(session)]
@@ -493,11 +493,11 @@ def _raise_level(state: MasterState, command: RaiseLevel) -> Result:
 
 
 def _record_event(state: MasterState, command: RecordEvent) -> Result:
-    state.chronicle.add(state.at_ms, command.who, command.what, command.cause)
+    state.event_log.add(state.at_ms, command.who, command.what, command.cause)
     return None
 
 
-def _change_nothing(state: MasterState, command: HashState | StopMaster) -> Result:
+def _no_op(state: MasterState, command: HashState | StopMaster) -> Result:
     """Leave the state unchanged. These commands are handled by the corruption check."""
     return None
 
@@ -533,8 +533,8 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     SetSinks: _set_sinks,
     RecordNotification: _record_notification,
     RecordExternalLock: record_external_lock,
-    HashState: _change_nothing,
-    StopMaster: _change_nothing,
+    HashState: _no_op,
+    StopMaster: _no_op,
     RaiseLevel: _raise_level,
     RecordEvent: _record_event,
 }

@@ -45,7 +45,7 @@ def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> bool:
     return True
 
 
-def explain_misfit(schema: str, item: OutputDone) -> str:
+def describe_schema_mismatch(schema: str, item: OutputDone) -> str:
     """Return the error message for tables that `widen_schema` rejected."""
     misfit = next(file for file in item.files if file.schema and merge_schemas(schema, file.schema) is None)
     return (
@@ -200,7 +200,7 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
     if not widen_schema(job, stage, item):
-        message = explain_misfit(job.schema_of(stage), item)
+        message = describe_schema_mismatch(job.schema_of(stage), item)
         state.fail_job(job, JobError("schema", message, str(item.attempt.task), str(item.attempt)))
         return Verdict.GONE
     sealed = SealedOutput(item.attempt.attempt, item.token, reporter, item.files, item.input_digest)
@@ -348,10 +348,10 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     state.end_running(job, stage, running, item.cause)
     worker, session = state.describe_worker(reporter), state.sessions.live[reporter]
     job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
-    is_useless = item.cause in FAILS_JOB or _fails_again(state, job, stage, reporter, item)
+    is_useless = item.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, item)
     job.add_unsuccessful(
         AttemptInfo(item.attempt, item.token, running.kind, item.cause, session.address, item.message, item.traceback,
-                    item.tail, item.place, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
+                    item.tail, item.position, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
                     worker_id=session.name, record=item.record)
     )  # fmt: skip
     if is_tracked and access.deny(state, job, stage, item.attempt, session, item.denials):
@@ -364,7 +364,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     stage.faults[partition] = stage.faults.get(partition, 0) + 1
     if stage.faults[partition] >= job.submit.faults_max or is_useless:
         error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
-                         item.place, item.record)  # fmt: skip
+                         item.position, item.record)  # fmt: skip
         state.give_up_task(job, stage, error)
         if is_tracked and stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
             access.deny(
@@ -384,17 +384,17 @@ def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAtte
     return host is not None
 
 
-def _fails_again(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:
+def _is_repeated_failure(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:
     """Return whether the task has already failed with the same error on the same record.
 
     If so, the record or the function is at fault and a retry would fail too. With several workers, the earlier failure
     must come from a different one. Tasks that read map output have no record position; their message contains the key.
     """
-    if item.cause != EndCause.EXCEPTION or (item.place is None and stage.spec.reads_splits):
+    if item.cause != EndCause.EXCEPTION or (item.position is None and stage.spec.reads_splits):
         return False
     here = state.address_of(reporter) if len(state.sessions.live) > 1 else None
     return any(
-        (one.state, one.place, one.message) == (item.cause, item.place, item.message)
+        (one.state, one.position, one.message) == (item.cause, item.position, item.message)
         and one.attempt.task == item.attempt.task
         and one.worker != here
         for one in job.unsuccessful

@@ -18,7 +18,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state
 
 VERSION = 1
-TOKENS_A_SECOND = 1 << 20  # Upper bound on the rate at which a group issues tokens.
+TOKENS_PER_SECOND = 1 << 20  # Upper bound on the rate at which a group issues tokens.
 TOKEN_MAX = 1 << 53
 _MAGIC = b"JRBACKUP"
 _HEAD = struct.Struct("<8sHIQ")
@@ -54,29 +54,29 @@ def encode_backup(backup: Backup) -> bytes:
     return b"".join((head, digest.digest(), meta, backup.state))
 
 
-def decode_backup(data: bytes, place: str) -> Backup:
+def decode_backup(data: bytes, source: str) -> Backup:
     """Decode a backup file. Raises CorruptData if it is damaged, or LogTooNew if a newer version wrote it."""
     start = _HEAD.size + _DIGEST_BYTES
     if len(data) < start or not data.startswith(_MAGIC):
-        raise CorruptData(f"{place} is not a backup of the masters' state", path=place)
+        raise CorruptData(f"{source} is not a backup of the masters' state", path=source)
     _, version, meta_length, length = _HEAD.unpack_from(data)
     if version > VERSION:
-        raise LogTooNew(f"{place}: backup version {version}; this program knows {VERSION}", path=place)
+        raise LogTooNew(f"{source}: backup version {version}; this program knows {VERSION}", path=source)
     body = memoryview(data)[start:]
     digest = hashlib.sha256(data[: _HEAD.size])
     digest.update(body)
     if len(body) != meta_length + length or digest.digest() != data[_HEAD.size : start]:
-        raise CorruptData(f"{place}: the backup is damaged or truncated", path=place)
+        raise CorruptData(f"{source}: the backup is damaged or truncated", path=source)
     try:
         about = msgspec.msgpack.decode(body[:meta_length], type=BackupInfo)
     except msgspec.MsgspecError as error:
-        raise LogTooNew(f"{place}: the backup has a newer format ({error})", path=place) from None
+        raise LogTooNew(f"{source}: the backup has a newer format ({error})", path=source) from None
     return Backup(about, bytes(body[meta_length:]))
 
 
-def state_of(backup: Backup, place: str) -> MasterState:
+def state_of(backup: Backup, source: str) -> MasterState:
     """Restore the state of a backup. Raises CorruptData, LogTooNew."""
-    return decode_state(backup.state, place)
+    return decode_state(backup.state, source)
 
 
 def reset_for_new_group(state: MasterState, now_ms: int) -> None:
@@ -88,8 +88,8 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
 
     Raises Refused if the system clock is implausible.
     """
-    floor = now_ms // 1000 * TOKENS_A_SECOND
-    if not 0 < floor < TOKEN_MAX - TOKENS_A_SECOND:
+    floor = now_ms // 1000 * TOKENS_PER_SECOND
+    if not 0 < floor < TOKEN_MAX - TOKENS_PER_SECOND:
         raise Refused(f"the system clock is implausible: it reads {now_ms} ms since 1970")
     state.locks.last_token = max(state.locks.last_token, floor)
     state.at_ms = now_ms  # The timestamp of the resulting events in job histories.

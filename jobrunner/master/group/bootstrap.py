@@ -2,7 +2,7 @@
 
     GET /testimony/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
 
-A new directory stores its own id in `founding.json`. When the group is bootstrapped, the ids of the other new
+A new directory stores its own id in `record.json`. When the group is bootstrapped, the ids of the other new
 directories are added to the file.
 """
 
@@ -25,7 +25,7 @@ from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.raft.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
 from jobrunner.raft.driver import Driver
-from jobrunner.raft.storage.store import FOUNDING_FILE, Store
+from jobrunner.raft.storage.store import BOOTSTRAP_FILE, Store
 from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
@@ -42,16 +42,16 @@ _WAIT_FOR_ALL_S = 10.0  # How long a new group waits for all its masters before 
 _REMIND_S = 10.0
 
 
-class Founding(msgspec.Struct, frozen=True):
+class BootstrapRecord(msgspec.Struct, frozen=True):
     """The content of founding.json."""
 
     directory: str
     heard: dict[MemberId, str] = {}
 
     @classmethod
-    def read(cls, directory: Path) -> "Founding":
+    def read(cls, directory: Path) -> "BootstrapRecord":
         """Read the file. The id is "" if a launcher created all masters' directories together."""
-        path = directory / FOUNDING_FILE
+        path = directory / BOOTSTRAP_FILE
         try:
             return msgspec.json.decode(path.read_bytes(), type=cls)
         except FileNotFoundError:
@@ -63,11 +63,13 @@ class Founding(msgspec.Struct, frozen=True):
         """Write the file and sync it."""
         files = RealFiles()
         files.make_dir(str(directory))
-        write_atomically(os.path.join(directory, FOUNDING_FILE), msgspec.json.encode(self) + b"\n", files=files)
+        write_atomically(os.path.join(directory, BOOTSTRAP_FILE), msgspec.json.encode(self) + b"\n", files=files)
         files.sync_dir(str(directory.parent))
 
 
-async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str]) -> dict[MemberId, PeerStatus]:
+async def fetch_peer_statuses(
+    http: HttpSession, member: MemberId, others: Mapping[MemberId, str]
+) -> dict[MemberId, PeerStatus]:
     """Fetch each peer's status for `member`. Peers that do not respond promptly are omitted."""
 
     async def one(address: str) -> PeerStatus | None:
@@ -78,21 +80,21 @@ async def ask(http: HttpSession, member: MemberId, others: Mapping[MemberId, str
             logger.debug("no peer status from %s: %s", address, error)
             return None
 
-    answers = await asyncio.gather(*(one(address) for address in others.values()))
-    return {other: answer for other, answer in zip(others, answers, strict=True) if answer is not None}
+    responses = await asyncio.gather(*(one(address) for address in others.values()))
+    return {other: response for other, response in zip(others, responses, strict=True) if response is not None}
 
 
-async def check_promises(config: MasterConfig, store: Store) -> None:
+async def check_no_lost_state(config: MasterConfig, store: Store) -> None:
     """Raise CorruptData if this directory has lost votes or entries that another master has on record."""
     named = {one.id: one.address for one in store.log.memberships.current.members.values()}
     others = {one: address for one, address in named.items() if one != config.member}
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
-        peers = await ask(http, config.member, others)
+        peers = await fetch_peer_statuses(http, config.member, others)
     finally:
         await http.close()
     check_not_outdated(
-        str(config.directory), config.slot, peers.values(), term=store.state.term, last_index=store.log.last_index
+        str(config.directory), config.master_id, peers.values(), term=store.state.term, last_index=store.log.last_index
     )
 
 
@@ -102,14 +104,14 @@ class PeerStatusHandler:
     def __init__(self, config: MasterConfig, driver: Driver) -> None:
         self._config = config
         self._driver = driver
-        self._founding = Founding.read(config.directory)
+        self._record = BootstrapRecord.read(config.directory)
 
-    async def answer(self, request: web.Request) -> web.Response:
+    async def handle(self, request: web.Request) -> web.Response:
         member = MemberId(request.match_info["member"])
         term, index = self._driver.acknowledged_by(member)
         # A joining master has no log yet.
         new = self._config.member if self._driver.status().last_index == 0 else ""
-        peers = PeerStatus(new=new, heard=self._founding.heard.get(member, ""), term=term, index=index)
+        peers = PeerStatus(new=new, heard=self._record.heard.get(member, ""), term=term, index=index)
         return web.Response(body=msgspec.json.encode(peers))
 
 
@@ -135,11 +137,11 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     The master does not vote in the meantime. If the result is BOOTSTRAP, founding.json lists the other new directories.
     Raises SpecError if the port is in use.
     """
-    founding = Founding.read(config.directory)
-    if not founding.directory:
-        founding = Founding(uuid.uuid4().hex)
-        founding.write(config.directory)
-    if founding.heard:  # The process exited before writing its first log record.
+    record = BootstrapRecord.read(config.directory)
+    if not record.directory:
+        record = BootstrapRecord(uuid.uuid4().hex)
+        record.write(config.directory)
+    if record.heard:  # The process exited before writing its first log record.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
     peers: dict[MemberId, PeerStatus] = {}
@@ -151,28 +153,30 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
             f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in peers
         ]
         waits = f" and waits for {', '.join(missing)}" if missing else ""
-        return f"master {config.slot} is new{waits}: a new group begins when its masters have found each other"
+        return f"master {config.master_id} is new{waits}: a new group begins when its masters have found each other"
 
-    async def answer(request: web.Request) -> web.Response:
-        heard = founding.heard.get(MemberId(request.match_info["member"]), "")
-        return web.Response(body=msgspec.json.encode(PeerStatus(new=founding.directory, heard=heard)))
+    async def handle(request: web.Request) -> web.Response:
+        heard = record.heard.get(MemberId(request.match_info["member"]), "")
+        return web.Response(body=msgspec.json.encode(PeerStatus(new=record.directory, heard=heard)))
 
     server = RpcServer(
         cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings,
-        handler=_NullHandler(), identity=config.member, name=f"master-{config.slot}",
+        handler=_NullHandler(), identity=config.member, name=f"master-{config.master_id}",
         host_names=[split_address(config.address)[0]], admit=lambda _: waits_for(),
     )  # fmt: skip
-    server.add_get(PATH + "{member}", answer)
+    server.add_get(PATH + "{member}", handle)
     await server.start(sock, host, port)
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         began = reminded = time.monotonic()
         while not stop.is_set():
-            peers |= await ask(http, config.member, others)
+            peers |= await fetch_peer_statuses(http, config.member, others)
             wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_S
-            admission = admit_new(founding.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
+            admission = admit_new(record.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
-                Founding(founding.directory, {one: answer.new for one, answer in peers.items()}).write(config.directory)
+                BootstrapRecord(record.directory, {one: response.new for one, response in peers.items()}).write(
+                    config.directory
+                )
             if admission is not Admission.WAIT:
                 return admission
             if time.monotonic() - reminded >= _REMIND_S:

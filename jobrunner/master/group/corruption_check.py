@@ -94,15 +94,15 @@ def _blocks(state: MasterState, source: str) -> Iterator[_Block]:
         return
     service = state.service
     yield _Block(1, _REST_COST, lambda first, last: _rest(state))
-    yield _several(service.clients.live, _ITEM_COST)
-    yield _several(service.names.locks, _LOCK_COST)
-    yield _several(service.names.of_client, _LOCK_COST)
-    yield _several(service.keys.items, _ITEM_COST)
+    yield _dict_block(service.clients.live, _ITEM_COST)
+    yield _dict_block(service.names.locks, _LOCK_COST)
+    yield _dict_block(service.names.of_client, _LOCK_COST)
+    yield _dict_block(service.keys.items, _ITEM_COST)
     history = service.keys.history
     yield _Block(len(history), _ITEM_COST, lambda first, last: list(islice(history, first, last)))
 
 
-def _several(values: dict[Any, Any], cost: int) -> _Block:
+def _dict_block(values: dict[Any, Any], cost: int) -> _Block:
     """Build a block from a dict's items. Order is significant, because `apply_entry` depends on it for some dicts."""
     return _Block(len(values), cost, lambda first, last: [_plain(item) for item in islice(values.items(), first, last)])
 
@@ -127,7 +127,7 @@ def _rest(state: MasterState) -> object:
         [(session, list(tokens)) for session, tokens in state.attempts.items()], list(locks.paths.items()),
         list(state.ended_counts.items()), state.blobs.names(), service.limits, list(service.clients.by_key.items()),
         service.clients.version, list(names.delayed.items()), names.forced, keys.revision, keys.bytes,
-        keys.history_bytes, keys.compacted, state.outbox, state.totals, state.guards,
+        keys.history_bytes, keys.compacted, state.outbox, state.totals, state.external_locks,
     )  # fmt: skip
 
 
@@ -135,7 +135,7 @@ def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_Block]:
     yield _Block(1, _JOB_COST, lambda first, last: _head(job))
     yield _Block(int(job.has_host_records), _JOB_COST, lambda first, last: (job.exclusions, job.losses))
     yield _Block(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
-    for events in (job.story.ordinary, job.story.notable):
+    for events in (job.history.ordinary, job.history.notable):
         yield _Block(len(events), _EVENT_COST, lambda first, last, e=events: e[first:last])  # type: ignore[misc]
     for stage in job.all_stages():
         if stage.started:
@@ -162,7 +162,7 @@ def _head(job: JobRecord) -> object:
     return (
         job.submit.job, job.submit.output, job.submit.plan, job.submit.code, job.phase, list(job.counters.items()),
         job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, counts,
-        job.story.count,
+        job.history.count,
     )  # fmt: skip
 
 
@@ -186,7 +186,7 @@ def _rows(stage: Stage, winners: Mapping[int, Any], first: int, last: int) -> ob
 
 
 KEPT_MAX = 16  # Hashes retained per master, so that a slow leader can still fetch them.
-AGAIN_MAX = 64  # Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
+RETRIES_MAX = 64  # Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
 
 
 class StateHash(msgspec.Struct, frozen=True):
@@ -204,15 +204,15 @@ class HashComparison(msgspec.Struct, frozen=True):
     undecided: bool = False
 
 
-def compare_hashes(voters: int, answers: Mapping[MemberId, StateHash], own: StateHash) -> HashComparison:
+def compare_hashes(voters: int, responses: Mapping[MemberId, StateHash], own: StateHash) -> HashComparison:
     """Compare the hashes of all masters, including the leader's `own`.
 
     Hashes from another program version or for another entry are ignored.
     """
     comparable = {
-        member: answer.hash
-        for member, answer in answers.items()
-        if (answer.index, answer.version) == (own.index, own.version)
+        member: response.hash
+        for member, response in responses.items()
+        if (response.index, response.version) == (own.index, own.version)
     }
     counts = Counter(comparable.values())
     if len(counts) < 2:
@@ -298,5 +298,5 @@ class CorruptionCheck:
             return False
         self._inconclusive = False
         self._again_at = now + self._pause_s
-        self._pause_s = min(2 * self._pause_s, AGAIN_MAX * self._check_s)
+        self._pause_s = min(2 * self._pause_s, RETRIES_MAX * self._check_s)
         return True

@@ -24,7 +24,7 @@ from jobrunner.raft.core.messages import Member
 
 logger = logging.getLogger(__name__)
 
-_PAUSES_S = (0.0, 0.05, 0.2, 0.8)  # Delay before each request, because a follower may be lagging.
+_BACKOFF_S = (0.0, 0.05, 0.2, 0.8)  # Delay before each request, because a follower may be lagging.
 _RESPONSE_BYTES_MAX = 4096
 
 Fetch = Callable[[str, str, int], Awaitable[bytes]]  # Called with address, path and bytes_max. Raises JobrunnerError.
@@ -60,7 +60,7 @@ class CorruptionMonitor:
     def restored(self) -> None:
         self._check.restored()
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def handle(self, request: web.Request) -> web.StreamResponse:
         index = request.match_info["index"]
         known = self._check.at(int(index)) if index.isascii() and index.isdigit() else None
         return web.Response(status=404) if known is None else web.Response(body=msgspec.json.encode(known))
@@ -92,7 +92,7 @@ class CorruptionMonitor:
     async def _compare(self, own: StateHash) -> None:
         members = list(self._members())
         found = await asyncio.gather(*(self._fetch_hash(member, own) for member in members))
-        hashes = {member.id: answer for member, answer in zip(members, found, strict=True) if answer is not None}
+        hashes = {member.id: response for member, response in zip(members, found, strict=True) if response is not None}
         comparison = compare_hashes(len(members), hashes, own)
         if comparison.undecided and not self._undecided:
             logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, hashes)
@@ -107,7 +107,7 @@ class CorruptionMonitor:
     async def _fetch_hash(self, member: Member, own: StateHash) -> StateHash | None:
         if member.id == self._member:
             return own
-        for pause_s in _PAUSES_S:
+        for pause_s in _BACKOFF_S:
             await asyncio.sleep(pause_s)
             try:
                 body = await self._fetch(member.address, f"/state-hash/{own.index}", _RESPONSE_BYTES_MAX)

@@ -34,17 +34,17 @@ from jobrunner.rpc.client import MasterClient
 logger = logging.getLogger(__name__)
 
 _CHECK_S = 1.0  # Time between checks for lost masters.
-_SILENT_S = 1.0  # A member that is unreachable for this long is lost if another one listens at its address.
-_ALONE_S = 3.0  # After this long without a leader, a master checks with its peers whether it is still a member.
+_UNRESPONSIVE_S = 1.0  # A member that is unreachable for this long is lost if another one listens at its address.
+_ISOLATED_S = 3.0  # After this long without a leader, a master checks with its peers whether it is still a member.
 
 
 def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
     """Return events for the masters that joined, were promoted or were removed."""
     known, found = ({one.member: one for one in group.masters} for group in (before, after))
     new = [one for id, one in found.items() if known.get(id) != one]
-    came = [(one, "votes" if one.votes else "joined as a learner") for one in new]
+    added = [(one, "votes" if one.votes else "joined as a learner") for one in new]
     gone = [(one, "removed") for id, one in known.items() if id not in found]
-    return [RecordEvent(f"master {one.id} ({one.address})", what) for one, what in came + gone]
+    return [RecordEvent(f"master {one.id} ({one.address})", what) for one, what in added + gone]
 
 
 class GroupMembership:
@@ -85,7 +85,7 @@ class GroupMembership:
 
     # --- requests to the leader --------------------------------------------------------------------------------------
 
-    async def answer(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
+    async def handle(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
         match message:
             case AddMaster():
                 return await self.add(message)
@@ -107,21 +107,21 @@ class GroupMembership:
         for one in (*members.voters, *members.learners):
             if one.id == wanted.member:
                 return await self.masters()
-            if one.slot == wanted.id and one in members.learners:
+            if one.master_id == wanted.id and one in members.learners:
                 # The old learner was lost before promotion, and the new one listens at its address.
                 if one.address == wanted.address:
                     await self._driver.remove(one.id)
                     continue
-                raise Refused(f"slot {wanted.id} has a learner, member {one.id}: remove that first", member=one.id)
-            if one.address == wanted.address and one.slot != wanted.id:
-                raise Refused(f"{wanted.address} is the address of master {one.slot}", member=one.id)
+                raise Refused(f"master {wanted.id} has a learner, member {one.id}: remove it first", member=one.id)
+            if one.address == wanted.address and one.master_id != wanted.id:
+                raise Refused(f"{wanted.address} is the address of master {one.master_id}", member=one.id)
         logger.info("adding master %d (member %s at %s)", wanted.id, wanted.member, wanted.address)
         return master_list(await self._driver.add_learner(Member(MemberId(wanted.member), wanted.id, wanted.address)))
 
     async def promote(self, member: MemberId) -> MasterList:
         """Promote a learner to voter. Raises Unavailable until it has caught up."""
         self._leading()
-        if self._votes(member):
+        if self._is_voter(member):
             return await self.masters()
         if any(one.member == member and not one.caught_up for one in self._driver.status().followers):
             raise Unavailable(f"{member} has not caught up yet")
@@ -131,24 +131,24 @@ class GroupMembership:
         except MemberBehind as error:
             raise Unavailable(str(error)) from None
         except MemberRefused:
-            if self._votes(member):  # A concurrent request promoted it.
+            if self._is_voter(member):  # A concurrent request promoted it.
                 return await self.masters()
             raise
 
     async def remove(self, member: MemberId) -> MasterList:
         self._leading()
-        if not self._belongs(member):
+        if not self._is_member(member):
             return await self.masters()
         await self._check_quorum(lambda voters: voters - {member}, member)
-        if not self._belongs(member):  # A concurrent request removed it.
+        if not self._is_member(member):  # A concurrent request removed it.
             return await self.masters()
         logger.info("removing member %s", member)
         return master_list(await self._driver.remove(member))
 
-    def _votes(self, member: MemberId) -> bool:
+    def _is_voter(self, member: MemberId) -> bool:
         return any(one.id == member for one in self._driver.status().members.voters)
 
-    def _belongs(self, member: MemberId) -> bool:
+    def _is_member(self, member: MemberId) -> bool:
         members = self._driver.status().members
         return any(one.id == member for one in (*members.voters, *members.learners))
 
@@ -159,22 +159,22 @@ class GroupMembership:
         could never commit again, not even to undo the change.
         """
         section = self._config.settings.raft
-        loop, answering, voters = asyncio.get_running_loop(), 0, set[MemberId]()
+        loop, responsive, voters = asyncio.get_running_loop(), 0, set[MemberId]()
         since = loop.time()
         while loop.time() - since < section.election_ms / 1000:
             await asyncio.sleep(section.heartbeat_ms / 1000)
             status, waited_ms = self._driver.status(), (loop.time() - since) * 1000
             voters = change({one.id for one in status.members.voters})
-            silent_ms = {one.member: one.answered_ms for one in status.followers if one.answered_ms is not None}
+            silent_ms = {one.member: one.responded_ms for one in status.followers if one.responded_ms is not None}
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
             heard = {one for one, silent in silent_ms.items() if silent < waited_ms - late_ms}
-            answering = len(voters & (heard | {self._config.member}))
-            if 2 * answering > len(voters):
+            responsive = len(voters & (heard | {self._config.member}))
+            if 2 * responsive > len(voters):
                 return
         self._leading()
         raise QuorumAtRisk(
-            f"of the {len(voters)} voters after this change, {answering} can be reached: no majority",
-            member=member, voters=len(voters), answering=answering,
+            f"of the {len(voters)} voters after this change, {responsive} can be reached: no majority",
+            member=member, voters=len(voters), responsive=responsive,
         )  # fmt: skip
 
     # --- automatic replacement ---------------------------------------------------------------------------------------
@@ -210,11 +210,11 @@ class GroupMembership:
 
     async def _replace(self, old: Member, new: Member) -> None:
         try:
-            logger.warning("master %d: member %s is lost, replacing it with %s", old.slot, old.id, new.id)
+            logger.warning("master %d: member %s is lost, replacing it with %s", old.master_id, old.id, new.id)
             await self.promote(new.id)
             await self.remove(old.id)
         except JobrunnerError as error:
-            logger.info("master %d is not replaced yet: %s", old.slot, error)
+            logger.info("master %d is not replaced yet: %s", old.master_id, error)
         finally:
             self._replacing = None
 
@@ -226,10 +226,10 @@ class GroupMembership:
         try:
             while True:
                 try:
-                    await others.call(AddMaster(config.slot, config.member, config.address))
+                    await others.call(AddMaster(config.master_id, config.member, config.address))
                     group = await others.call(GetMasters())
                     assert isinstance(group, MasterList), group
-                    lost = [one for one in group.masters if one.id == config.slot and one.votes]
+                    lost = [one for one in group.masters if one.id == config.master_id and one.votes]
                     if not lost:
                         await others.call(PromoteMaster(config.member))
                         return
@@ -247,7 +247,7 @@ class GroupMembership:
     async def _watch(self) -> None:
         """Detect whether this master was removed while it was down, in which case no peer would notify it."""
         while True:
-            await asyncio.sleep(_ALONE_S)
+            await asyncio.sleep(_ISOLATED_S)
             config, status = self._config, self._driver.status()
             named = any(one.id == config.member for one in status.members.reachable)
             if named and status.leader is not None:
@@ -259,7 +259,7 @@ class GroupMembership:
                 self._on_fatal(
                     CorruptData(
                         f"member {config.member} was removed from the group: {config.directory} cannot come back; "
-                        f"a new directory can: jobrunner masters add --slot {config.slot} "
+                        f"a new directory can: jobrunner masters add --id {config.master_id} "
                         f"--dir {Path(config.directory).parent}"
                     )
                 )
@@ -270,7 +270,7 @@ class GroupMembership:
             return None
         others = self._others()
         try:
-            group = await others.call(GetMasters(), deadline_s=_ALONE_S)
+            group = await others.call(GetMasters(), deadline_s=_ISOLATED_S)
         except JobrunnerError:
             return None
         finally:
@@ -303,13 +303,13 @@ def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member
         found = known.get(old.id)
         if found is None:
             continue
-        silent_s = led_s if found.answered_ms is None else found.answered_ms / 1000
+        silent_s = led_s if found.responded_ms is None else found.responded_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
-            if new.slot == old.slot and new.id != old.id and new.id in known:
-                timeout_s = min(after_s, _SILENT_S) if new.address == old.address else after_s
-                answered = known[new.id].answered_ms
-                answers = answered is not None and answered / 1000 < timeout_s
-                if silent_s >= timeout_s and answers and known[new.id].caught_up:
+            if new.master_id == old.master_id and new.id != old.id and new.id in known:
+                timeout_s = min(after_s, _UNRESPONSIVE_S) if new.address == old.address else after_s
+                responded = known[new.id].responded_ms
+                is_responsive = responded is not None and responded / 1000 < timeout_s
+                if silent_s >= timeout_s and is_responsive and known[new.id].caught_up:
                     return old, new
     return None
 
@@ -321,4 +321,4 @@ def when_replaced(lost: MasterMember, config: MasterConfig) -> str:
         return "when it has caught up"
     if after_ms:
         return f"when it has caught up and that member has been unreachable for {after_ms / 1000:g} s"
-    return f"only on request: jobrunner masters add --replace {config.slot} --dir {config.directory.parent}"
+    return f"only on request: jobrunner masters add --replace {config.master_id} --dir {config.directory.parent}"

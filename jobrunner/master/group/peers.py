@@ -29,14 +29,14 @@ _MEMBER_BYTES_MAX = 65_536
 
 
 class PeerAddress(msgspec.Struct, frozen=True):
-    slot: int
+    master_id: int
     address: str
 
 
 def master_list(members: Members) -> MasterList:
     """Convert the Raft membership to its client-facing form."""
-    peers = [MasterMember(one.slot, one.id, one.address, votes=True) for one in members.voters]
-    peers += [MasterMember(one.slot, one.id, one.address, votes=False) for one in members.learners]
+    peers = [MasterMember(one.master_id, one.id, one.address, votes=True) for one in members.voters]
+    peers += [MasterMember(one.master_id, one.id, one.address, votes=False) for one in members.learners]
     return MasterList(members.index, sorted(peers, key=lambda peer: (peer.id, peer.member)))
 
 
@@ -69,7 +69,7 @@ class Roster:
     def on_members(self, members: Members) -> None:
         """Adopt the membership from the log."""
         if members.voters:
-            self.peers = {one.id: PeerAddress(one.slot, one.address) for one in members.reachable}
+            self.peers = {one.id: PeerAddress(one.master_id, one.address) for one in members.reachable}
             self._leaving = {one.id for one in members.leaving}
         self.link()
         if not members.committed or not members.voters:
@@ -118,23 +118,23 @@ class Roster:
         peer = self.peers.get(member)
         return peer.address if peer is not None else self._unknown_peers.get(member, ("", 0))[0]
 
-    def slot_of(self, address: str) -> int | None:
-        return next((peer.slot for peer in self.peers.values() if peer.address == address), None)
+    def master_id_of(self, address: str) -> int | None:
+        return next((peer.master_id for peer in self.peers.values() if peer.address == address), None)
 
     def connected(self) -> dict[int, bool]:
         """Return the connection state of each other master, by master id."""
         others = [(member, peer) for member, peer in self.peers.items() if member != self._config.member]
-        return {peer.slot: self._links.connected(member) for member, peer in others}
+        return {peer.master_id: self._links.connected(member) for member, peer in others}
 
     def other_addresses(self) -> list[str]:
         return [peer.address for member, peer in self.peers.items() if member != self._config.member]
 
-    def voter_of(self, slot: int) -> MemberId:
+    def voter_of(self, master_id: int) -> MemberId:
         """Return the voter with this master id. Raises Refused if there is none."""
         for one in self.committed.masters:
-            if one.id == slot and one.votes:
+            if one.id == master_id and one.votes:
                 return MemberId(one.member)
-        raise Refused(f"master {slot} is not a voter")
+        raise Refused(f"master {master_id} is not a voter")
 
     # --- member status ---
 
@@ -155,7 +155,7 @@ class Roster:
                 self._infos[member] = info
                 return info
         except (JobrunnerError, msgspec.MsgspecError, json.JSONDecodeError) as error:
-            logger.debug("master %d: %s", peer.slot, error)
+            logger.debug("master %d: %s", peer.master_id, error)
         known = self._infos.get(member)
         pid = known.pid if known is not None else None
-        return MasterInfo(peer.slot, member, peer.address, pid, "down", 0, 0, 0)
+        return MasterInfo(peer.master_id, member, peer.address, pid, "down", 0, 0, 0)

@@ -53,8 +53,8 @@ class AccessWatch:
                 self._health.unreachable(id, access.unreachable_row(job, id).reason, now)
         if self._health.avoids_any:
             for stage, needed in access.open_requirements(job):
-                if not any(id in self._capacity.slots_of for id in access.able_workers(state, job, stage, needed)):
-                    self._health.release(access.able_workers(state, job, stage, needed))
+                if not any(id in self._capacity.slots_of for id in access.eligible_workers(state, job, stage, needed)):
+                    self._health.release(access.eligible_workers(state, job, stage, needed))
 
 
 def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float) -> AnyCommand | None:

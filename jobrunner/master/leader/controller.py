@@ -17,7 +17,7 @@ from jobrunner.master.leader.access_watch import AccessWatch
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.reconciler import Drops, WorkerReconciler
 from jobrunner.master.scheduling.capacity import WorkerCapacity
-from jobrunner.master.scheduling.fair_share import JobWatch, ShareMemory, SharingRules
+from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
 from jobrunner.master.scheduling.locality import InputLocator
 from jobrunner.master.scheduling.preemption import Preemptor
 from jobrunner.master.scheduling.scheduler import FailureTracker, Placer
@@ -136,7 +136,7 @@ def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
 # --- controller ------------------------------------------------------------------------------------------------------
 
 LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may have a free slot sooner.
-AHEAD_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.
+PREFETCH_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.
 ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
 _BLOBS_S = 1.0  # Interval between scans for orphaned blobs.
 LOST_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
@@ -200,7 +200,7 @@ class Controller:
         self._changed: dict[SessionId, None] = {}
         self._capacity = WorkerCapacity()
         self._watch = JobWatch()
-        self._sharing = ShareMemory(limits.sharing, now)
+        self._sharing = UsageHistory(limits.sharing, now)
         self._crowded: dict[SessionId, None] = {}
         self._run_ms: dict[tuple[JobId, StageName], float] = {}  # Median run time of the attempts of each stage.
         self._ran_s: dict[JobId, float] = {}  # Run time that was reported since the last tick.
@@ -344,7 +344,7 @@ class Controller:
                     self._changed[id] = None
             for attempt in self._stragglers.overtaken(state, id):
                 self.health.overtaken(id, str(attempt.task), now)
-            self._stragglers.judge(state, id, self.health.pace(id))
+            self._stragglers.find_stragglers(state, id, self.health.slowdown(id))
             self._update_capacity(state, id)
         return instructs
 
@@ -423,7 +423,7 @@ class Controller:
 
     def _placer(self, state: MasterState, now: float) -> Placer:
         return Placer(
-            state, self._capacity, self._watch, self._sharing, self._failures, self._locator, self._attempts_ahead,
+            state, self._capacity, self._watch, self._sharing, self._failures, self._locator, self._prefetch_depth,
             now=now, placements_max=self._limits.placements_max,
         )  # fmt: skip
 
@@ -460,8 +460,8 @@ class Controller:
         self._proposed.update(proposal.key for proposal in proposals)
         return proposals
 
-    def _attempts_ahead(self, job: JobRecord, stage: Stage) -> int:
-        """Return a stage's prefetch depth per slot: about AHEAD_MS of work if attempts are short, otherwise 0.
+    def _prefetch_depth(self, job: JobRecord, stage: Stage) -> int:
+        """Return a stage's prefetch depth per slot: about PREFETCH_MS of work if attempts are short, otherwise 0.
 
         Prefetching is off while tasks from a lost worker rerun, so that the masters know exactly which tasks were
         running if another worker is lost.
@@ -469,7 +469,7 @@ class Controller:
         ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
         if ms > LONG_MS or stage.spec.name in job.losses:
             return 0
-        return min(self._limits.queue_max, max(1, int(AHEAD_MS / max(ms, 0.1))))
+        return min(self._limits.queue_max, max(1, int(PREFETCH_MS / max(ms, 0.1))))
 
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_recorded:

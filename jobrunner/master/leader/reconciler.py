@@ -147,11 +147,11 @@ class WorkerReconciler(msgspec.Struct):
             self.sent[running.token] = sequence
         items += self._forgets(state.assigned.forgettable.get(session, {}), sequence, max(0, items_max - len(items)))
         _keep_only(self.asked, self.held)
-        ask = sequence in self.asked.values()
-        if not items and not ask:
+        wants_heartbeat = sequence in self.asked.values()
+        if not items and not wants_heartbeat:
             return None
         self.sequence = sequence
-        return Instruct(epoch, session, sequence, items, self.void, ask)
+        return Instruct(epoch, session, sequence, items, self.void, wants_heartbeat)
 
     def _forgets(self, forgettable: Mapping[JobId, None], sequence: int, count_max: int) -> list[Forget]:
         if self.forgotten.keys() == forgettable.keys():  # Fast path for the common case.

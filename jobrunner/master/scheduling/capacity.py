@@ -18,12 +18,12 @@ from jobrunner.master.state.resources import WorkerShape, slots_for, task_resour
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.values import ResourceRequest
 
-AHEAD_MAX = 8_192  # Queued attempts per worker. A heartbeat lists them all and must fit in a frame.
+PREFETCH_MAX = 8_192  # Queued attempts per worker. A heartbeat lists them all and must fit in a frame.
 
 
-def ahead_at(slots: int, depth: int) -> int:
+def prefetch_limit(slots: int, depth: int) -> int:
     """Return how many attempts may be queued at a worker, at `depth` per slot."""
-    return min(slots * depth, AHEAD_MAX)
+    return min(slots * depth, PREFETCH_MAX)
 
 
 def refill_at(slots: int, depth: int) -> int:
@@ -31,7 +31,7 @@ def refill_at(slots: int, depth: int) -> int:
 
     By then half of the queued attempts have started, so one log entry can assign many at once.
     """
-    return slots - 1 + ahead_at(slots, depth) // 2
+    return slots - 1 + prefetch_limit(slots, depth) // 2
 
 
 def workers_to_avoid(
@@ -101,7 +101,7 @@ class LeastLoaded:
 
     def __init__(self, capacity: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
         """Queue attempts only on workers for which `runs_short` is true; others may have no free slot for hours."""
-        self._capacity, self._depth, self._runs_short = capacity, depth, runs_short
+        self._capacity, self._depth, self._has_short_attempt = capacity, depth, runs_short
         self.fills = False  # When no slot is free, fill one worker's queue before starting on the next.
         slots_of = capacity.slots_of
         self._heap = [(used - slots_of[id], id) for id, used in capacity.free.items()]
@@ -121,7 +121,7 @@ class LeastLoaded:
 
     def count(self) -> int:
         """Return an upper bound on the number of attempts that can be placed."""
-        return sum(ahead_at(self._capacity.slots_of[id], self._depth) - over for over, id in self._heap)
+        return sum(prefetch_limit(self._capacity.slots_of[id], self._depth) - over for over, id in self._heap)
 
     def take(
         self, refuses: Callable[[SessionId], bool] | None = None, *, first: SessionId | None = None
@@ -141,13 +141,13 @@ class LeastLoaded:
                 heappop(heap)
                 continue
             slots, used = capacity.slots_of[id], capacity.attempts(id)
-            most = ahead_at(slots, self._depth)
+            most = prefetch_limit(slots, self._depth)
             if used - slots != over:  # Another selector placed an attempt on this worker.
                 if used - slots < most:
                     heapreplace(heap, (used - slots, id))
                 else:
                     heappop(heap)
-            elif over >= 0 and not self._runs_short(id):
+            elif over >= 0 and not self._has_short_attempt(id):
                 heappop(heap)
             elif refuses is not None and refuses(id):
                 passed.append(heappop(heap))
@@ -317,7 +317,7 @@ class FittingWorkers:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
         for id, task in list(self._capacity.held.items()):
-            needs = self._open_needs(task, id)
+            needs = self._assignable_request(task, id)
             slots = slots_for(needs, self._state.assigned.shape_of(id)) if needs is not None else 0
             if needs is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._capacity.held[id]
@@ -331,7 +331,7 @@ class FittingWorkers:
                 self.served.add(task.job)
         return placed
 
-    def _open_needs(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
+    def _assignable_request(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
         """Return a task's resource request, or None if the task cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
         stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None) if job else None

@@ -129,7 +129,7 @@ def sharing_rules(settings: Settings) -> SharingRules:
     return SharingRules(rules, settings.sharing.aging_ms / 1000, settings.sharing.preempt_ms / 1000)
 
 
-class ShareMemory:
+class UsageHistory:
     """Recent usage and wait times of queues, users and jobs.
 
     This is not replicated. A new leader simply starts with an empty history.
@@ -236,7 +236,7 @@ class FairOrder:
         self,
         jobs: Iterable[OpenJob],
         counts: SlotCounts,
-        memory: ShareMemory,
+        memory: UsageHistory,
         *,
         slots: int,
         now: float,
@@ -301,15 +301,15 @@ class FairOrder:
         if self._once:
             heapify(heap)
             return
-        before, eldest, since = self._memory.waits_since, -1, self._now - self._memory.rules.aging_s
+        before, oldest, since = self._memory.waits_since, -1, self._now - self._memory.rules.aging_s
         for position, (_, claimant) in enumerate(heap):
             if not claimant.slots:
                 at = self._waits_since[claimant.key] = before.get(claimant.key, self._now)
-                if at <= since and (at < since or eldest < 0):
-                    eldest, since = position, at
-        if eldest >= 0 and self._memory.aged_at.get(parent, -inf) <= self._now - self._memory.rules.aging_s:
-            claimant = heap[eldest][1]
-            heap[eldest] = ((0.0, 0.0, claimant.number), claimant)
+                if at <= since and (at < since or oldest < 0):
+                    oldest, since = position, at
+        if oldest >= 0 and self._memory.aged_at.get(parent, -inf) <= self._now - self._memory.rules.aging_s:
+            claimant = heap[oldest][1]
+            heap[oldest] = ((0.0, 0.0, claimant.number), claimant)
         heapify(heap)
 
     def first(self) -> Claimant | None:

@@ -102,7 +102,7 @@ class MapWindow:
     """A stage's next open maps by host, in reverse order. Some may have been assigned since."""
 
     def __init__(self, stage: Stage, locations: SplitLocations) -> None:
-        self._stage, self._started, self._open = stage, stage.started - stage.extras_started, stage.open_count
+        self._stage, self._started, self._open = stage, stage.started - stage.speculative_started, stage.open_count
         self.by_host: dict[DataHost, list[int]] = {}
         self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists; None when stale.
         for partition in reversed(stage.next_open(WINDOW)):
@@ -110,7 +110,7 @@ class MapWindow:
                 self.by_host.setdefault(host, []).append(partition)
 
     def is_current(self, stage: Stage) -> bool:
-        started = stage.started - stage.extras_started - self._started
+        started = stage.started - stage.speculative_started - self._started
         reopened = stage.open_count - (self._open - started)
         has_reopened = reopened * _REOPENED_PART >= min(WINDOW, stage.open_count)
         return stage is self._stage and started < WINDOW // 2 and not has_reopened
@@ -189,15 +189,15 @@ class DataLocalMaps:
     def is_exhausted(self) -> bool:
         return len(self._placed) >= self._stage.open_count
 
-    def take(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+    def take(self, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Place one more map, using at most `slots_max` slots. Return None if there is no capacity.
 
-        `places` is None if the job may have wide tasks.
+        `candidates` is None if the job may have wide tasks.
         """
         taken = None
         while self._retries and taken is None:
-            taken = self._take_task(self._retries.pop(), places, slots_max)
-        taken = taken or self._take_local(slots_max) or self._take_next(places, slots_max)
+            taken = self._take_task(self._retries.pop(), candidates, slots_max)
+        taken = taken or self._take_local(slots_max) or self._take_next(candidates, slots_max)
         if taken is not None:
             self._placed.add(taken[0])
         return taken
@@ -235,17 +235,22 @@ class DataLocalMaps:
             heappop(self._free)
         return None
 
-    def _take_next(self, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+    def _take_next(self, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Place the first open map that fits."""
         while (partition := self._next) is not None and self._passed < _PASSED_MAX:
             if partition in self._blocked:
                 self._passed += 1
             elif partition not in self._placed:
-                taken = self._take_task(partition, places, slots_max)
+                taken = self._take_task(partition, candidates, slots_max)
                 is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
-                if taken and places is not None and is_ordinary and (local := self._local_map(taken[1])) is not None:
+                if (
+                    taken
+                    and candidates is not None
+                    and is_ordinary
+                    and (local := self._local_map(taken[1])) is not None
+                ):
                     return local, taken[1], 1  # The map will be queued at that worker.
-                if taken or (places is not None and not places):
+                if taken or (candidates is not None and not candidates):
                     return taken
                 if is_ordinary:
                     if not others_may_differ(self._job, self._stage, partition):
@@ -258,7 +263,7 @@ class DataLocalMaps:
     def _is_ordinary(self, partition: int) -> bool:
         return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
 
-    def _take_task(self, partition: int, places: LeastLoaded | None, slots_max: float) -> Taken | None:
+    def _take_task(self, partition: int, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
         capacity, fitting = self._capacity, self._fitting
         needs = fitting.resource_request_of(self._job, self._stage, partition)
@@ -269,8 +274,8 @@ class DataLocalMaps:
         for id in near:
             if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):
                 return partition, id, slots
-        if places is not None:
-            chosen = places.take(avoided.__contains__)
+        if candidates is not None:
+            chosen = candidates.take(avoided.__contains__)
             return None if chosen is None else (partition, chosen, 1)
         if found := fitting.take(needs, slots_max, avoided.__contains__):
             return partition, *found

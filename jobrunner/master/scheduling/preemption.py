@@ -18,13 +18,13 @@ from math import inf
 
 from jobrunner.ids import JobId, SessionId, Token
 from jobrunner.master.scheduling.capacity import HeldWorker, WorkerCapacity, unfit_workers, workers_to_avoid
-from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, ShareMemory, slots_left
+from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, UsageHistory, slots_left
 from jobrunner.master.scheduling.scheduler import FailureTracker
 from jobrunner.master.state.commands import DropAttempts
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import needs_more, slots_for, task_resource_request
+from jobrunner.master.state.resources import needs_extra_resources, slots_for, task_resource_request
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause, ResourceRequest
 
@@ -36,7 +36,7 @@ _TAKEN_MAX = 256  # Maximum number of victims per search.
 class Preemptor:
     """The preemption policy, which tracks how long each job has been below its share."""
 
-    def __init__(self, capacity: WorkerCapacity, memory: ShareMemory, failures: FailureTracker) -> None:
+    def __init__(self, capacity: WorkerCapacity, memory: UsageHistory, failures: FailureTracker) -> None:
         self._capacity, self._memory, self._failures = capacity, memory, failures
         self._below_since: dict[JobId, float] = {}
         self._search_at = -inf
@@ -66,7 +66,7 @@ class VictimSearch:
     """A single search for attempts to preempt. Its slot counts reflect the preemptions chosen so far."""
 
     def __init__(
-        self, state: MasterState, capacity: WorkerCapacity, memory: ShareMemory, failures: FailureTracker
+        self, state: MasterState, capacity: WorkerCapacity, memory: UsageHistory, failures: FailureTracker
     ) -> None:
         self._state, self._capacity, self._memory, self._failures = state, capacity, memory, failures
         self._slots: Counter[_Path] = Counter()
@@ -132,7 +132,7 @@ class VictimSearch:
 
     def _is_below(self, job: JobRecord) -> bool:
         wants = self._open[job.submit.job] > 0 or bool(self._ahead.get(job.submit.job))
-        return wants and self._may_have(job, 1) and any(self._rivals(job))
+        return wants and self._may_have(job, 1) and any(self._competitors(job))
 
     def _may_have(self, job: JobRecord, more: int) -> bool:
         """Return whether a job may take more slots, excluding those reserved for wide tasks ahead of it."""
@@ -147,16 +147,16 @@ class VictimSearch:
     def _is_queue_full(self, job: JobRecord) -> bool:
         return self._slots[job.submit.queue,] >= self._queue_slots_max(job)
 
-    def _furthest_first(self, parent: _Path) -> list[_Path]:
+    def _most_over_share_first(self, parent: _Path) -> list[_Path]:
         if parent not in self._ranked:
             self._members[parent].sort(key=self._use, reverse=True)
             self._ranked.add(parent)
         return self._members[parent]
 
-    def _rivals(self, job: JobRecord) -> Iterator[tuple[_Path, _Path]]:
+    def _competitors(self, job: JobRecord) -> Iterator[tuple[_Path, _Path]]:
         """Yield each queue, user and job that owes this job a slot, with the job's own path at the same level."""
         for mine in _paths_of(job)[1 if self._is_queue_full(job) else 0 :]:
-            for rival in self._furthest_first(mine[:-1]):
+            for rival in self._most_over_share_first(mine[:-1]):
                 if self._use(rival) <= self._use(mine, 1):
                     break
                 yield rival, mine
@@ -167,14 +167,18 @@ class VictimSearch:
         """Return the attempts to preempt for a job's next task, or None if no capacity can be freed."""
         id, shapes = job.submit.job, self._state.assigned.shapes
         if self._open[id] <= 0:  # The task is queued, possibly not at the worker that will have the free slot.
-            tokens = None if needs_more(job, shapes) or job.exclusions.has_any else self._free_one_slot(job, set())
+            tokens = (
+                None
+                if needs_extra_resources(job, shapes) or job.exclusions.has_any
+                else self._free_one_slot(job, set())
+            )
             return None if tokens is None else [self._ahead[id].pop(), *tokens]
         stage = job.open_stages()[0]
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
         barred = unfit_workers(self._state, job, stage, partition, self._capacity)
         avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._capacity.slots_of, barred=barred)
-        if not needs_more(job, shapes):
+        if not needs_extra_resources(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)
         self._open[id] = 0  # A job can reserve only one worker at a time.
@@ -213,7 +217,7 @@ class VictimSearch:
     ) -> list[AssignedAttempt]:
         """Return attempts on one worker whose preemption lets a task fit there, or [] if there is no such worker."""
         chosen: dict[SessionId, list[AssignedAttempt]] = {}
-        for rival, mine in self._rivals(job):
+        for rival, mine in self._competitors(job):
             given: Counter[SessionId] = Counter()
             for one in self._attempts_of(rival):
                 session = one.session
@@ -267,7 +271,7 @@ class VictimSearch:
     def _attempts_of(self, path: _Path) -> Iterator[AssignedAttempt]:
         """Yield the preemptible attempts of a queue, user or job, in preemption order."""
         if path in self._members:
-            for member in self._furthest_first(path):
+            for member in self._most_over_share_first(path):
                 yield from self._attempts_of(member)
             return
         id, assigned = JobId(path[-1]), self._state.assigned

@@ -33,12 +33,12 @@ from jobrunner.master.scheduling.capacity import (
     unfit_workers,
     workers_to_avoid,
 )
-from jobrunner.master.scheduling.fair_share import FairOrder, JobWatch, OpenJob, ShareMemory, SlotLimits, slots_left
+from jobrunner.master.scheduling.fair_share import FairOrder, JobWatch, OpenJob, SlotLimits, UsageHistory, slots_left
 from jobrunner.master.scheduling.locality import InputLocator
 from jobrunner.master.state.commands import TINY_JOBS_LEVEL, Placement
 from jobrunner.master.state.jobs import JobRecord
-from jobrunner.master.state.model import MasterState, line_of
-from jobrunner.master.state.resources import fits_any, needs_more
+from jobrunner.master.state.model import MasterState, setup_queue_of
+from jobrunner.master.state.resources import fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.client import SubmitJob, is_linear
 from jobrunner.protocol.values import ResourceRequest, TaskKind
@@ -86,7 +86,7 @@ def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
 # --- scheduler -------------------------------------------------------------------------------------------------------
 
 TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
-_PAUSE_S, _PAUSE_S_MAX = 0.1, 5.0
+_BACKOFF_S, _BACKOFF_S_MAX = 0.1, 5.0
 
 
 class TaskFailures(msgspec.Struct):
@@ -108,7 +108,7 @@ class FailureTracker:
         failed.sessions.add(session)
         failed.count += 1
         if failed.count > 1:
-            failed.pause_until = now + min(_PAUSE_S_MAX, _PAUSE_S * 2.0 ** min(failed.count - 2, 10))
+            failed.pause_until = now + min(_BACKOFF_S_MAX, _BACKOFF_S * 2.0 ** min(failed.count - 2, 10))
 
     def __len__(self) -> int:
         return len(self._jobs)
@@ -181,7 +181,7 @@ class Placer:
         state: MasterState,
         capacity: WorkerCapacity,
         watch: JobWatch,
-        memory: ShareMemory,
+        memory: UsageHistory,
         failures: FailureTracker,
         locator: InputLocator,
         attempts_ahead: AttemptsAhead,
@@ -191,17 +191,17 @@ class Placer:
     ) -> None:
         self._state, self._capacity, self._watch, self._memory = state, capacity, watch, memory
         self._failures, self._locator = failures, locator
-        self._attempts_ahead, self._now = attempts_ahead, now
+        self._prefetch_depth, self._now = attempts_ahead, now
         self._max = placements_max
-        self._places: dict[int, LeastLoaded] = {}  # By depth.
+        self._candidates: dict[int, LeastLoaded] = {}  # By depth.
         self._fitting = FittingWorkers(state, capacity, lambda job: memory.is_overdue(job, now))
-        self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_more`.
+        self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
         self._opened: dict[JobId, OpenJob] = {}
         self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
-        self._with_short: set[SessionId] = set()  # Workers for which `_runs_short` is known to be true.
-        self._placements_seen = 0  # Placements already scanned by `_runs_short`.
+        self._with_short: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
+        self._placements_seen = 0  # Placements already scanned by `_has_short_attempt`.
         self.placements: list[Placement] = []
         self.waiting: JobRecord | None = None  # The job that is next in order but found no free slot.
 
@@ -228,7 +228,7 @@ class Placer:
         number = known.number if known else self._watch.newest + 1 + len(self._opened)
         self._opened[id] = OpenJob(number, job, stages)
         tasks = self._tasks[id] = OpenTasks(job, stages)
-        while slots > 0 and not self._needs_more(job) and self._place(job, tasks, 0, slots):
+        while slots > 0 and not self._needs_extra_resources(job) and self._place(job, tasks, 0, slots):
             slots -= 1
 
     def _place_tasks(self) -> None:
@@ -237,7 +237,7 @@ class Placer:
             return  # Continue in the next tick, when these slots count toward shares and limits.
         jobs = [*{**self._watch.open, **self._opened}.values()]
         full = not (self._capacity.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
-        if full and not any(self._attempts_ahead(one.job, one.stages[0]) for one in jobs):
+        if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
         jobs = [one for one in jobs if fits_any(one.job.submit.needs, self._state.assigned.shapes)]
@@ -251,10 +251,10 @@ class Placer:
             if tasks.stage is None:
                 order.dismiss()
                 continue
-            if self._needs_more(job):
+            if self._needs_extra_resources(job):
                 self._serve_sized(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
-            depth = 0 if order.is_capped else self._attempts_ahead(job, tasks.stage)
+            depth = 0 if order.is_capped else self._prefetch_depth(job, tasks.stage)
             if order.is_decided and may_wait and not order.is_capped:
                 self._place_rest(job, tasks, depth)
                 return
@@ -262,7 +262,7 @@ class Placer:
                 order.give()
             elif tasks.stage is None:
                 order.dismiss()
-            elif self._places_of(0):
+            elif self._candidates_for(0):
                 may_wait = False  # Its tasks failed on the workers with free slots, so let another worker free up.
                 order.dismiss()
             elif not (depth and may_wait):
@@ -297,11 +297,11 @@ class Placer:
         else:
             order.dismiss()
 
-    def _needs_more(self, job: JobRecord) -> bool:
+    def _needs_extra_resources(self, job: JobRecord) -> bool:
         """Return whether the job's tasks may need several slots or GPUs."""
         known = self._sized.get(job.submit.job)
         if known is None:
-            known = self._sized[job.submit.job] = needs_more(job, self._state.assigned.shapes)
+            known = self._sized[job.submit.job] = needs_extra_resources(job, self._state.assigned.shapes)
         return known
 
     def _place_sized(self, job: JobRecord, tasks: OpenTasks, most: float) -> int:
@@ -343,9 +343,9 @@ class Placer:
         after every entry. If there are too few tasks to fill all workers, they are spread evenly.
         """
         assert tasks.stage is not None
-        places = self._places_of(depth)
-        count = places.count()
-        places.fills = self._max < count <= tasks.stage.open_count
+        candidates = self._candidates_for(depth)
+        count = candidates.count()
+        candidates.fills = self._max < count <= tasks.stage.open_count
         self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
@@ -356,13 +356,13 @@ class Placer:
             placed += 1
         return placed
 
-    def _places_of(self, depth: int) -> LeastLoaded:
-        places = self._places.get(depth)
-        if places is None:
-            places = self._places[depth] = LeastLoaded(self._capacity, depth, self._runs_short)
-        return places
+    def _candidates_for(self, depth: int) -> LeastLoaded:
+        candidates = self._candidates.get(depth)
+        if candidates is None:
+            candidates = self._candidates[depth] = LeastLoaded(self._capacity, depth, self._has_short_attempt)
+        return candidates
 
-    def _runs_short(self, id: SessionId) -> bool:
+    def _has_short_attempt(self, id: SessionId) -> bool:
         """Return whether a worker is running a short attempt or was assigned one in this tick."""
         if id in self._with_short:
             return True
@@ -378,18 +378,18 @@ class Placer:
     def _is_short(self, task: AttemptId | Placement) -> bool:
         job = self._state.jobs[task.job]
         stage = job.stage(task.stage)
-        return stage is not None and self._attempts_ahead(job, stage) > 0
+        return stage is not None and self._prefetch_depth(job, stage) > 0
 
     def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
         """Place a job's next task. Return False if there is no task or no capacity."""
-        places, id = self._places_of(depth), job.submit.job
+        candidates, id = self._candidates_for(depth), job.submit.job
         if tasks.stage is not None and tasks.stage.spec.locations:
-            return bool(places and self._place_map(job, tasks, places, inf))
+            return bool(candidates and self._place_map(job, tasks, candidates, inf))
         failing = self._failures.count_of(id)
-        while places and (partition := tasks.next(wanted)) is not None:
+        while candidates and (partition := tasks.next(wanted)) is not None:
             assert tasks.stage is not None
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
-                return bool(self._place_map(job, tasks, places, inf))
+                return bool(self._place_map(job, tasks, candidates, inf))
             if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
                 tasks.passed += 1
                 continue
@@ -398,12 +398,12 @@ class Placer:
             if failed is not None or job.exclusions.has_any:
                 refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
             nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.inputs else None
-            session = places.take(refuses, first=nearest)
+            session = candidates.take(refuses, first=nearest)
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
                 return True
             may_pass = failed is not None or others_may_differ(job, tasks.stage, partition)
-            if not may_pass or not places or tasks.passed >= _PASSED_MAX:
+            if not may_pass or not candidates or tasks.passed >= _PASSED_MAX:
                 tasks.put_back()
                 return False
             if failed is None:
@@ -411,7 +411,7 @@ class Placer:
             tasks.passed += 1
         return False
 
-    def _place_map(self, job: JobRecord, tasks: OpenTasks, places: LeastLoaded | None, most: float) -> int:
+    def _place_map(self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoaded | None, most: float) -> int:
         """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
         assert tasks.stage is not None
         id, stage, name = job.submit.job, tasks.stage, tasks.stage.spec.name
@@ -422,7 +422,7 @@ class Placer:
             hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
             maps = DataLocalMaps(self._state, job, stage, hosts, self._capacity, self._fitting, failures)
             self._data_local[id, name] = maps
-        taken = maps.take(places, most)
+        taken = maps.take(candidates, most)
         if maps.is_exhausted:
             tasks.leave_stage()
         if taken is None:
@@ -444,7 +444,7 @@ class Placer:
             return
         allowance, lines = self._capacity_for_jobs(), list(state.lines.items())
         if allowance <= 0:  # A line with no started job may still start one, up to a limit.
-            begun = {line_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
+            begun = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
             lines = [(name, line) for name, line in lines if name not in begun]
             ready = len(self._watch.fresh) + len(set_ups)
             allowance = min(len(lines), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - ready)

@@ -57,29 +57,29 @@ class StragglerFinder:
         run_times.append(run_ms)
 
     def on_heartbeat(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
-        """Record the run times in a heartbeat. The caller must then call `judge`."""
+        """Record the run times in a heartbeat. The caller must then call `find_stragglers`."""
         for token in self._long.pop(session, ()):
             self._slow.pop(token, None)
         long = {one.token: one.run_ms for one in held if one.run_ms >= self._slow_ms_min}
         if long:
             self._long[session] = long
 
-    def judge(self, state: MasterState, session: SessionId, pace: float) -> None:
-        """Identify a worker's stragglers. `pace` is its typical run time relative to other workers."""
+    def find_stragglers(self, state: MasterState, session: SessionId, slowdown: float) -> None:
+        """Identify a worker's stragglers. `slowdown` is its typical run time relative to other workers."""
         for token, run_ms in self._long.get(session, {}).items():
             running = state.assigned.by_token.get(token)
-            times = self._times_usual(state, running, run_ms) * max(1.0, pace) if running is not None else 0.0
+            times = self._slowdown(state, running, run_ms) * max(1.0, slowdown) if running is not None else 0.0
             if times >= SLOW_FACTOR:
                 self._slow[token] = times
             else:
                 self._slow.pop(token, None)
 
-    def _times_usual(self, state: MasterState, running: AssignedAttempt, run_ms: int) -> float:
+    def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: int) -> float:
         """Return an attempt's run time as a multiple of the typical one, or 0.0 if it is not eligible."""
         job, partition = state.jobs[running.attempt.job], running.attempt.partition
         stage = job.stage(running.attempt.stage)
         assert stage is not None
-        if partition in stage.extra:
+        if partition in stage.speculative:
             return 0.0
         if running.kind in COMMIT_KINDS:
             return run_ms / (COMMIT_FACTOR * self._slow_ms_min)
@@ -173,4 +173,4 @@ def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
 
 def _budget_left(job: JobRecord) -> int:
     """Return how many more speculative attempts a job may start."""
-    return job.submit.extras_max - sum(stage.extras_started for stage in job.stages.values())
+    return job.submit.extras_max - sum(stage.speculative_started for stage in job.stages.values())

@@ -5,7 +5,7 @@ A worker is blamed only by comparison with other workers:
 - Tasks failed on it and succeeded elsewhere.
 - A speculative attempt beat one of its attempts.
 - Other workers cannot fetch its map output.
-- Its attempts typically take SLOW_PACE times as long as elsewhere.
+- Its attempts typically take SLOWDOWN_MAX times as long as elsewhere.
 
 A buggy job or a large partition therefore never gets a worker excluded. At most a third of the workers are avoided at a
 time, and each consecutive exclusion lasts twice as long as the previous one.
@@ -19,14 +19,14 @@ import msgspec
 from jobrunner.clock import update_median
 from jobrunner.ids import SessionId
 
-SLOW_PACE = 3.0
+SLOWDOWN_MAX = 3.0
 FAULTS_MAX = 3.0
 _FAULT_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
 _DOUBLED_MAX = 4
 
 
 class WorkerRecord(msgspec.Struct):
-    pace: float = 1.0  # Typical run time of its attempts, relative to all attempts of the same stage.
+    slowdown: float = 1.0  # Typical run time of its attempts, relative to all attempts of the same stage.
     faults: float = 0.0  # Decaying count of tasks that failed here and succeeded elsewhere.
     doubled: int = 0
     avoided_s: float = 0.0  # Duration of the last exclusion.
@@ -55,9 +55,9 @@ class WorkerHealth:
         for id in filter(self.is_avoided, sessions):
             self._end(id)
 
-    def pace(self, session: SessionId) -> float:
+    def slowdown(self, session: SessionId) -> float:
         record = self._records.get(session)
-        return record.pace if record is not None else 1.0
+        return record.slowdown if record is not None else 1.0
 
     def reasons(self, now: float) -> dict[SessionId, str]:
         """Describe why each avoided worker is excluded, and for how long."""
@@ -85,18 +85,18 @@ class WorkerHealth:
 
     # --- observations -------------------------------------------------------------------------------------------------
 
-    def finished(self, session: SessionId, pace: float, now: float) -> None:
+    def finished(self, session: SessionId, slowdown: float, now: float) -> None:
         """Record an attempt's duration relative to the typical one."""
         record = self._records.setdefault(session, WorkerRecord())
-        record.pace = min(SLOW_PACE, update_median(record.pace, pace))
+        record.slowdown = min(SLOWDOWN_MAX, update_median(record.slowdown, slowdown))
         record.faults *= 1 - _FAULT_DECAY
-        if record.pace >= SLOW_PACE:
+        if record.slowdown >= SLOWDOWN_MAX:
             self._avoid(session, record, "tasks run several times slower than on other workers", now)
 
     def overtaken(self, session: SessionId, task: str, now: float) -> None:
         """Record that a speculative attempt beat this worker's attempt."""
         record = self._records.setdefault(session, WorkerRecord())
-        record.pace = SLOW_PACE
+        record.slowdown = SLOWDOWN_MAX
         self._avoid(session, record, f"another worker overtook it at {task}", now)
 
     def failed(self, session: SessionId, task: str, now: float) -> None:

@@ -192,7 +192,7 @@ class Requests:
             **self._locks.handlers,
         }
 
-    async def answer(self, message: msgspec.Struct) -> msgspec.Struct:
+    async def handle(self, message: msgspec.Struct) -> msgspec.Struct:
         handler = self._handlers.get(type(message))
         if handler is None:
             raise Refused(f"{type(message).__name__} is not a request to a master")
@@ -278,8 +278,8 @@ class Requests:
         lost = message.lost
         if message.kind == LossKind.UNREACHABLE and self._master.state.level < HOSTS_LEVEL:
             sources = self._sources(message)
-            believed = {source for source in {*sources.values()} if controller.unreachable(source, message.session)}
-            lost = [attempt for attempt, source in sources.items() if source in believed]
+            confirmed = {source for source in {*sources.values()} if controller.unreachable(source, message.session)}
+            lost = [attempt for attempt, source in sources.items() if source in confirmed]
         await self._master.propose(LoseOutput(message.reader, lost, message.kind))
         return Ack()
 
@@ -421,9 +421,11 @@ class Requests:
             workers: Mapping[SessionId, WorkerReconciler] | None = self._master.leading().workers
         except NotLeader:
             workers = None
-        return self._for_reader(views.job_status(self._master.state, self._master.state.job(job), workers=workers))
+        return self._status_for_client(
+            views.job_status(self._master.state, self._master.state.job(job), workers=workers)
+        )
 
-    def _for_reader(self, status: JobStatus) -> JobStatus:
+    def _status_for_client(self, status: JobStatus) -> JobStatus:
         """Trim a status to fit in a frame, and report a missing majority as the wait reason if there is no leader."""
         status = views.fit_status(status, self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES)
         try:
@@ -475,7 +477,7 @@ class Requests:
         if not message.stale:
             await self._master.barrier()
         page = views.job_list(self._master.state, message, bytes_max=self._page_bytes)
-        return msgspec.structs.replace(page, jobs=[self._for_reader(status) for status in page.jobs])
+        return msgspec.structs.replace(page, jobs=[self._status_for_client(status) for status in page.jobs])
 
     async def _find_jobs(self, message: FindJobs) -> JobsFound:
         if not message.stale:
@@ -515,7 +517,7 @@ class Requests:
         return await self._master.member_info()
 
     async def _group(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
-        return await self._master.membership.answer(message)
+        return await self._master.membership.handle(message)
 
     async def _transfer(self, message: TransferLeadership) -> Transferred:
         return Transferred(await self._master.transfer(message.master))
@@ -532,12 +534,12 @@ _ITEMS_MAX = 16  # For larger instructions, the round trips are negligible.
 _RESPONSE_BYTES = 4_096
 
 
-def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int) -> Instruct:
+def piggyback_data(state: MasterState, instruct: Instruct, *, bytes_max: int) -> Instruct:
     """Return `instruct` with up to `bytes_max` of data that its attempts need."""
     if len(instruct.items) > _ITEMS_MAX:
         return instruct
     blobs: list[bytes] = []
-    answers: dict[Token, MapOutputs | Winners] = {}
+    responses: dict[Token, MapOutputs | Winners] = {}
     seen = set()
     budget = bytes_max - sum(len(item.schema.encode()) for item in instruct.items if isinstance(item, Start))
     for start in instruct.items:
@@ -555,11 +557,13 @@ def attach_small_data(state: MasterState, instruct: Instruct, *, bytes_max: int)
         request = (start.attempt.job, start.kind is TaskKind.PUBLISH, versions)
         if request not in seen and budget >= _RESPONSE_BYTES:
             seen.add(request)
-            answer = _first_response(state, start)
-            if answer is not None:
-                answers[start.token] = answer
+            response = _first_response(state, start)
+            if response is not None:
+                responses[start.token] = response
                 budget -= _RESPONSE_BYTES
-    return msgspec.structs.replace(instruct, blobs=tuple(blobs), answers=answers) if blobs or answers else instruct
+    return (
+        msgspec.structs.replace(instruct, blobs=tuple(blobs), responses=responses) if blobs or responses else instruct
+    )
 
 
 def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | None:

@@ -27,7 +27,7 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
         await master.propose(RecordNotification(notification.job, notification.sink, notification.event, problem))
 
     sender = NotificationSender(
-        master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, ask=requests.answer, record=record,
+        master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, ask=requests.handle, record=record,
         now=master.now,
     )  # fmt: skip
     await sender.run()
@@ -36,7 +36,7 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
 # --- external locks --------------------------------------------------------------------------------------------------
 # The leader runs one LockHolder per lock service, and records their reports in the log.
 #
-# state.guards ─► LockHolder thread ─► report ─► changes only ─► RecordExternalLock ─► state.guards
+# state.external_locks ─► LockHolder thread ─► report ─► changes only ─► RecordExternalLock ─► state.external_locks
 
 logger = logging.getLogger(__name__)
 
@@ -54,10 +54,10 @@ class LockHolders:
         if table.version == self._seen:
             return
         self._seen = table.version
-        guards = {lock.guard: None for lock in table.locks.values()}
-        for guard in [guard for guard in self._lock_holders if guard not in guards]:
+        services = {lock.guard: None for lock in table.locks.values()}
+        for guard in [guard for guard in self._lock_holders if guard not in services]:
             self._lock_holders.pop(guard).stop()
-        for guard in guards:
+        for guard in services:
             holder = self._lock_holders.get(guard)
             if holder is None:
                 holder = self._lock_holders[guard] = LockHolder(guard, partial(self._forward_report, guard))
@@ -79,11 +79,11 @@ class LockHolders:
             self._lock_holders.clear()
 
     def _on_report(self, guard: str, report: ExternalLockReport) -> None:
-        table = self._master.state.guards
-        news = [answer for answer in report.answers if table.is_change(answer)]
-        has_news = bool(news) or report.session != table.sessions.get(guard, "")
-        if has_news and guard in self._lock_holders and guard not in self._recording:
-            command = RecordExternalLock(guard, report.session, news)
+        table = self._master.state.external_locks
+        changes = [response for response in report.responses if table.is_change(response)]
+        has_changes = bool(changes) or report.session != table.sessions.get(guard, "")
+        if has_changes and guard in self._lock_holders and guard not in self._recording:
+            command = RecordExternalLock(guard, report.session, changes)
             self._recording[guard] = self._loop.create_task(self._record(command))
 
     async def _record(self, command: RecordExternalLock) -> None:

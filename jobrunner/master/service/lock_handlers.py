@@ -17,9 +17,7 @@ from jobrunner.master.leader.controller import Controller
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import (
-    Answered,
     AnyOutcome,
-    Ask,
     AwaitGrant,
     ClientOpened,
     CloseClient,
@@ -34,6 +32,8 @@ from jobrunner.protocol.locks import (
     LockList,
     OpenClient,
     OperationRefused,
+    OperationRequest,
+    OperationResponse,
     Queued,
     ReadKeys,
     Released,
@@ -90,7 +90,7 @@ class LockRequests:
             OpenClient: self._open,
             KeepAlive: self._keep_alive,
             CloseClient: self._close,
-            Ask: self._ask,
+            OperationRequest: self._run_operation,
             AwaitGrant: self._await_grant,
             ListLocks: self._list,
             ForceRelease: self._force,
@@ -134,16 +134,16 @@ class LockRequests:
         await self._master.propose(EndClient(message.client, False, "closed by its client"))
         return Ack()
 
-    async def _ask(self, message: Ask) -> Answered:
+    async def _run_operation(self, message: OperationRequest) -> OperationResponse:
         self._master.leading()
         if isinstance(message.operation, Transact):
             self._check_response_size(message, message.operation)
         return _to_response(await self._master.propose(_operation(message)))
 
-    def _check_response_size(self, message: Ask, request: Transact) -> None:
+    def _check_response_size(self, message: OperationRequest, request: Transact) -> None:
         """Raise Refused if a transaction's response would not fit in a frame. This must precede applying it."""
         session = self._service.clients.live.get(message.client)
-        if session is not None and message.sequence in session.answers:
+        if session is not None and message.sequence in session.responses:
             return
         most = self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES
         for steps in (request.then, request.otherwise):
@@ -153,7 +153,7 @@ class LockRequests:
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
-    async def _await_grant(self, message: AwaitGrant) -> Answered:
+    async def _await_grant(self, message: AwaitGrant) -> OperationResponse:
         self._master.leading()
         ticket = (message.client, message.ticket)
         if isinstance(self._outcome(message), Queued):
@@ -168,7 +168,7 @@ class LockRequests:
             self._service.clients.session(message.client)
             outcome = self._outcome(message)
         self._master.leading()
-        return Answered(outcome or Released(False))
+        return OperationResponse(outcome or Released(False))
 
     def _outcome(self, message: AwaitGrant) -> Granted | Queued | None:
         return self._service.names.outcome(message.client, message.name, message.ticket)
@@ -260,7 +260,7 @@ def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
     Return False, and do nothing, for other requests and for multi-step transactions. `submit(command, done)` proposes a
     command. It either raises NotLeader or calls `done` with the result or error.
     """
-    if not isinstance(message, Ask):
+    if not isinstance(message, OperationRequest):
         return False
     operation = message.operation
     if isinstance(operation, Transact) and len(operation.then) + len(operation.otherwise) > 1:
@@ -279,15 +279,15 @@ def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
     return True
 
 
-def _operation(message: Ask) -> RunOperation:
+def _operation(message: OperationRequest) -> RunOperation:
     return RunOperation(message.client, message.sequence, message.lowest, message.operation)
 
 
-def _to_response(outcome: AnyOutcome) -> Answered:
+def _to_response(outcome: AnyOutcome) -> OperationResponse:
     """Convert an operation's outcome to a response. Raises Refused."""
     if isinstance(outcome, OperationRefused):
         raise Refused(outcome.reason)
-    return Answered(outcome)
+    return OperationResponse(outcome)
 
 
 def _wake(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:

@@ -27,7 +27,7 @@ from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
 from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
-from jobrunner.master.group.bootstrap import PeerStatusHandler, check_promises
+from jobrunner.master.group.bootstrap import PeerStatusHandler, check_no_lost_state
 from jobrunner.master.group.corruption_monitor import CorruptionMonitor
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.group.peers import Roster
@@ -35,7 +35,7 @@ from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, 
 from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
-from jobrunner.master.service.handlers import Requests, attach_small_data, relay_check
+from jobrunner.master.service.handlers import Requests, piggyback_data, relay_check
 from jobrunner.master.service.integrations import send_notifications
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.validation import kills_of_invalid_jobs
@@ -177,7 +177,7 @@ class MasterServer:
         self._links = self._make_links()
         self._server = RpcServer(
             cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=self,
-            role="master", identity=config.member, name=f"master-{config.slot}",
+            role="master", identity=config.member, name=f"master-{config.master_id}",
             host_names=[split_address(config.address)[0]], fast_path=self._begin,
         )  # fmt: skip
         self._server.add_get("/blobs/{hash}", self._get_blob)
@@ -190,13 +190,13 @@ class MasterServer:
             members=self._voters,
             fetch=lambda address, path, most: fetch(self._http, address, path, bytes_max=most, timeout_s=_MEMBER_S),
         )  # fmt: skip
-        self._server.add_get("/state-hash/{index}", self._corruption.answer)
+        self._server.add_get("/state-hash/{index}", self._corruption.handle)
         self._driver = Driver(
             store=store, machine=_Machine(self), transport=self._links, settings=raft_settings(config.settings),
             clock=self._clock, rng=random.Random(), on_fatal=self._fatal, on_members=self._roster.on_members,
             on_completed=self._server.outbox.flush,
         )  # fmt: skip
-        self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).answer)
+        self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).handle)
         self.membership = GroupMembership(
             config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
         )
@@ -205,7 +205,7 @@ class MasterServer:
 
     def _make_links(self) -> PeerLinks:
         return PeerLinks(
-            member=self._config.member, name=f"master-{self._config.slot}", address=self._config.address,
+            member=self._config.member, name=f"master-{self._config.master_id}", address=self._config.address,
             cluster_id=self._config.cluster_id, cluster_token=self._config.cluster_token, settings=self.settings,
             on_unreachable=lambda member: self._driver.report_unreachable(member),  # noqa: PLW0108 - made after the links
             on_lost=lambda member: self._driver.peer_disconnected(member),  # noqa: PLW0108
@@ -223,7 +223,7 @@ class MasterServer:
         if self.settings.web.listen:
             self._web_handler.begin()
         # In a new group all logs are equal, so one master campaigns immediately instead of waiting for a timeout.
-        await self._driver.start(campaign=self._fresh and self._config.slot == 0)
+        await self._driver.start(campaign=self._fresh and self._config.master_id == 0)
         self.membership.start(fresh=self._joins)
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
         return address
@@ -307,7 +307,7 @@ class MasterServer:
                          instructions_max=limits.frame_bytes_max // _INSTRUCTION_BYTES,
                          locks=limits_of(self.settings.locks), times=self.settings.session,
                          avoid_s=self.settings.worker.avoid_ms / 1000, sharing=sharing_rules(self.settings),
-                         master=f"master {self._config.slot} ({self._roster.own_address})",
+                         master=f"master {self._config.master_id} ({self._roster.own_address})",
                          sinks={name: events_of(sink) for name, sink in self.settings.notify.items()}),
         )  # fmt: skip
         logger.info("became the leader in epoch %d", epoch)
@@ -393,11 +393,11 @@ class MasterServer:
             return
         try:
             self._corruption.tick(self.state, self.now())
-            if self._lock_holders is not None or self.state.guards.locks:
+            if self._lock_holders is not None or self.state.external_locks.locks:
                 from jobrunner.master.service.integrations import LockHolders  # Lazy: rarely needed.
 
                 self._lock_holders = self._lock_holders or LockHolders(self)
-                self._lock_holders.update(self.state.guards)
+                self._lock_holders.update(self.state.external_locks)
             for event in self.membership.tick(self.now()):
                 self._propose_for(controller, Proposal(event.who, event))
             proposals, instructs = controller.tick(self.state, self.now())
@@ -419,7 +419,7 @@ class MasterServer:
             return
         self._failure_logged_at = self.now()
         logger.error("the leader's tick failed", exc_info=error)
-        who = f"master {self._config.slot} ({self._roster.own_address})"
+        who = f"master {self._config.master_id} ({self._roster.own_address})"
         event = RecordEvent(who, "cannot schedule", f"{type(error).__name__}: a bug; its log has the traceback")
         self._propose_for(controller, Proposal("tick failed", event))
         if since_s < 2 * _FAILING_S:
@@ -432,9 +432,7 @@ class MasterServer:
         if connection is None:
             return
         try:
-            connection.push(
-                attach_small_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8)
-            )
+            connection.push(piggyback_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8))
         except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
             start = max((item for item in instruct.items if isinstance(item, Start)), key=lambda item: len(item.schema))
             message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
@@ -469,9 +467,9 @@ class MasterServer:
         await self._driver.read_barrier()
         self.leading()
 
-    async def transfer(self, slot: int) -> int:
+    async def transfer(self, master_id: int) -> int:
         self.leading()
-        return self._roster.peers[await self._driver.transfer(self._roster.voter_of(slot))].slot
+        return self._roster.peers[await self._driver.transfer(self._roster.voter_of(master_id))].master_id
 
     def _start_task(self, work: Any) -> None:
         task = self._loop.create_task(work)
@@ -492,7 +490,7 @@ class MasterServer:
             self._workers[peer.peer.identity] = peer
         if isinstance(message, RelayCheck):
             return await relay_check(self, self._workers, message)
-        return await self._requests.answer(message)
+        return await self._requests.handle(message)
 
     async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
         """Raise DirectoryCopied if another live process uses the directory of a registering worker."""
@@ -568,8 +566,9 @@ class MasterServer:
     def _own_info(self) -> MasterInfo:
         status, roster = self._driver.status(), self._roster
         return MasterInfo(
-            self._config.slot, self._config.member, roster.own_address, os.getpid(), str(status.role), status.epoch,
-            status.commit_index, status.applied_index, LEVEL, self._driver.usage().sync_times.quantile_ms(0.99),
+            self._config.master_id, self._config.member, roster.own_address, os.getpid(), str(status.role),
+            status.epoch, status.commit_index, status.applied_index, LEVEL,
+            self._driver.usage().sync_times.quantile_ms(0.99),
         )  # fmt: skip
 
     async def member_info(self) -> MemberInfo:
@@ -594,7 +593,7 @@ class MasterServer:
             avoided, loads = self._controller.health.reasons(self.now()), self._controller.loads
         workers = views.worker_infos(self.state, self.suspects(), avoided, loads)
         epoch = self._controller.epoch if self._controller is not None else self._epoch
-        leads = self._roster.slot_of(self._leader_address)
+        leads = self._roster.master_id_of(self._leader_address)
         return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs)
 
 
@@ -616,7 +615,7 @@ async def serve_master(
     """
     store = Store.open(str(config.directory), raft_settings(config.settings))
     try:
-        await check_promises(config, store)
+        await check_no_lost_state(config, store)
     except CorruptData:
         store.close()
         raise
@@ -625,7 +624,7 @@ async def serve_master(
     for number in (signal.SIGTERM, *((signal.SIGINT,) if handle_sigint else ())):
         loop.add_signal_handler(number, server.request_stop)
     address = await server.start(sock, host, port)
-    logger.info("master %d (member %s) listens on %s, pid %d", config.slot, config.member, address, os.getpid())
+    logger.info("master %d (member %s) listens on %s, pid %d", config.master_id, config.member, address, os.getpid())
     error = await server.stopped
     if error is None:
         await server.hand_over()

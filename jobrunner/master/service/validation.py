@@ -201,10 +201,10 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
     if isinstance(item, CommitTaskDone):
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
     if isinstance(item, Failed):
-        place = item.place and replace(item.place, url=item.place.url[:URL_CHARS_MAX])
+        position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
         denials = tuple(replace(one, reason=one.reason[:NAME_CHARS_MAX]) for one in item.denials[: INPUT_PATHS_MAX + 1])
         return replace(item, message=item.message[:MESSAGE_CHARS_MAX], traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
-                       record=item.record[:MESSAGE_CHARS_MAX], place=place, denials=denials)  # fmt: skip
+                       record=item.record[:MESSAGE_CHARS_MAX], position=position, denials=denials)  # fmt: skip
     try:
         _check_files(item)
     except SpecError as error:

@@ -266,10 +266,10 @@ class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
 
     guard: str
     session: str
-    answers: list[ExternalLockResponse] = []
+    responses: list[ExternalLockResponse] = []
 
     def __repr__(self) -> str:
-        return f"RecordExternalLock({len(self.answers)} answers)"  # The session is a secret.
+        return f"RecordExternalLock({len(self.responses)} answers)"  # The session is a secret.
 
 
 class HashState(Command, frozen=True):

@@ -235,7 +235,7 @@ class JobRecord(msgspec.Struct):
     unsuccessful: list[AttemptInfo] = msgspec.field(default_factory=list)  # Attempts that ended without a result.
     workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
     version: int = 0
-    story: JobEventLog = msgspec.field(default_factory=JobEventLog)
+    history: JobEventLog = msgspec.field(default_factory=JobEventLog)
     # For each output with tables, the narrowest schema that holds the values of all its sealed tables.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)
     has_mixed_schemas: bool = False  # Some sealed table has a narrower schema than its output.
@@ -278,7 +278,7 @@ class JobRecord(msgspec.Struct):
     @property
     def running_count(self) -> int:
         """The number of running or queued attempts, excluding commit tasks."""
-        return sum(len(stage.running) + len(stage.extra) for stage in self.stages.values())
+        return sum(len(stage.running) + len(stage.speculative) for stage in self.stages.values())
 
     @property
     def has_host_records(self) -> bool:
@@ -515,11 +515,11 @@ class JobRecord(msgspec.Struct):
 
     def add_event(self, at_ms: int, what: str, *, cause: str = "", worker: str = "") -> None:
         """Add a job event to the event history."""
-        self.story.add(at_ms, what, cause=cause, worker=worker, kept_max=self.submit.attempts_kept_max)
+        self.history.add(at_ms, what, cause=cause, worker=worker, kept_max=self.submit.attempts_kept_max)
 
     def add_attempt_event(
         self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = ""
     ) -> None:
         """Add an attempt event to the event history."""
         kept_max = self.submit.attempts_kept_max
-        self.story.add_of_attempt(attempt, at_ms, what, worker=worker, cause=cause, kept_max=kept_max)
+        self.history.add_of_attempt(attempt, at_ms, what, worker=worker, cause=cause, kept_max=kept_max)

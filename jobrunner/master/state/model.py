@@ -365,7 +365,7 @@ class BlobTable:
         self._locations.pop(hash, None)
 
 
-def line_of(job: JobRecord) -> Line:
+def setup_queue_of(job: JobRecord) -> Line:
     """Return the FIFO line in which a job waits for setup."""
     return job.submit.queue, job.submit.user, job.submit.priority
 
@@ -388,10 +388,10 @@ class MasterState:
         self.blobs = BlobTable()
         self.assigned = AssignmentIndex()
         self.outbox = NotificationOutbox()
-        self.guards = ExternalLockTable()
+        self.external_locks = ExternalLockTable()
         self.totals = EndedTotals()
         self.ended_counts: dict[str, int] = {}  # Job count by final state, including dropped jobs.
-        self.chronicle = EventLog()
+        self.event_log = EventLog()
 
     def job(self, id: JobId) -> JobRecord:
         """Return a job's record, or raise UnknownJob."""
@@ -514,15 +514,15 @@ class MasterState:
             self.begun.pop(id, None)
         elif job.phase == JobPhase.QUEUED:
             self.queued[id] = job
-            self.lines.setdefault(line_of(job), {})[id] = job
+            self.lines.setdefault(setup_queue_of(job), {})[id] = job
         else:
             self.begun[id] = job
 
     def _leave_queue(self, job: JobRecord) -> None:
-        line = self.lines[line_of(job)]
+        line = self.lines[setup_queue_of(job)]
         del line[job.submit.job]
         if not line:
-            del self.lines[line_of(job)]
+            del self.lines[setup_queue_of(job)]
 
     def prioritize(self, job: JobRecord, priority: Priority) -> None:
         """Change a job's priority, keeping its new line in submission order."""
@@ -531,8 +531,8 @@ class MasterState:
             self._leave_queue(job)
         job.submit = msgspec.structs.replace(job.submit, priority=priority)
         if waits:
-            line = line_of(job)
-            self.lines[line] = {id: other for id, other in self.queued.items() if line_of(other) == line}
+            line = setup_queue_of(job)
+            self.lines[line] = {id: other for id, other in self.queued.items() if setup_queue_of(other) == line}
         job.version += 1
         job.add_event(self.at_ms, f"priority {priority}")
 
@@ -544,7 +544,7 @@ class MasterState:
             for maps in job.shuffle_parents(stage):
                 if maps.sizes is not None:
                     maps.sizes.keep_shown(stage.spec.tasks)
-        self.guards.finish(job.submit.job)
+        self.external_locks.finish(job.submit.job)
         job.losses, job.exclusions = {}, job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()

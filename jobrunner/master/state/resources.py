@@ -50,7 +50,7 @@ def fits_any(needs: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
     return needs == DEFAULT_REQUEST or any(slots_for(needs, shape) for shape in shapes)
 
 
-def needs_more(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
+def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether any of the job's tasks may need several slots or a GPU on workers of these shapes."""
     needs = job.submit.needs
     if needs != DEFAULT_REQUEST and (needs.gpus or any(slots_for(needs, shape) != 1 for shape in shapes)):

@@ -43,7 +43,7 @@ _MAGIC = b"JRSTATE\0"
 _HEAD = struct.Struct("<8sHH")
 _CLEANUP = StageName("cleanup")  # Below HOSTS_LEVEL, a cleanup attempt may outlive the job.
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
-_STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "extras_started", "done",
+_STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
                  "run_ms")  # fmt: skip
 
@@ -57,14 +57,14 @@ class _Stage(_Part, frozen=True):
     state: memoryview  # A view of the Stage or of the snapshot, so that a million tasks are not copied.
     columns: list[memoryview]
     running: list[AssignedAttempt]
-    extra: list[AssignedAttempt]
+    speculative: list[AssignedAttempt]
     earlier: dict[int, dict[int, Token]]
     reopened: list[int]
     faults: dict[int, int]
     corruptions: dict[int, int]
     ends: dict[str, int]
     started: int
-    extras_started: int
+    speculative_started: int
     done: int
     digest_sum: int
     recorded: int
@@ -89,7 +89,7 @@ class _Job(_Part, frozen=True):
     unsuccessful: list[AttemptInfo]
     workers_used: list[SessionId]
     version: int
-    story: SavedEventLog
+    history: SavedEventLog
     schema: str  # Of the main output.
     has_mixed_schemas: bool
     is_counted: bool
@@ -155,10 +155,10 @@ class _State(_Part, frozen=True):
     attempts: list[tuple[SessionId, list[int]]]  # Only tokens. The attempts themselves are in `jobs`.
     ended_counts: dict[str, int]
     draining: dict[str, str]
-    chronicle: EventLog
+    event_log: EventLog
     outbox: NotificationOutbox = msgspec.field(default_factory=NotificationOutbox)
     totals: EndedTotals = msgspec.field(default_factory=EndedTotals)
-    guards: ExternalLockTable = msgspec.field(default_factory=ExternalLockTable)
+    external_locks: ExternalLockTable = msgspec.field(default_factory=ExternalLockTable)
 
 
 _encoder = BigIntegerEncoder()
@@ -193,8 +193,8 @@ class SnapshotEncoder:
             paths=locks.paths, service=_service(state.service), blobs=state.blobs.whole(),
             partial=state.blobs.partial(),
             attempts=[(session, list(tokens)) for session, tokens in state.attempts.items()],
-            ended_counts=state.ended_counts, draining=sessions.draining, chronicle=state.chronicle,
-            outbox=state.outbox, totals=state.totals, guards=state.guards,
+            ended_counts=state.ended_counts, draining=sessions.draining, event_log=state.event_log,
+            outbox=state.outbox, totals=state.totals, external_locks=state.external_locks,
         )  # fmt: skip
 
     def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
@@ -230,7 +230,7 @@ def _job(job: JobRecord) -> _Job:
         job.submit, job.phase, [_stage(stage) for stage in job.stages.values()],
         [_stage(stage) for stage in job.commit_stages.values()], job.counters, job.error, job.finished_ms,
         job.cleanup_error, job.unsuccessful, list(job.workers_used), job.version,
-        SavedEventLog(job.story.ordinary, job.story.notable, job.story.count),
+        SavedEventLog(job.history.ordinary, job.history.notable, job.history.count),
         job.schemas.get(MAIN_OUTPUT, ""), job.has_mixed_schemas, job.is_counted, job.submitted_ms,
         job.unsuccessful_count, job.written, job.lacks_lock,
     )  # fmt: skip
@@ -248,7 +248,7 @@ def _stage(stage: Stage) -> _Stage:
     rest: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
     return _Stage(
         spec=stage.spec, state=memoryview(stage.state), columns=columns, running=list(stage.running.values()),
-        extra=list(stage.extra.values()), **rest
+        speculative=list(stage.speculative.values()), **rest
     )  # fmt: skip
 
 
@@ -295,8 +295,8 @@ def _restore(saved: _State) -> MasterState:
     _restore_service(state.service, saved.service)
     state.blobs.restore(saved.blobs, saved.partial)
     index_attempts(state, saved.attempts)
-    state.ended_counts, state.chronicle, state.outbox = saved.ended_counts, saved.chronicle, saved.outbox
-    state.totals, state.guards = saved.totals, saved.guards
+    state.ended_counts, state.event_log, state.outbox = saved.ended_counts, saved.event_log, saved.outbox
+    state.totals, state.external_locks = saved.totals, saved.external_locks
     return state
 
 
@@ -319,7 +319,7 @@ def _restore_job(saved: _JobWithOutputs) -> JobRecord:
         commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
         error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
         unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
-        story=JobEventLog(saved.story.ordinary, saved.story.notable, saved.story.count),
+        history=JobEventLog(saved.history.ordinary, saved.history.notable, saved.history.count),
         schemas=saved.schemas or ({MAIN_OUTPUT: saved.schema} if saved.schema else {}),
         has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
         submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
@@ -329,8 +329,8 @@ def _restore_job(saved: _JobWithOutputs) -> JobRecord:
 
 def _restore_stage(saved: _Stage) -> Stage:
     rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
-    running, extra = ({one.attempt.partition: one for one in some} for some in (saved.running, saved.extra))
-    stage = Stage(saved.spec, state=bytearray(saved.state), running=running, extra=extra, **rest)
+    running, speculative = ({one.attempt.partition: one for one in some} for some in (saved.running, saved.speculative))
+    stage = Stage(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column: array[int] = getattr(stage, name)
         column.frombytes(data)

@@ -232,13 +232,13 @@ class Stage(msgspec.Struct):
     # Tokens of the attempts before the last one.
     earlier: dict[int, dict[int, Token]] = msgspec.field(default_factory=dict)
     running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
-    extra: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Speculative attempts.
+    speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)  # Speculative attempts.
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
     faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that are charged to the task.
     corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times its output was corrupt or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0
-    extras_started: int = 0  # Speculative attempts, also included in `started`.
+    speculative_started: int = 0  # Speculative attempts, also included in `started`.
     done: int = 0
     digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
@@ -266,12 +266,12 @@ class Stage(msgspec.Struct):
 
     def attempts(self) -> list[AssignedAttempt]:
         """Return all running attempts."""
-        return [*self.running.values(), *self.extra.values()]
+        return [*self.running.values(), *self.speculative.values()]
 
     def attempts_of(self, partition: int) -> list[AssignedAttempt]:
         """Return the running attempts of a task: none, one or two."""
-        if partition in self.extra:
-            return [self.running[partition], self.extra[partition]]
+        if partition in self.speculative:
+            return [self.running[partition], self.speculative[partition]]
         return [self.running[partition]] if partition in self.running else []
 
     def next_open(self, count: int, held: Container[int] = ()) -> list[int]:
@@ -330,8 +330,8 @@ class Stage(msgspec.Struct):
         self.last_attempt[partition], self.last_token[partition] = attempt.attempt, token
         assigned = AssignedAttempt(attempt, token, session, self.spec.kind, size, at_ms, after)
         if partition in self.running:
-            self.extra[partition] = assigned
-            self.extras_started += 1
+            self.speculative[partition] = assigned
+            self.speculative_started += 1
         else:
             self.move(partition, TaskEvent.ASSIGNED)
             self.running[partition] = assigned
@@ -361,7 +361,7 @@ class Stage(msgspec.Struct):
     def end_running(self, ended: AssignedAttempt, cause: EndCause) -> None:
         """Remove a running attempt and count its end cause. The task's other attempt, if any, keeps running."""
         partition = ended.attempt.partition
-        second = self.extra.pop(partition, None)
+        second = self.speculative.pop(partition, None)
         if second is None:
             del self.running[partition]
         elif second.token != ended.token:

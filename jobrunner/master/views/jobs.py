@@ -247,26 +247,26 @@ def jobs_found(state: MasterState, prefix: str) -> JobsFound:
 def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
     """Return a page of events, and the job's or task's current activity. Raises UnknownJob, UnknownTask."""
     job, task = state.job(request.job), request.task
-    now = _job_now(state, job) if task is None else _task_now(state, job, task)
-    events = (event for event in job.story.events() if event.number > request.after)
+    now = _job_activity(state, job) if task is None else _task_activity(state, job, task)
+    events = (event for event in job.history.events() if event.number > request.after)
     wanted = (event for event in events if task is None or event.concerns(task))
     page, more = _page(wanted, bytes_max, request.limit)
-    return JobHistory(page, job.story.dropped, now, more)
+    return JobHistory(page, job.history.dropped, now, more)
 
 
 def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
     """Return a page of the cluster event log."""
-    log = state.chronicle
+    log = state.event_log
     page, more = _page((event for event in log.events if event.number > request.after), bytes_max)
     return ClusterEventLog(page, log.count - len(log.events), more)
 
 
-def _job_now(state: MasterState, job: JobRecord) -> str:
+def _job_activity(state: MasterState, job: JobRecord) -> str:
     waiting = waiting_for(state, job)
     return f"{job.state}, waiting for {waiting}" if waiting else str(job.state)
 
 
-def _task_now(state: MasterState, job: JobRecord, task: TaskId) -> str:
+def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
     stage = job.stage(task.stage)
     if stage is None or not 0 <= task.partition < stage.spec.tasks:
         raise UnknownTask(f"job {task.job} has no task {task.stage}/{task.partition}", job=task.job)
@@ -312,7 +312,7 @@ def map_outputs(
     most = (bytes_max - _OWNER_BYTES * len(state.sessions.live)) // _ROW_BYTES
     size = min(_ROWS_MAX, max(1, most, bytes_max // (_ROW_BYTES + _OWNER_BYTES)))
     rows = slice(offset, offset + size)
-    owners = {id: place for place, id in enumerate(dict.fromkeys(stage.owner[rows]))}
+    owners = {id: position for position, id in enumerate(dict.fromkeys(stage.owner[rows]))}
     owner_column = list(map(owners.__getitem__, stage.owner[rows]))
     sessions = [state.sessions.live.get(SessionId(id)) for id in owners]
     if None in sessions and not any(kind == EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
@@ -409,7 +409,7 @@ def worker_infos(
 
     `suspect` holds the sessions with overdue heartbeats. `avoided` maps avoided workers to the reason.
     """
-    infos, losses = [], state.chronicle.losses()
+    infos, losses = [], state.event_log.losses()
     for session in state.sessions.live.values():
         running = [str(attempt.attempt) for attempt in _attempts_in_slots(state, session)]
         draining = state.sessions.is_draining(session)
@@ -462,8 +462,8 @@ class ChangeLog:
         if len(versions) > len(state.jobs):
             for id in [id for id in versions if id not in state.jobs]:
                 del versions[id], self._changed[id]
-        if self._cluster != state.chronicle.count:
-            self._cluster, self._cluster_changed = state.chronicle.count, index
+        if self._cluster != state.event_log.count:
+            self._cluster, self._cluster_changed = state.event_log.count, index
 
 
 def _change(job: JobRecord) -> JobChange:

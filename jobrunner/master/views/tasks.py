@@ -27,7 +27,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.values import EndCause
 
-LOOKED_MAX = 2_000  # Tasks scanned per GetAttempts request.
+SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
 _Step = tuple[str, list[AttemptInfo]]  # The cursor after a group of attempts, and the group, which stays on one page.
 
@@ -70,9 +70,9 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     page: list[AttemptInfo] = []
     size, cursor = 0, request.after
     limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
-    for looked, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
+    for scanned, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
         size += len(big_integers.encode(infos)) if infos else 0
-        if looked == LOOKED_MAX or len(page) >= limit or (page and size > bytes_max):
+        if scanned == SCANNED_MAX or len(page) >= limit or (page and size > bytes_max):
             return AttemptList(page, cursor, dropped)
         page += infos
         cursor = behind

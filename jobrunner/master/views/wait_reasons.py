@@ -17,7 +17,7 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_more
+from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
@@ -51,7 +51,7 @@ def wait_reason(
     """
     if job.cleaned_up or job.ended:
         return None
-    since_ms = job.story.latest_ms
+    since_ms = job.history.latest_ms
     if not state.sessions.live:
         return WaitReason("a worker: none is alive", since_ms)
     if state.sessions.all_drain() and not any(stage.running for stage in job.all_stages()):
@@ -68,12 +68,12 @@ def wait_reason(
     needs, shapes = job.submit.needs, state.assigned.shapes
     if not fits_any(needs, shapes):
         return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
-    resource = _capacity_for(job) if needs != DEFAULT_REQUEST and needs_more(job, shapes) else ""
+    resource = _capacity_for(job) if needs != DEFAULT_REQUEST and needs_extra_resources(job, shapes) else ""
     resource = _whole_worker_for(job) or resource
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
             resource = f"{resource or _slot_of(job)} on a worker that is not excluded"
-        return _behind_others(
+        return _blocked_by_jobs(
             state, resource or _slot_of(job), since_ms, queue="" if resource else _full_queue(state, job)
         )
     return WaitReason(_progress(job, resource or _slot_of(job)))
@@ -93,14 +93,14 @@ def without_majority(status: JobStatus) -> JobStatus:
 
 
 def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
-    purpose = ", to finish or undo its publication" if access.is_outcome_open(job) else ""
+    purpose = ", to finish or undo its publication" if access.is_outcome_unknown(job) else ""
     text = f"a worker that can {access.describe_requirement(job, needed)}{purpose}"
-    return WaitReason(text, since_ms, access.describe_lacking(state, job, needed))
+    return WaitReason(text, since_ms, access.describe_ineligible(state, job, needed))
 
 
 def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStatus | None:
     """Return the status of the external lock that a job holds or needs, if any."""
-    lock = state.guards.locks.get(job.submit.job)
+    lock = state.external_locks.locks.get(job.submit.job)
     if lock is None:
         return None
     from jobrunner.external_locks.address import parse_external_lock  # Lazy: rarely needed.
@@ -112,7 +112,7 @@ def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStat
 def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
     lock = external_lock_status(state, job)
     assert lock is not None
-    detail = state.guards.locks[job.submit.job].detail
+    detail = state.external_locks.locks[job.submit.job].detail
     return WaitReason(f"the lock {lock.name} at {lock.guard}{detail and ', '}{detail}", lock.since_ms)
 
 
@@ -122,7 +122,7 @@ def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
 def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:
     stage = job.commit_stages[StageName(due.value)]
     if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
-        return _behind_others(state, "its turn: the workers have jobs before it", since_ms)
+        return _blocked_by_jobs(state, "its turn: the workers have jobs before it", since_ms)
     where = " on a worker that is not excluded" if job.exclusions.denied and not stage.running else ""
     return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
 
@@ -181,7 +181,7 @@ def _full_queue(state: MasterState, job: JobRecord) -> str:
     return job.submit.queue if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total else ""
 
 
-def _behind_others(state: MasterState, text: str, since_ms: int, *, queue: str = "") -> WaitReason:
+def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str = "") -> WaitReason:
     """Return a wait reason that names the jobs with the most slots, in `queue` or overall."""
     slots = state.assigned.slots
     ahead = tuple(JobAhead(id, state.jobs[id].submit.name, slots.jobs[id]) for id in slots.largest(state.jobs, queue))
@@ -200,7 +200,7 @@ def _progress(job: JobRecord, wanted: str) -> str:
             parts.append(f"{stage.spec.name}: waits for {' and '.join(missing)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
-        text += f" ({len(stage.extra)} of them slow, with a speculative attempt)" if stage.extra else ""
+        text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)" if stage.speculative else ""
         waiting = job.assignable(stage)
         if waiting:
             text += f", {waiting} waiting for {wanted}"

@@ -52,9 +52,9 @@ def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: 
 
 
 def check_not_outdated(
-    directory: str, slot: int, peer_statuses: Collection[PeerStatus], *, term: int, last_index: int
+    directory: str, master_id: int, peer_statuses: Collection[PeerStatus], *, term: int, last_index: int
 ) -> None:
-    """Raise CorruptData if the log of master `slot` in `directory` lacks entries that it has acknowledged.
+    """Raise CorruptData if the log of master `master_id` in `directory` lacks entries that it has acknowledged.
 
     A log that ends in a later term supersedes the acknowledgement.
     """
@@ -62,6 +62,6 @@ def check_not_outdated(
         if (one.term, one.index) > (term, last_index):
             raise CorruptData(
                 f"{directory} is an older copy: its log ends at entry {last_index} of term {term}, and master "
-                f"{slot} had acknowledged entry {one.index} in term {one.term}. It must not vote again; to "
-                f"replace it: jobrunner masters add --replace {slot}"
+                f"{master_id} had acknowledged entry {one.index} in term {one.term}. It must not vote again; to "
+                f"replace it: jobrunner masters add --replace {master_id}"
             )

@@ -37,7 +37,7 @@ def may_campaign(me: MemberState) -> bool:
 
     While a snapshot is being installed, the log and its configuration are about to be replaced.
     """
-    if me.installing or me.save_hangs():
+    if me.installing or me.is_save_stalled():
         return False
     membership = me.membership
     if me.member in membership.voters:
@@ -52,7 +52,7 @@ def pre_vote_recipients(me: MemberState) -> list[MemberId]:
 
 
 def start_pre_vote(me: MemberState) -> None:
-    if me.installing or me.save_hangs() or not (may_campaign(me) or catch_up.donors(me)):
+    if me.installing or me.is_save_stalled() or not (may_campaign(me) or catch_up.donors(me)):
         me.role = Follower(me.election_deadline())
         return
     me.role = PreCandidate(me.election_deadline(), {me.member: True})

@@ -77,7 +77,7 @@ class Engine(MemberState):
         self.advance(elapsed_ms)
         role = self.role
         if isinstance(role, Leader):
-            if self.save_hangs():
+            if self.is_save_stalled():
                 leader.resign(self, role)
             else:
                 leader.tick(self, role)
@@ -376,7 +376,7 @@ def status_of(engine: Engine) -> RaftStatus:
         members=members_of(engine),
         followers=_followers_of(engine),
         behind=_behind(engine),
-        disk_hangs=engine.save_hangs(),
+        disk_hangs=engine.is_save_stalled(),
     )
 
 
@@ -402,7 +402,7 @@ def _followers_of(engine: Engine) -> tuple[FollowerStatus, ...]:
             member=member,
             match=progress.match,
             state=str(progress.state),
-            answered_ms=now_ms - progress.heard_ms if progress.heard_ms >= 0 else None,
+            responded_ms=now_ms - progress.heard_ms if progress.heard_ms >= 0 else None,
             caught_up=progress.is_caught_up(engine.log.last_index, now_ms, within_ms=within_ms),
         )
         for member, progress in role.progress.items()

@@ -79,7 +79,7 @@ class FollowerStatus(msgspec.Struct, frozen=True):
     member: MemberId
     match: int  # Highest index known to be durable on the follower.
     state: str  # probe, replicate or snapshot.
-    answered_ms: int | None  # Time since its last response, or None if there was none.
+    responded_ms: int | None  # Time since its last response, or None if there was none.
     caught_up: bool  # If true, a learner can be promoted.
 
 

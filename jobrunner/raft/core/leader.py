@@ -33,7 +33,7 @@ from jobrunner.raft.core.state import MemberState
 def become_leader(me: MemberState) -> None:
     """Become the leader and append a no-op entry. Committing it commits all earlier entries."""
     noop = Entry(me.log.last_index + 1, me.term, EntryKind.NOOP)
-    me.role = Leader(noop.index, me.now_ms + me.settings.heartbeat_ms, me.now_ms + silence_max_ms(me), {})
+    me.role = Leader(noop.index, me.now_ms + me.settings.heartbeat_ms, me.now_ms + quorum_timeout_ms(me), {})
     me.quick_election_until_ms = 0
     track_all_members(me, me.role)
     me.log.append(noop)
@@ -46,13 +46,13 @@ def track_all_members(me: MemberState, role: Leader) -> None:
             role.progress[member] = Progress(me.log.last_index + 1, advanced_ms=me.now_ms, catch_up_begun_ms=me.now_ms)
 
 
-def silence_max_ms(me: MemberState) -> int:
+def quorum_timeout_ms(me: MemberState) -> int:
     """Return the leader's quorum timeout, which is the mean election timeout of its followers."""
     return me.settings.election_ms * 3 // 2
 
 
-def hears_quorum(me: MemberState, role: Leader) -> bool:
-    since_ms = me.now_ms - silence_max_ms(me)
+def has_active_quorum(me: MemberState, role: Leader) -> bool:
+    since_ms = me.now_ms - quorum_timeout_ms(me)
     heard = sum(1 for voter in me.voters if voter == me.member or role.progress[voter].heard_ms > since_ms)
     return heard >= majority(len(me.voters))
 
@@ -68,7 +68,7 @@ def tick(me: MemberState, role: Leader) -> None:
     if role.transfer is not None and me.now_ms >= role.transfer.deadline_ms:
         role.transfer = None
     if me.now_ms >= role.heartbeat_due_ms:
-        if me.now_ms >= role.quorum_due_ms and not hears_quorum(me, role):
+        if me.now_ms >= role.quorum_due_ms and not has_active_quorum(me, role):
             resign(me, role)
             return
         role.heartbeat_due_ms = me.now_ms + me.settings.heartbeat_ms
@@ -76,7 +76,7 @@ def tick(me: MemberState, role: Leader) -> None:
             role.reads.begin_round(me.commit_index, at_heartbeat=True)
         for member, progress in role.progress.items():
             send_heartbeat(me, role, member, progress)
-            retry_after_silence(me, progress)
+            retransmit_timed_out(me, progress)
         _drop_removed_members(me, role)
 
 
@@ -126,7 +126,7 @@ def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> Me
     elif role.transfer is None or role.transfer.target != target:
         known = role.progress[target]
         if me.now_ms >= role.quorum_due_ms and not _is_responsive(me, known):
-            raise refusal(f"master {me.voters[target].slot} does not respond, so it cannot become the leader")
+            raise refusal(f"master {me.voters[target].master_id} does not respond, so it cannot become the leader")
         role.transfer = Transfer(target, me.now_ms + me.settings.election_ms)
     return target
 
@@ -192,11 +192,11 @@ def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: 
     """Raise QuorumAtRisk if too few of the new voters are responsive for the change to commit."""
     voters = [voter.id for voter in after.voters]
     since_ms = me.now_ms - me.settings.election_ms
-    answering = sum(1 for one in voters if one == me.member or role.progress[one].heard_ms >= since_ms)
-    if answering < majority(len(voters)):
+    responsive = sum(1 for one in voters if one == me.member or role.progress[one].heard_ms >= since_ms)
+    if responsive < majority(len(voters)):
         raise QuorumAtRisk(
-            f"of the {len(voters)} masters that would vote then, {answering} answer now: no majority",
-            member=member, voters=len(voters), answering=answering,
+            f"of the {len(voters)} masters that would vote then, {responsive} answer now: no majority",
+            member=member, voters=len(voters), responsive=responsive,
         )  # fmt: skip
 
 
@@ -252,7 +252,7 @@ def on_snapshot_reply(me: MemberState, role: Leader, sender: MemberId, message: 
     progress.resume_snapshot(message.index, message.offset, me.now_ms)
 
 
-def retry_after_silence(me: MemberState, progress: Progress) -> None:
+def retransmit_timed_out(me: MemberState, progress: Progress) -> None:
     """Retransmit messages that went unacknowledged for an election timeout. Called on every heartbeat."""
     silent = me.now_ms - progress.advanced_ms >= me.settings.election_ms
     if progress.snapshot is not None and silent:

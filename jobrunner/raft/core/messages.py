@@ -44,10 +44,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A member: the UUID of its directory, its master id (`slot`, a small user-facing number), and its address."""
+    """A member: the UUID of its directory, its master id (`master_id`, a small user-facing number), and its address."""
 
     id: MemberId
-    slot: Count
+    master_id: Count
     address: str
 
 
@@ -255,7 +255,7 @@ def config_entry(index: int, term: int, configuration: Configuration) -> Entry:
     """Build a CONFIG entry. Its encoding does not depend on the order of the members."""
 
     def ordered(members: tuple[Member, ...]) -> tuple[Member, ...]:
-        return tuple(sorted(members, key=lambda member: (member.slot, member.id)))
+        return tuple(sorted(members, key=lambda member: (member.master_id, member.id)))
 
     data = Configuration(ordered(configuration.voters), ordered(configuration.learners))
     return Entry(index, term, EntryKind.CONFIG, _encoder.encode(data))

@@ -140,7 +140,7 @@ class MemberState:
         """True while a snapshot replaces the log. Until it is saved, nothing may be applied or read from the log."""
         return self.received_snapshot is not None
 
-    def save_hangs(self) -> bool:
+    def is_save_stalled(self) -> bool:
         return self.saving is not None and self.now_ms - self.saving_since_ms >= self.settings.sync_hang_ms
 
     def soon_ms(self) -> int:

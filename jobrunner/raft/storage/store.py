@@ -66,17 +66,17 @@ from jobrunner.raft.storage.snapshot_store import StoredSnapshot, newest_snapsho
 logger = logging.getLogger(__name__)
 
 MEMBER_FILE = "member.json"
-FOUNDING_FILE = "founding.json"
+BOOTSTRAP_FILE = "founding.json"
 LOCK_FILE = "lock"
 SUFFIX = ".log"
 
 
-class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"master_id": "slot"}):
     """The content of member.json."""
 
     cluster_id: str
     member: MemberId
-    slot: int
+    master_id: int
 
 
 def init_store(
@@ -84,7 +84,7 @@ def init_store(
     *,
     cluster_id: str,
     member: MemberId,
-    slot: int,
+    master_id: int,
     members: tuple[Member, ...],
     snapshot: Snapshot | None = None,
     files: Files | None = None,
@@ -98,7 +98,11 @@ def init_store(
     Raises SpecError if the directory is already initialized. Safe to retry after a crash.
     """
     files = files or RealFiles()
-    assert not members or any(one.id == member and one.slot == slot for one in members), (member, slot, members)
+    assert not members or any(one.id == member and one.master_id == master_id for one in members), (
+        member,
+        master_id,
+        members,
+    )
     save, first_index = _first_save(members, snapshot)
     with storage_errors(directory):
         files.make_dir(directory)
@@ -110,7 +114,7 @@ def init_store(
             head, header = encode_header(member, first_index=first_index, seed=0)
             frame, _ = encode_frame(save, header, 0)
             write_atomically(_segment_path(directory, 1), head + frame, files=files)
-            identity = Identity(cluster_id, member, slot)
+            identity = Identity(cluster_id, member, master_id)
             write_atomically(os.path.join(directory, MEMBER_FILE), msgspec.json.encode(identity) + b"\n", files=files)
             files.sync_dir(os.path.dirname(os.path.abspath(directory)))
 

@@ -37,7 +37,7 @@ def enter_environment(requirements: Requirements, worker_directory: str) -> None
     name = hashlib.sha256(msgspec.msgpack.encode([requirements, sys.version, sys.prefix])).hexdigest()[:32]
     home = _home(worker_directory)
     directory = home / name
-    with _no_alarm():
+    with _import_timer_paused():
         lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_SH)  # Held until this process exits, to prevent eviction.
@@ -145,7 +145,7 @@ def _prune(home: Path) -> None:
 
 
 @contextlib.contextmanager
-def _no_alarm() -> Iterator[None]:
+def _import_timer_paused() -> Iterator[None]:
     """Pause the worker.import_timeout_ms timer, which does not apply to downloads."""
     left, _ = signal.setitimer(signal.ITIMER_REAL, 0)
     try:

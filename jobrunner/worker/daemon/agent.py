@@ -232,7 +232,7 @@ class Agent:
         if any(isinstance(action, actions.Prepare) for action in decided):
             self._artifacts.keep_piggyback(message)
         self.perform(decided)
-        if message.ask:
+        if message.wants_heartbeat:
             self._session.send_heartbeat()
 
     def on_session_begun(self) -> None:

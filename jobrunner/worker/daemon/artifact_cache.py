@@ -92,9 +92,9 @@ class ArtifactCache:
                 if ("blob", name) not in self._files:
                     self._files[("blob", name)] = keep_blob(self._directory, name, blob)
             for start in message.items:
-                if isinstance(start, Start) and start.token in message.answers:
+                if isinstance(start, Start) and start.token in message.responses:
                     for key in map(_key_of, requests_of(start)[:1]):
-                        self._outputs[key] = self._keep_outputs(key, message.answers[start.token])
+                        self._outputs[key] = self._keep_outputs(key, message.responses[start.token])
 
     def keep_source(self, start: Start, done: MapDone, session: SessionId, address: str) -> None:
         """Cache the location of an attempt's locally produced input. After a disk error, it is fetched later."""

@@ -139,7 +139,7 @@ class MasterSession:
 
         The list is truncated to fit in one message. The next reader will detect the rest.
         """
-        self._lost.append((reader, self._fitting(lost), kind))
+        self._lost.append((reader, self._prefix_that_fits(lost), kind))
         self._report_due.set()
 
     async def run(self) -> None:
@@ -208,7 +208,7 @@ class MasterSession:
         kept: set[JobId] = set()
         session = self._core.session
         while blocks:
-            some = self._fitting(blocks[:_OFFER_COUNT_MAX])
+            some = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
             blocks = blocks[len(some) :]
             offered = await self._call(OfferBlocks(session, some), Offered)
             await self._owner.delete_blocks([block for block, keep in zip(some, offered.keep, strict=True) if not keep])
@@ -233,7 +233,7 @@ class MasterSession:
             reader, lost, kind = self._lost[0]
             await self._call(ReportLostOutput(self._core.session, reader, lost, kind), Ack)
             self._lost.popleft()
-        reports = self._fitting(self._core.reports(_REPORT_COUNT_MAX))
+        reports = self._prefix_that_fits(self._core.reports(_REPORT_COUNT_MAX))
         if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(self._shorten_tail(reports[0]))]
         if reports:
@@ -288,7 +288,7 @@ class MasterSession:
         )
         return Failed(report.attempt, report.token, EndCause.FATAL, message)
 
-    def _fitting(self, rows: list[_Row]) -> list[_Row]:
+    def _prefix_that_fits(self, rows: list[_Row]) -> list[_Row]:
         """Return the longest prefix of `rows` that fits in one message, but at least one row."""
         size = 0
         for count, row in enumerate(rows):

@@ -132,10 +132,10 @@ class ForkServer:
         watch = system.open_pid(agent_pid)
         if watch is not None:
             selector.register(watch, selectors.EVENT_READ, lambda: False)
-        going = self._handle_requests() if self.agent.waiting else True
+        running = self._handle_requests() if self.agent.waiting else True
         try:
-            while going:
-                going = all(key.data() for key, _ in selector.select(_POLL_S))
+            while running:
+                running = all(key.data() for key, _ in selector.select(_POLL_S))
                 self._reap()
         finally:
             self._kill_all()

@@ -183,12 +183,12 @@ class Pool:
         job.own_slot.output.add_attempt(lambda: job.log)
         job.own_slot.link.send(job.request)
         loop = asyncio.get_running_loop()
-        loop.call_later(_IMPORT_ALONE_S, self._help_importing, job)
+        loop.call_later(_IMPORT_ALONE_S, self._import_in_parallel, job)
         if self._spare_slot_timer is not None:
             self._spare_slot_timer.cancel()
         self._spare_slot_timer = loop.call_later(_SPARE_SLOT_S, self._add_spare_slot)
 
-    def _help_importing(self, job: _LoadedCode) -> None:
+    def _import_in_parallel(self, job: _LoadedCode) -> None:
         """Also import in a fork server if the import is slow, so that later slots start quickly.
 
         The log has the output of the slot's import. Only the tail of the second import is kept, to explain a failure.

@@ -217,8 +217,8 @@ def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Faile
         traceback.print_exception(error)  # Possibly a bug in jobrunner, so record it in the attempt's log.
     start = run.start
     return Failed(
-        start.attempt, start.token, failure.cause, failure.message, traceback=failure.traceback, place=failure.position,
-        record=failure.record, ran_ms=ran_ms,
+        start.attempt, start.token, failure.cause, failure.message, traceback=failure.traceback,
+        position=failure.position, record=failure.record, ran_ms=ran_ms,
     )  # fmt: skip
 
 

@@ -10,8 +10,8 @@ from tests.support.crash_faults import Faults
 from tests.support.crash_jobs import slow_reduce
 
 
-def log_of(cluster: LocalCluster, slot: int) -> str:
-    return (cluster.directory / f"master-{slot}" / "master.log").read_text(errors="replace")
+def log_of(cluster: LocalCluster, master_id: int) -> str:
+    return (cluster.directory / f"master-{master_id}" / "master.log").read_text(errors="replace")
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
@@ -25,22 +25,22 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
     with LocalCluster(settings=settings, directory=tmp_path / "cluster", env=faults.env) as cluster:
         try:
             leader = cluster.leader().id
-            slot = leader if leads else (leader + 1) % 3
-            faults.arm("master.state.altered", "error", pid=cluster.cluster.master(slot).pid)
+            master_id = leader if leads else (leader + 1) % 3
+            faults.arm("master.state.altered", "error", pid=cluster.cluster.master(master_id).pid)
             handle = cluster.client.submit(
                 slow_reduce, input=[text.directory], output=tmp_path / "out", reducers=2,
                 params={"reduce_gate": str(gate)},
             )  # fmt: skip
-            faults.wait_struck("master.state.altered")
-            wait_until(lambda: not cluster.masters[slot].alive, what="the end of the altered master")
-            assert "state differs from the other masters' since entry" in log_of(cluster, slot)
+            faults.wait_fired("master.state.altered")
+            wait_until(lambda: not cluster.masters[master_id].alive, what="the end of the altered master")
+            assert "state differs from the other masters' since entry" in log_of(cluster, master_id)
             gate.touch()
             check_output(cluster, handle.ended(120, tidy=True), text)
-            before = log_of(cluster, slot).count("must not run on this directory again")
+            before = log_of(cluster, master_id).count("must not run on this directory again")
             cluster.start_missing(wait=False)
-            wait_until(lambda: log_of(cluster, slot).count("must not run on this directory again") > before,
+            wait_until(lambda: log_of(cluster, master_id).count("must not run on this directory again") > before,
                        what="the second refusal")  # fmt: skip
-            wait_until(lambda: not cluster.masters[slot].alive, what="the end of the second start")
+            wait_until(lambda: not cluster.masters[master_id].alive, what="the end of the second start")
         except BaseException:
             print(cluster.logs())
             raise

@@ -13,7 +13,7 @@ from jobrunner.api.client import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import bad_reduce, orphans
-from tests.support.crash_cluster import Text, check_alone, check_output, cluster_for, make_text
+from tests.support.crash_cluster import Text, check_no_temporary_files, check_output, cluster_for, make_text
 from tests.support.crash_jobs import bad, number_job
 
 # Job settings: few retries, a short timeout and small log limits.
@@ -114,7 +114,7 @@ def check_failed(
     assert f"({cause})" in logs
     assert words in logs or "Segmentation fault" in logs  # Its own output, or our message.
     assert not output.exists()
-    check_alone(output)
+    check_no_temporary_files(output)
     return shown
 
 
@@ -158,7 +158,7 @@ def test_kill_leaves_no_process(cluster: LocalCluster, tmp_path: Path) -> None:
     assert status.state == JobState.KILLED
     assert jobrunner(cluster, "wait", job).returncode == 4
     assert not (tmp_path / "out").exists()
-    check_alone(tmp_path / "out")
+    check_no_temporary_files(tmp_path / "out")
 
 
 def running(pid: int) -> bool:

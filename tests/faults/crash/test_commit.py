@@ -14,7 +14,7 @@ from jobrunner.api.handle import JobHandle
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import Text, check_alone, check_output, cluster_for, make_text
+from tests.support.crash_cluster import Text, check_no_temporary_files, check_output, cluster_for, make_text
 from tests.support.crash_faults import Faults, end_stopped, kill_worker_of, make_ready, process_state, worker_of
 from tests.support.crash_jobs import slow_reduce, wordcount
 
@@ -26,7 +26,7 @@ ZOMBIES = ["commit.setup.before", "commit.attempt.synced", "commit.record.temp",
 
 
 @dataclass(frozen=True)
-class Field:
+class Testbed:
     """Resources shared by all cases."""
 
     cluster: LocalCluster
@@ -58,17 +58,17 @@ class Field:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
     root = tmp_path_factory.mktemp("commit")
     faults = Faults(root / "faults")
     text = make_text(root / "in", files=2, lines=50)
     # Three workers, so that a case need not wait for the one that the previous case killed.
     with cluster_for(root, workers=3, slots=1, env=faults.env) as cluster:
-        yield Field(cluster, faults, text, root)
+        yield Testbed(cluster, faults, text, root)
 
 
 @pytest.fixture
-def field(shared: Field) -> Iterator[Field]:
+def field(shared: Testbed) -> Iterator[Testbed]:
     shared.faults.clear()
     make_ready(shared.cluster, workers=2)
     yield shared
@@ -76,16 +76,16 @@ def field(shared: Field) -> Iterator[Field]:
 
 
 @pytest.mark.parametrize("point", COMMITTING)
-def test_commit_step_is_retried_after_process_kill(field: Field, point: str) -> None:
+def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -> None:
     """Every step must be idempotent from any point of interruption, or a kill would lose or duplicate output."""
     handle = field.submit_armed(point, "kill")
     status = handle.ended(120, tidy=True)
-    assert field.faults.struck(point)
+    assert field.faults.fired(point)
     check_output(field.cluster, status, field.text)
 
 
 @pytest.mark.parametrize("point", COMMITTING)
-def test_commit_step_is_retried_after_worker_kill(field: Field, point: str) -> None:
+def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) -> None:
     """Unlike a process kill, this leaves no agent to report the failure."""
     handle = field.submit_armed(point, "pause")
     kill_worker_of(field.cluster, field.faults.wait_paused(point))
@@ -94,7 +94,7 @@ def test_commit_step_is_retried_after_worker_kill(field: Field, point: str) -> N
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
-def test_zombie_worker_does_not_modify_output(field: Field, point: str) -> None:
+def test_zombie_worker_does_not_modify_output(field: Testbed, point: str) -> None:
     """A paused worker may resume just before a rename, which must not affect the output."""
     handle = field.submit_armed(point, "pause")
     slot = field.faults.wait_paused(point)
@@ -118,7 +118,7 @@ def test_zombie_worker_does_not_modify_output(field: Field, point: str) -> None:
 
 @pytest.mark.parametrize("point", RETRACTING)
 @pytest.mark.parametrize("action", ["kill", "pause"])
-def test_refused_publication_is_retracted_despite_faults(field: Field, point: str, action: str) -> None:
+def test_refused_publication_is_retracted_despite_faults(field: Testbed, point: str, action: str) -> None:
     """A foreign file at the output path is left untouched, and the job fails instead of hanging."""
     field.faults.arm(point, action)
     field.faults.arm("commit.setup.after", "pause")
@@ -130,11 +130,11 @@ def test_refused_publication_is_retracted_despite_faults(field: Field, point: st
     if action == "pause":
         kill_worker_of(field.cluster, field.faults.wait_paused(point))
     status = handle.ended(120, tidy=True)
-    assert field.faults.struck(point)
+    assert field.faults.fired(point)
     assert status.state == JobState.FAILED and status.error is not None
     assert str(foreign) in status.error.message
     assert foreign.read_text() == "mine"
-    check_alone(foreign)
+    check_no_temporary_files(foreign)
 
 
 # tests/integration/web covers a leader that is killed after delivering a notification.
@@ -142,18 +142,18 @@ MASTER_POINTS = [name for name in NAMES if name.startswith("master.") and name !
 
 
 @pytest.mark.parametrize("point", MASTER_POINTS)
-def test_decision_survives_leader_kill(field: Field, point: str) -> None:
+def test_decision_survives_leader_kill(field: Testbed, point: str) -> None:
     """An applied entry is replicated, so the other masters continue from it without redoing work."""
     field.faults.arm(point, "kill")
     handle = field.submit()
     status = handle.ended(120, tidy=True)
-    field.faults.wait_struck(point)  # The corruption check is periodic, so it may fire after the job ends.
+    field.faults.wait_fired(point)  # The corruption check is periodic, so it may fire after the job ends.
     check_output(field.cluster, status, field.text)
     assert_nothing_was_lost(status)
 
 
 @pytest.mark.parametrize("point", ["master.seal.applied", "master.commit.applied"])
-def test_leader_paused_at_decision_is_fenced_after_resuming(field: Field, point: str) -> None:
+def test_leader_paused_at_decision_is_fenced_after_resuming(field: Testbed, point: str) -> None:
     """The old leader resumes between applying an entry and announcing it, so its messages carry a stale epoch."""
     field.faults.arm(point, "pause")
     handle = field.submit()
@@ -166,7 +166,7 @@ def test_leader_paused_at_decision_is_fenced_after_resuming(field: Field, point:
     assert_nothing_was_lost(status)
 
 
-def test_killing_worker_and_leader_during_publication_leaves_one_output(field: Field) -> None:
+def test_killing_worker_and_leader_during_publication_leaves_one_output(field: Testbed) -> None:
     """Both die between the rename and the report. Their successors find the publication complete."""
     handle = field.submit_armed("commit.publish.after", "pause")
     slot = field.faults.wait_paused("commit.publish.after")
@@ -176,13 +176,13 @@ def test_killing_worker_and_leader_during_publication_leaves_one_output(field: F
     check_output(field.cluster, status, field.text)
 
 
-def test_python_reducer_uses_same_commit_path(field: Field) -> None:
+def test_python_reducer_uses_same_commit_path(field: Testbed) -> None:
     """The cases above use a vectorized reducer. A Python reducer passes through the same failpoints."""
     output = field.new_output()
     field.faults.arm("commit.attempt.written", "kill")
     handle = field.cluster.client.submit(slow_reduce, input=[field.text.directory], output=output, reducers=2)
     check_output(field.cluster, handle.ended(120, tidy=True), field.text)
-    assert field.faults.struck("commit.attempt.written")
+    assert field.faults.fired("commit.attempt.written")
 
 
 # --- helpers ----------------------------------------------------------------------------------------------------------

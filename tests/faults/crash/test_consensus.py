@@ -41,16 +41,16 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 @pytest.fixture
 def running(shared: World) -> World:
     """Return three masters that are in sync, regardless of what the previous test did."""
-    shared.network.mend()
+    shared.network.heal()
     shared.cluster.start_missing(wait=False)
-    shared.wait_whole()
+    shared.wait_healthy()
     return shared
 
 
 @contextmanager
 def new_client(running: World, *slots: int, past_proxy: bool = False) -> Iterator[Client]:
     """Yield a client that is configured with only these masters."""
-    masters = [running.cluster.masters[slot] for slot in slots or (0, 1, 2)]
+    masters = [running.cluster.masters[master_id] for master_id in slots or (0, 1, 2)]
     addresses = [daemon.listen if past_proxy else daemon.address for daemon in masters]
     settings = {"limits.reach_timeout_ms": 60_000, "limits.call_timeout_ms": 30_000}
     with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
@@ -110,7 +110,7 @@ def test_partitioned_leader_is_replaced(running: World, fault: faults.Fault) -> 
             put(client, "cut", "after")
             assert time.monotonic() - cut_at < FEW_S
             assert running.leader() != before
-        running.wait_whole()
+        running.wait_healthy()
         item = client.kv.get("cut")
         assert item is not None and item.value == b"after"
 
@@ -159,16 +159,16 @@ def test_leadership_transfer_under_load_is_lossless_and_faster_than_election(run
 
 def test_follower_behind_compacted_log_catches_up_and_can_lead(running: World) -> None:
     """The follower installs a snapshot while writes continue, and ends up with the same state."""
-    slot = next(daemon.id for daemon in running.cluster.masters if daemon.id != running.leader())
+    master_id = next(daemon.id for daemon in running.cluster.masters if daemon.id != running.leader())
     with new_client(running) as client:
-        running.cluster.kill_master(slot)
+        running.cluster.kill_master(master_id)
         for number in range(130):
             put(client, f"away/{number % 50}", f"{number}")
         running.cluster.start_missing(wait=False)
         for number in range(130, 160):
             put(client, f"away/{number % 50}", f"{number}")
-        running.wait_whole()
-        assert client.transfer(slot) == slot
+        running.wait_healthy()
+        assert client.transfer(master_id) == master_id
         values = {item.key: item.value for item in client.kv.list("away/")}
         assert values == {f"away/{number % 50}": str(number).encode() for number in range(110, 160)}
 
@@ -181,14 +181,14 @@ def test_large_snapshots_cause_no_election(running: World) -> None:
             client.kv.transact([], values)  # type: ignore[arg-type]
         leader = running.leader()
         epoch = max(info.epoch for info in running.infos())
-        slot = next(daemon.id for daemon in running.cluster.masters if daemon.id != leader)
-        running.cluster.kill_master(slot)
+        master_id = next(daemon.id for daemon in running.cluster.masters if daemon.id != leader)
+        running.cluster.kill_master(master_id)
         for number in range(120):
             put(client, "small", str(number))
         running.cluster.start_missing(wait=False)
         for number in range(20):
             put(client, "small", str(number))
-        running.wait_whole()
+        running.wait_healthy()
         assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
         for part in range(20):
             client.kv.transact([], [Delete(f"large/{part}/{number}") for number in range(10)])
@@ -209,7 +209,7 @@ def test_master_exits_on_full_disk_and_recovers(running: World) -> None:
         assert end_of(daemon.pid, timeout_s=FEW_S) == 6
         assert any("CRITICAL" in line and "StorageFailed" in line for line in told.read_text().splitlines())
         running.cluster.start_missing(wait=False)
-        running.wait_whole()
+        running.wait_healthy()
         assert len(client.kv.list("full/")) == 60
 
 
@@ -217,7 +217,7 @@ def test_corrupt_follower_refuses_to_start_while_others_continue(running: World)
     """It must not vote on the basis of corrupt state."""
     with faults.under(running, faults.follower_damaged), new_client(running) as client:
         put(client, "damaged", "others")
-    running.wait_whole()
+    running.wait_healthy()
 
 
 # --- locks and keys ---------------------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ def test_lock_grant_is_idempotent_after_lost_response(running: World) -> None:
         wait_until(lambda: witness.locks("once").locks, what="the grant")
         (granted,) = witness.locks("once").locks
         running.cluster.kill_master(leader)
-        running.network.mend(drop=True)
+        running.network.heal(drop=True)
         acquiring.join(FEW_S)
         assert lock.token == granted.holders[0].token
         (held,) = client.locks("once").locks
@@ -320,8 +320,8 @@ def test_request_without_response_reports_unknown_outcome(running: World) -> Non
         running.network.cut(*((each, OTHERS) for each in range(3)))  # Requests arrive, responses do not.
         with pytest.raises(Unknown):
             put(client, "perhaps", "after")
-        running.network.mend()
-        running.wait_whole()
+        running.network.heal()
+        running.wait_healthy()
         item = client.kv.get("perhaps")
         assert item is not None and item.value in (b"before", b"after")
 
@@ -351,7 +351,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
     assert not [line for line in lines if "Traceback" in line or "ERROR" in line], lines
     assert not bomb.exists()
     assert resident_bytes(daemon.pid) < resident + 16 * limit
-    running.wait_whole()
+    running.wait_healthy()
     assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
 
 

@@ -40,9 +40,9 @@ def install_old_log(cluster: LocalCluster) -> None:
     entries = tuple(Entry(index, one.term, one.kind, one.data) for index, one in enumerate(old, 2))
     members = tuple(Member(MemberId(one.member), one.id, one.address) for one in cluster.masters)
     for one in members:
-        path = str(cluster.directory / f"master-{one.slot}")
+        path = str(cluster.directory / f"master-{one.master_id}")
         shutil.rmtree(path)
-        init_store(path, cluster_id=cluster.cluster.cluster_id, member=one.id, slot=one.slot, members=members)
+        init_store(path, cluster_id=cluster.cluster.cluster_id, member=one.id, master_id=one.master_id, members=members)
         store = Store.open(path, RaftSettings())
         store.write(Save(HardState(entries[-1].term, None, entries[-1].index), entries))
         store.sync()

@@ -6,7 +6,7 @@ from jobrunner.cli.present import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import check_alone, cluster_for
+from tests.support.crash_cluster import check_no_temporary_files, cluster_for
 from tests.support.graph_jobs import check_sales_output, sales_job
 
 
@@ -34,4 +34,4 @@ def test_diamond_broadcast_and_two_outputs_survive_killed_worker(tmp_path: Path)
         *(f"totals/part-0000{number}.parquet" for number in range(2)),
     ]
     assert verify_output(str(output)).problems == []
-    check_alone(output)
+    check_no_temporary_files(output)

@@ -17,7 +17,7 @@ def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path) -> N
     """No other master can win and this one's log is behind, so without catch-up the group would need an operator."""
     with world(tmp_path, seed="links", masters=5, workers=1, settings=SETTINGS) as running:
         leader = running.leader()
-        hub, *leaves = [slot for slot in range(5) if slot != leader]
+        hub, *leaves = [master_id for master_id in range(5) if master_id != leader]
         addresses = [daemon.address for daemon in running.cluster.masters]
         with Client(addresses, token=running.cluster.cluster.token) as client:
             session = [worker.id for worker in client.cluster().workers]
@@ -31,18 +31,18 @@ def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path) -> N
             item = client.kv.get("x")
             assert item is not None and item.value == b"99"
             assert [worker.id for worker in client.cluster().workers] == session
-            running.network.mend()
-            running.wait_whole()
+            running.network.heal()
+            running.wait_healthy()
 
 
-def add_behind_proxy(running: World, slot: int) -> None:
+def add_behind_proxy(running: World, master_id: int) -> None:
     cluster = running.cluster.cluster
-    daemon = add_master_entry(cluster, slot)
+    daemon = add_master_entry(cluster, master_id)
     daemon.listen = daemon.address
-    daemon.address = running.network.listen(slot, daemon.bound)
-    running.network.know(daemon.member, slot)
+    daemon.address = running.network.listen(master_id, daemon.bound)
+    running.network.know(daemon.member, master_id)
     cluster.write()
-    add_master(cluster.path, slot, reach_s=60, log=print)
+    add_master(cluster.path, master_id, reach_s=60, log=print)
 
 
 def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path) -> None:
@@ -50,18 +50,18 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path) -> Non
     settings = {**SETTINGS, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}
     with world(tmp_path, seed="links", masters=3, workers=0, settings=settings) as running:
         cluster = running.cluster
-        hub, *old = sorted(range(3), key=lambda slot: slot == running.leader())
-        running.wait_whole()
+        hub, *old = sorted(range(3), key=lambda master_id: master_id == running.leader())
+        running.wait_healthy()
         new = (3, 4)
         running.network.cut(*(flow for other in (*old, *new) for flow in ((hub, other), (other, hub))))
-        for slot in new:
-            add_behind_proxy(running, slot)
+        for master_id in new:
+            add_behind_proxy(running, master_id)
         with Client([daemon.address for daemon in cluster.masters], token=cluster.cluster.token) as client:
             for number in range(50):  # The hub will need a snapshot.
                 client.kv.put("x", str(number))
-            for slot in (hub, *old):  # With the hub down, traffic buffered in the proxy cannot reach it.
-                cluster.kill_master(slot)
-            running.network.mend(drop=True)
+            for master_id in (hub, *old):  # With the hub down, traffic buffered in the proxy cannot reach it.
+                cluster.kill_master(master_id)
+            running.network.heal(drop=True)
             running.network.cut(new, new[::-1])
             directory = cluster.cluster
             start_daemons(directory, [("master", directory.master(hub))])

@@ -15,7 +15,7 @@ from jobrunner.api.client import Client
 from jobrunner.errors import LockBusy, LockInDoubt, LockLost, OutputBusy
 from jobrunner.locks.lease import LeaseState
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import check_alone, cluster_for, make_text
+from tests.support.crash_cluster import check_no_temporary_files, cluster_for, make_text
 from tests.support.crash_jobs import wordcount
 
 HOLDER = """
@@ -215,7 +215,7 @@ def test_job_and_client_exclude_each_other_from_output(cluster: LocalCluster, cl
         client.submit(wordcount, input=[text.directory], output=output)
     handle = client.submit(wordcount, input=[text.directory], output=output)
     assert handle.ended(120, tidy=True).output == str(output)
-    check_alone(output)
+    check_no_temporary_files(output)
     with client.lock(f"output:{output}", wait=0):
         pass
 

@@ -11,7 +11,7 @@ from jobrunner import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held
-from tests.support.crash_cluster import check_alone, check_output, cluster_for, make_text
+from tests.support.crash_cluster import check_no_temporary_files, check_output, cluster_for, make_text
 from tests.support.crash_faults import process_state
 
 
@@ -39,4 +39,4 @@ def test_only_unannounced_losses_fail_job(cluster: LocalCluster, tmp_path: Path,
         return
     assert status.state is JobState.FAILED and status.error is not None
     assert (status.error.kind, status.error.task) == ("lost_worker", f"{status.id}/map/0")
-    check_alone(tmp_path / "out")
+    check_no_temporary_files(tmp_path / "out")

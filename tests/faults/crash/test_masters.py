@@ -26,7 +26,7 @@ from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
     SETTINGS,
     Text,
-    check_alone,
+    check_no_temporary_files,
     check_output,
     cluster_for,
     entries,
@@ -41,7 +41,7 @@ TTL_S = 3.0  # Long enough that no worker is lost while masters restart on the s
 
 
 @dataclass(frozen=True)
-class Field:
+class Testbed:
     """Resources shared by all cases."""
 
     cluster: LocalCluster
@@ -85,15 +85,15 @@ class Field:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
     root = tmp_path_factory.mktemp("masters")
     text = make_text(root / "in", files=8, lines=60)
     with cluster_for(root, {**SETTINGS, "session.ttl_ms": int(1000 * TTL_S)}) as cluster:
-        yield Field(cluster, text, root)
+        yield Testbed(cluster, text, root)
 
 
 @pytest.fixture
-def field(shared: Field) -> Field:
+def field(shared: Testbed) -> Testbed:
     make_ready(shared.cluster)
     return shared
 
@@ -119,14 +119,14 @@ def assert_no_worker_was_lost(status: JobStatus) -> None:
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_leader_kill_loses_no_attempt(field: Field, stage: str) -> None:
+def test_leader_kill_loses_no_attempt(field: Testbed, stage: str) -> None:
     """Attempts keep running without a leader, and the next leader accepts their reports."""
     handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
     field.cluster.kill_leader()
     assert_nothing_was_redone(field.check(handle))
 
 
-def test_two_leader_kills_during_one_job_lose_no_attempt(field: Field) -> None:
+def test_two_leader_kills_during_one_job_lose_no_attempt(field: Testbed) -> None:
     """The second leader must have the full state, and the restarted master must have caught up to vote."""
     handle = field.submit_until("map", gate="map")
     for _ in range(2):
@@ -136,7 +136,7 @@ def test_two_leader_kills_during_one_job_lose_no_attempt(field: Field) -> None:
     assert_nothing_was_redone(field.check(handle))
 
 
-def test_leader_kill_loses_no_prefetched_tasks(field: Field) -> None:
+def test_leader_kill_loses_no_prefetched_tasks(field: Testbed) -> None:
     """The next leader sends the prefetched attempts that were assigned but not yet delivered."""
     many = replace(field, text=make_text(field.new_output().with_name("in"), files=100, lines=20, slow=1))
     handle = many.submit_until("map", map_s=0.005)
@@ -150,14 +150,14 @@ def test_leader_kill_loses_no_prefetched_tasks(field: Field) -> None:
 @contextmanager
 def paused(cluster: LocalCluster, *slots: int) -> Iterator[None]:
     """Pause these masters for the duration of the block."""
-    pids = [pid for slot in slots for pid in cluster.pause(cluster.masters[slot])]
+    pids = [pid for master_id in slots for pid in cluster.pause(cluster.masters[master_id])]
     try:
         yield
     finally:
         cluster.resume(pids)
 
 
-def test_paused_leader_is_replaced_and_resumes_as_follower(field: Field) -> None:
+def test_paused_leader_is_replaced_and_resumes_as_follower(field: Testbed) -> None:
     """The pause outlasts every lease and leaves sockets open. After resuming, the old leader must expire no session."""
     ended_before = count_commands(field.cluster, EndSession)
     handle = field.submit_until("map", map_s=0.3)
@@ -172,7 +172,7 @@ def test_paused_leader_is_replaced_and_resumes_as_follower(field: Field) -> None
     field.check(field.submit())
 
 
-def test_paused_follower_does_not_block_and_catches_up(field: Field) -> None:
+def test_paused_follower_does_not_block_and_catches_up(field: Testbed) -> None:
     """After many election timeouts, the follower must not disrupt the leader when it resumes."""
     ended_before = count_commands(field.cluster, EndSession)
     leader = field.cluster.leader().id
@@ -189,7 +189,7 @@ def test_paused_follower_does_not_block_and_catches_up(field: Field) -> None:
     assert count_commands(field.cluster, EndSession) == ended_before
 
 
-def test_pausing_all_masters_expires_no_lease(field: Field) -> None:
+def test_pausing_all_masters_expires_no_lease(field: Testbed) -> None:
     """This models a suspended host: leases must not run down while no master can receive heartbeats."""
     ended_before = count_commands(field.cluster, EndSession)
     handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
@@ -206,14 +206,14 @@ def test_pausing_all_masters_expires_no_lease(field: Field) -> None:
 
 
 @pytest.mark.parametrize("left", ["leader", "follower"])
-def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(field: Field, left: str) -> None:
+def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(field: Testbed, left: str) -> None:
     """A decision by a minority could conflict with that of the returning majority."""
     handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
     leader = field.cluster.leader().id
     survivor = leader if left == "leader" else (leader + 1) % 3
     output = Path(handle.status().output)
-    for slot in {0, 1, 2} - {survivor}:
-        field.cluster.kill_master(slot)
+    for master_id in {0, 1, 2} - {survivor}:
+        field.cluster.kill_master(master_id)
     field.open_gate(handle)
     before = settled_commit_index(field.cluster, survivor)
     time.sleep(TTL_S)
@@ -225,21 +225,22 @@ def test_nothing_commits_without_quorum_and_job_finishes_after_recovery(field: F
     assert_nothing_was_redone(status)
 
 
-def commit_index(cluster: LocalCluster, slot: int) -> int:
+def commit_index(cluster: LocalCluster, master_id: int) -> int:
     """Return the commit index that one master reports, whether or not it is the leader."""
     request = urllib.request.Request(
-        f"http://{cluster.masters[slot].address}/member", headers={"Authorization": f"Bearer {cluster.cluster.token}"}
+        f"http://{cluster.masters[master_id].address}/member",
+        headers={"Authorization": f"Bearer {cluster.cluster.token}"},
     )
     with urllib.request.urlopen(request, timeout=30) as answer:
         return msgspec.json.decode(answer.read(), type=MasterInfo).commit_index
 
 
-def settled_commit_index(cluster: LocalCluster, slot: int) -> int:
+def settled_commit_index(cluster: LocalCluster, master_id: int) -> int:
     """Return a master's commit index once it has learned of all earlier commits."""
-    known, now = -1, commit_index(cluster, slot)
+    known, now = -1, commit_index(cluster, master_id)
     while now != known:
         time.sleep(0.5)
-        known, now = now, commit_index(cluster, slot)
+        known, now = now, commit_index(cluster, master_id)
     return now
 
 
@@ -247,11 +248,11 @@ def settled_commit_index(cluster: LocalCluster, slot: int) -> int:
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_job_survives_killing_all_masters(field: Field, stage: str) -> None:
+def test_job_survives_killing_all_masters(field: Testbed, stage: str) -> None:
     """The masters recover from their logs while the workers wait."""
     handle = field.submit_until(stage, map_s=0.2, reduce_s=0.3)
-    for slot in range(3):
-        field.cluster.kill_master(slot)
+    for master_id in range(3):
+        field.cluster.kill_master(master_id)
     field.open_gate(handle)
     field.cluster.start_missing()
     status = field.check(handle)
@@ -260,12 +261,12 @@ def test_job_survives_killing_all_masters(field: Field, stage: str) -> None:
 
 
 @pytest.mark.parametrize("stage", ["map", "reduce"])
-def test_job_survives_killing_every_process(field: Field, stage: str) -> None:
+def test_job_survives_killing_every_process(field: Testbed, stage: str) -> None:
     """This models a power loss in which unsynced data survives. Finished maps are offered again, not all rerun."""
     handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
     wait_until(lambda: handle.status().stages[0].done, what="the first map")
-    for slot in range(3):
-        field.cluster.kill_master(slot)
+    for master_id in range(3):
+        field.cluster.kill_master(master_id)
     for worker in field.cluster.workers:
         field.cluster.kill_worker(worker.id)
     field.cluster.start_missing()
@@ -287,7 +288,7 @@ def command(words: list[str], **env: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize("point", ["client.submit.before", "client.submit.after"])
-def test_client_killed_during_submission_can_resubmit(field: Field, point: str) -> None:
+def test_client_killed_during_submission_can_resubmit(field: Testbed, point: str) -> None:
     """The client cannot know whether the job was accepted. Resubmitting with the same id yields exactly one job."""
     output, id = field.new_output(), str(uuid.uuid4())
     words = ["submit", f"{JOBS}:wordcount", str(field.text.directory), "--output", str(output), "--job-id", id,
@@ -327,7 +328,7 @@ class Embedded:
 
 
 @contextmanager
-def embedded_run(field: Field, **params: float) -> Iterator[Embedded]:
+def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
     output = field.new_output()
     temporary, gate = output.with_name("tmp"), output.with_name("gate")
     temporary.mkdir()
@@ -350,7 +351,7 @@ def embedded_run(field: Field, **params: float) -> Iterator[Embedded]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTSTP, signal.SIGSTOP])
-def test_embedded_run_continues_after_ctrl_z_and_fg(field: Field, number: signal.Signals) -> None:
+def test_embedded_run_continues_after_ctrl_z_and_fg(field: Testbed, number: signal.Signals) -> None:
     """All processes pause together for longer than a lease. No worker is lost and no task reruns."""
     with embedded_run(field, map_s=0.1) as run:
         run.wait_running()
@@ -362,11 +363,11 @@ def test_embedded_run_continues_after_ctrl_z_and_fg(field: Field, number: signal
         out, err = run.end()
         assert run.process.returncode == 0, (out, err)
         assert read_counts(run.output) == field.text.counts
-        check_alone(run.output)
+        check_no_temporary_files(run.output)
         assert not list(run.temporary.iterdir())
 
 
-def test_ctrl_c_terminates_embedded_run_cleanly(field: Field) -> None:
+def test_ctrl_c_terminates_embedded_run_cleanly(field: Testbed) -> None:
     """It exits with 130 and leaves no output or process. Its directory is deleted or reported."""
     with embedded_run(field, map_s=0.5) as run:
         pids = run.wait_running()
@@ -375,7 +376,7 @@ def test_ctrl_c_terminates_embedded_run_cleanly(field: Field) -> None:
         assert run.process.returncode == 130, (out, err)
         assert not run.output.exists()
         wait_until(lambda: not [path for path in run.output.parent.iterdir() if ".jr-" in path.name], what="clean-up")
-        check_alone(run.output)
+        check_no_temporary_files(run.output)
         wait_until(lambda: all(not process_alive(pid) for pid in pids), what="the end of its processes")
         assert all(str(path) in err for path in run.temporary.iterdir()), err
 
@@ -384,13 +385,13 @@ def test_ctrl_c_terminates_embedded_run_cleanly(field: Field) -> None:
 
 
 @pytest.fixture
-def proxy(field: Field) -> Iterator[Proxy]:
+def proxy(field: Testbed) -> Iterator[Proxy]:
     made = Proxy([master.address for master in field.cluster.masters])
     yield made
     made.close()
 
 
-def test_worker_partitioned_from_masters_publishes_nothing(field: Field, proxy: Proxy) -> None:
+def test_worker_partitioned_from_masters_publishes_nothing(field: Testbed, proxy: Proxy) -> None:
     """The worker can still finish attempts and write to shared storage, but its files count only once sealed."""
     with worker_behind(proxy, field.cluster) as process, only_worker(field.cluster, process.pid):
         handle = field.submit_until("reduce", reduce_s=1.0)
@@ -408,7 +409,7 @@ def test_worker_partitioned_from_masters_publishes_nothing(field: Field, proxy: 
         sealed = {str(a.attempt) for a in handle.attempts() if a.state == "done" and a.attempt.stage == "reduce"}
         assert sealed and not theirs & sealed
         time.sleep(1.0)  # It is either still running or idle by now.
-        proxy.mend()
+        proxy.heal()
         wait_until(lambda: worker_state(field.cluster, process.pid) == "live", what="its next session")
         check_output(field.cluster, status, field.text)
         field.check(field.submit())

@@ -17,13 +17,21 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.errors import MemberRefused
 from jobrunner.protocol.client import JobState, MasterInfo
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import SETTINGS, Text, check_alone, check_output, cluster_for, make_text, read_counts
+from tests.support.crash_cluster import (
+    SETTINGS,
+    Text,
+    check_no_temporary_files,
+    check_output,
+    cluster_for,
+    make_text,
+    read_counts,
+)
 from tests.support.crash_faults import make_ready
 from tests.support.crash_jobs import slow_reduce
 
 
 @dataclass(frozen=True)
-class Field:
+class Testbed:
     """Resources shared by all cases."""
 
     cluster: LocalCluster
@@ -55,15 +63,15 @@ class Field:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
     root = tmp_path_factory.mktemp("members")
     text = make_text(root / "in", files=6, lines=40)
     with cluster_for(root) as cluster:
-        yield Field(cluster, text, root)
+        yield Testbed(cluster, text, root)
 
 
 @pytest.fixture
-def field(shared: Field) -> Field:
+def field(shared: Testbed) -> Testbed:
     make_ready(shared.cluster)
     assert len(shared.cluster.masters) == 3
     return shared
@@ -80,7 +88,7 @@ def jobrunner(directory: Path, *words: str, status: int = 0) -> str:
     return result.stdout + result.stderr
 
 
-def test_lost_leader_is_replaced_while_job_runs(field: Field) -> None:
+def test_lost_leader_is_replaced_while_job_runs(field: Testbed) -> None:
     """Its disk is lost too. The replacement is a full voter, so the group survives losing another original master."""
     cluster = field.cluster
     handle, gate = field.submit()
@@ -96,24 +104,24 @@ def test_lost_leader_is_replaced_while_job_runs(field: Field) -> None:
     assert "nothing to replace" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
 
 
-def test_corrupt_log_is_rejected_and_master_is_replaced(field: Field) -> None:
+def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
     """The master exits with 5, reporting file and offset. The others continue, and the suggested remedy works."""
-    cluster, slot = field.cluster, field.follower().id
+    cluster, master_id = field.cluster, field.follower().id
     handle, gate = field.submit()
-    cluster.kill_master(slot)
-    segment = cluster.directory / f"master-{slot}" / "00000001.log"
+    cluster.kill_master(master_id)
+    segment = cluster.directory / f"master-{master_id}" / "00000001.log"
     data = bytearray(segment.read_bytes())
     data[len(data.rstrip(b"\0")) // 2] ^= 0xFF  # The middle of the records; the rest is preallocated.
     segment.write_bytes(data)
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
-    assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {slot}" in text
+    assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {master_id}" in text
     assert field.roles() == ["down", "follower", "leader"]
-    jobrunner(cluster.directory, "masters", "add", "--replace", str(slot))
+    jobrunner(cluster.directory, "masters", "add", "--replace", str(master_id))
     field.check(handle, gate)
     assert field.roles() == ["follower", "follower", "leader"]
 
 
-def test_resumed_removed_master_does_not_disrupt_group(field: Field) -> None:
+def test_resumed_removed_master_does_not_disrupt_group(field: Testbed) -> None:
     """It was paused during its removal and still considers itself one of three."""
     cluster, info = field.cluster, field.follower()
     daemon = cluster.cluster.master(info.id)
@@ -130,11 +138,11 @@ def test_resumed_removed_master_does_not_disrupt_group(field: Field) -> None:
     assert "was removed from the group" in log
     jobrunner(cluster.directory, "masters", "remove", str(info.id))  # Deletes its entry and directory.
     assert not (cluster.directory / f"master-{info.id}").exists()
-    jobrunner(cluster.directory, "masters", "add", "--slot", str(info.id))
+    jobrunner(cluster.directory, "masters", "add", "--id", str(info.id))
     assert field.roles() == ["follower", "follower", "leader"]
 
 
-def test_leader_can_be_removed_and_new_master_added(field: Field) -> None:
+def test_leader_can_be_removed_and_new_master_added(field: Testbed) -> None:
     """Leadership moves before the response. Clients and workers discover an address they were not configured with."""
     cluster = field.cluster
     handle, gate = field.submit()
@@ -142,13 +150,13 @@ def test_leader_can_be_removed_and_new_master_added(field: Field) -> None:
     jobrunner(cluster.directory, "masters", "remove", str(lost.id))
     assert lost.member not in {master.member for master in cluster.status().masters}
     jobrunner(cluster.directory, "masters", "add")
-    jobrunner(cluster.directory, "masters", "add", "--slot", str(cluster.masters[-1].id))  # A repeat is a no-op.
+    jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))  # A repeat is a no-op.
     assert field.roles() == ["follower", "follower", "leader"]
     field.check(handle, gate)
     assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
 
 
-def test_removal_that_would_break_quorum_is_rejected(field: Field) -> None:
+def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
     """A change that cannot be committed would leave the group permanently unavailable."""
     cluster, info = field.cluster, field.follower()
     dead = next(m for m in cluster.status().masters if m.role == "follower" and m.id != info.id)
@@ -227,8 +235,8 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
         jobrunner(cluster.directory, "masters", "recover", "--yes", status=2)
         kill_all(cluster)
         last = cluster.masters[2]
-        for slot in (0, 1):
-            shutil.rmtree(cluster.directory / f"master-{slot}")
+        for master_id in (0, 1):
+            shutil.rmtree(cluster.directory / f"master-{master_id}")
         said = jobrunner(cluster.directory, "masters", "recover", status=2)
         assert "1 of 3 masters" in said and "lost" in said and "nothing was changed" in said
         assert cluster.masters[2] == last
@@ -272,4 +280,4 @@ def check_counts(state: JobState, output: Path, text: Text) -> None:
     assert read_counts(output) == text.counts
     report = verify_output(str(output))
     assert report.ok, report.problems
-    check_alone(output)
+    check_no_temporary_files(output)

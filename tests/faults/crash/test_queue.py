@@ -6,7 +6,7 @@ from pathlib import Path
 from jobrunner.protocol.client import JobState
 from jobrunner.system import descendants
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import check_alone, cluster_for, make_text, read_counts
+from tests.support.crash_cluster import check_no_temporary_files, cluster_for, make_text, read_counts
 from tests.support.crash_jobs import wordcount
 
 JOBS = 30
@@ -40,6 +40,6 @@ def test_job_backlog_does_not_crash_worker_across_failover(tmp_path: Path) -> No
         for job, output in zip(jobs, outputs, strict=True):
             assert job.ended(60, tidy=True).state == JobState.COMMITTED
             assert read_counts(output) == text.counts
-        check_alone(outputs[0])
+        check_no_temporary_files(outputs[0])
         assert [one.pid for one in cluster.status().workers] == [worker.pid]
         assert (cluster.directory / "worker-0" / "worker.log").read_text().count(" session ") == 1, "one for all"

@@ -17,7 +17,7 @@ from jobrunner.api.job import Job
 from jobrunner.protocol.client import JobState, StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held, large, random_map
-from tests.support.crash_cluster import Text, check_alone, check_output, cluster_for, make_text
+from tests.support.crash_cluster import Text, check_no_temporary_files, check_output, cluster_for, make_text
 from tests.support.crash_faults import stopped_slots, wake_slots
 
 MAPS = 8
@@ -196,7 +196,7 @@ def test_zombie_worker_does_not_modify_replaced_output(
     assert hashes(first.output) == before
     time.sleep(2.0)
     assert hashes(first.output) == before
-    check_alone(first.output)
+    check_no_temporary_files(first.output)
     assert not [pid for pid in pids if pid != zombie.pid and first.handle.id in command_of(pid)]
     cluster.kill_worker(1)
     third = Run(cluster, tmp_path / "third")
@@ -215,7 +215,7 @@ def test_setup_resumed_after_job_end_leaves_no_files(cluster: LocalCluster, tmp_
     pids = cluster.pause(cluster.workers[0])
     run.handle.kill()
     assert run.handle.ended(120, tidy=True).state == JobState.KILLED
-    check_alone(run.output)
+    check_no_temporary_files(run.output)
     cluster.resume(slots)
     wait_until(lambda: [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="the stage made again")
     cluster.resume(pids)
@@ -223,7 +223,7 @@ def test_setup_resumed_after_job_end_leaves_no_files(cluster: LocalCluster, tmp_
     wait_until(lambda: state_of(cluster, 0) == "live", what="the woken worker's new session")
     cluster.kill_worker(0)  # This also clears its failpoint.
     time.sleep(0.5)
-    check_alone(run.output)
+    check_no_temporary_files(run.output)
 
 
 def state_of(cluster: LocalCluster, number: int) -> str:
@@ -281,7 +281,7 @@ def test_nondeterministic_map_fails_job_after_seal(cluster: LocalCluster, tmp_pa
     assert status.error is not None and status.error.kind == "not_deterministic"
     assert "your map is not deterministic" in status.error.message
     assert not run.output.exists()
-    check_alone(run.output)
+    check_no_temporary_files(run.output)
 
 
 def test_nondeterministic_map_is_tolerated_before_any_seal(pausing: LocalCluster, tmp_path: Path) -> None:
@@ -308,7 +308,7 @@ def test_changed_input_fails_job_naming_file(cluster: LocalCluster, tmp_path: Pa
     assert "007.txt" in status.error.message
     assert not any(stage.attempts["failed"] for stage in status.stages), "no task is to blame"
     assert not run.output.exists()
-    check_alone(run.output)
+    check_no_temporary_files(run.output)
 
 
 def deep_entries(directory: Path) -> list[str]:
@@ -354,6 +354,6 @@ def test_full_worker_disk_is_retried_elsewhere_or_fails_cleanly(tmp_path: Path) 
         else:
             lines = [line for part in (tmp_path / "out").glob("part-*") for line in part.read_text().splitlines()]
             assert sum(int(line.rpartition("\t")[2]) for line in lines) == 4 * 60
-        check_alone(tmp_path / "out")
+        check_no_temporary_files(tmp_path / "out")
         wait_until(lambda: not deep_entries(disk), what="an empty disk")
         cluster.kill_worker(1)

@@ -186,7 +186,7 @@ class HonestPeers:
             return locks.OpenClient(str(self._count), "owner", 2_000)
         put = locks.Transact([locks.Compare("x", created=0)], [locks.Put("x", b"value", True)], [locks.Delete("x")])
         operation = rng.choice((locks.Acquire("x", False, True, 100), put))
-        return locks.Ask(rng.choice(clients), self._count, 1, operation)
+        return locks.OperationRequest(rng.choice(clients), self._count, 1, operation)
 
 
 class Campaign:
@@ -278,7 +278,7 @@ class Campaign:
         except _UNSENDABLE:
             return False
         self.asked.add(type(message))
-        answer = asyncio.ensure_future(self.master.requests.answer(message))
+        answer = asyncio.ensure_future(self.master.requests.handle(message))
         await asyncio.sleep(0)
         if answer.cancel():  # A long poll.
             await asyncio.wait([answer])
@@ -292,7 +292,7 @@ class Campaign:
     # --- views -------------------------------------------------------------------------------------------------------
 
     async def _ask(self, message: Any) -> Any:
-        return through_wire(await self.master.requests.answer(message), to_master=False)
+        return through_wire(await self.master.requests.handle(message), to_master=False)
 
     async def _call_route(self, route: Any, **known: Any) -> None:
         """Call a REST route, using `known` parameters and extreme values for the rest."""
@@ -302,7 +302,7 @@ class Campaign:
             parameters = msgspec.json.decode(msgspec.json.encode(parameters), type=route.parameters)
         except _UNSENDABLE:
             return
-        source = SimpleNamespace(ask=self.master.requests.answer, settings=SETTINGS, cluster_id="c")
+        source = SimpleNamespace(ask=self.master.requests.handle, settings=SETTINGS, cluster_id="c")
         with contextlib.suppress(*() if known else (JobrunnerError,)):
             answer = await route.handler(source, parameters, Caller(WebRole.OPERATE))
             if isinstance(answer, TextResponse):

@@ -62,7 +62,7 @@ class FuzzedMaster:
         self.seconds, self.index, self.epoch = 0.0, 0, 0
         self.applied: set[type] = set()
         self.requests = Requests(self)  # type: ignore[arg-type]
-        self.membership = SimpleNamespace(answer=self._group)
+        self.membership = SimpleNamespace(handle=self._group)
         self._workers = _WorkerConnections()
         self._proposals: list[Proposal] = []
         self.elect()

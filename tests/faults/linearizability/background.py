@@ -12,7 +12,7 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.locks import KeyChange
 from tests.faults.linearizability.history import KEYS, History
-from tests.support.crash_cluster import Text, check_alone, read_counts
+from tests.support.crash_cluster import Text, check_no_temporary_files, read_counts
 from tests.support.crash_jobs import slow_reduce
 
 T = TypeVar("T")
@@ -78,7 +78,7 @@ class Jobs:
                 assert read_counts(output) == self._text.counts
                 report = verify_output(str(output))
                 assert report.ok, report.problems
-                check_alone(output)
+                check_no_temporary_files(output)
                 self._done += 1
 
 

@@ -128,7 +128,7 @@ class Worker:
         finally:
             self.recorder.call(LOCKS, name, "release", token, lock.release)
 
-    def look_at_lines(self) -> None:
+    def read_wait_queues(self) -> None:
         """Record the holders and the ordered waiters of the current locks."""
         started = time.monotonic()
         for info in self.client.locks(f"{_epoch()}/").locks:
@@ -169,7 +169,7 @@ def main(cluster: Path, directory: Path, name: str, seed: str) -> None:
     with Client.from_dir(cluster, settings=SETTINGS) as client:
         workers = [Worker(client, token, recorder, f"{name}.{n}", f"{seed}/{name}/{n}") for n in range(6)]
         works = [workers[0].touch_key, workers[1].touch_key, workers[2].hold_lock, workers[3].watch_jobs]
-        works += [workers[4].read_from_one_master, workers[5].look_at_lines]
+        works += [workers[4].read_from_one_master, workers[5].read_wait_queues]
         threads = [threading.Thread(target=_loop, args=(work, directory / STOP), daemon=True) for work in works]
         for thread in threads:
             thread.start()

@@ -27,15 +27,15 @@ def _follower(world: World, rng: random.Random) -> int:
     return rng.choice([daemon.id for daemon in world.cluster.masters if daemon.id != world.leader()])
 
 
-def everybody_but(slot: int) -> list[int]:
-    return [*({0, 1, 2} - {slot}), OTHERS]
+def all_except(master_id: int) -> list[int]:
+    return [*({0, 1, 2} - {master_id}), OTHERS]
 
 
 # --- processes -------------------------------------------------------------------------------------------------------
 
 
-def _killed(world: World, slot: int) -> Iterator[None]:
-    world.cluster.kill_master(slot)
+def _killed(world: World, master_id: int) -> Iterator[None]:
+    world.cluster.kill_master(master_id)
     yield
     world.cluster.start_missing(wait=False)
 
@@ -48,8 +48,8 @@ def follower_killed(world: World, rng: random.Random) -> Iterator[None]:
     return _killed(world, _follower(world, rng))
 
 
-def _stopped(world: World, slot: int) -> Iterator[None]:
-    pids = world.cluster.pause(world.cluster.masters[slot])
+def _stopped(world: World, master_id: int) -> Iterator[None]:
+    pids = world.cluster.pause(world.cluster.masters[master_id])
     yield
     world.cluster.resume(pids)
 
@@ -85,10 +85,10 @@ def worker_killed(world: World, rng: random.Random) -> Iterator[None]:
 def leader_isolated(world: World, rng: random.Random) -> Iterator[None]:
     """Partition the leader from all masters and clients, in both directions."""
     leader = world.leader()
-    world.network.cut(*((leader, each) for each in everybody_but(leader)))
-    world.network.cut(*((each, leader) for each in everybody_but(leader)))
+    world.network.cut(*((leader, each) for each in all_except(leader)))
+    world.network.cut(*((each, leader) for each in all_except(leader)))
     yield
-    world.network.mend(drop=rng.random() < 0.5)
+    world.network.heal(drop=rng.random() < 0.5)
 
 
 def leader_cut_from_masters(world: World, rng: random.Random) -> Iterator[None]:
@@ -97,23 +97,23 @@ def leader_cut_from_masters(world: World, rng: random.Random) -> Iterator[None]:
     for each in {0, 1, 2} - {leader}:
         world.network.cut((leader, each), (each, leader))
     yield
-    world.network.mend(drop=rng.random() < 0.5)
+    world.network.heal(drop=rng.random() < 0.5)
 
 
 def leader_deaf(world: World, rng: random.Random) -> Iterator[None]:
     """Drop all traffic to the leader."""
     leader = world.leader()
-    world.network.cut(*((each, leader) for each in everybody_but(leader)))
+    world.network.cut(*((each, leader) for each in all_except(leader)))
     yield
-    world.network.mend(drop=rng.random() < 0.5)
+    world.network.heal(drop=rng.random() < 0.5)
 
 
 def leader_mute(world: World, rng: random.Random) -> Iterator[None]:
     """Drop all traffic from the leader. It may execute requests but cannot respond."""
     leader = world.leader()
-    world.network.cut(*((leader, each) for each in everybody_but(leader)))
+    world.network.cut(*((leader, each) for each in all_except(leader)))
     yield
-    world.network.mend(drop=rng.random() < 0.5)
+    world.network.heal(drop=rng.random() < 0.5)
 
 
 def one_link_cut(world: World, rng: random.Random) -> Iterator[None]:
@@ -121,14 +121,14 @@ def one_link_cut(world: World, rng: random.Random) -> Iterator[None]:
     one, other = rng.sample([0, 1, 2], 2)
     world.network.cut((one, other), *([(other, one)] if rng.random() < 0.7 else []))
     yield
-    world.network.mend(drop=rng.random() < 0.5)
+    world.network.heal(drop=rng.random() < 0.5)
 
 
 def clients_cut_from_leader(world: World, rng: random.Random) -> Iterator[None]:
     leader = world.leader()
     world.network.cut((OTHERS, leader), (leader, OTHERS))
     yield
-    world.network.mend()
+    world.network.heal()
 
 
 # --- disks -----------------------------------------------------------------------------------------------------------
@@ -152,16 +152,16 @@ def fill_disk(daemon: Daemon, limit: int) -> None:
 
 def follower_damaged(world: World, rng: random.Random) -> Iterator[None]:
     """Flip a bit in a stopped follower's log. It must refuse to start, with status 5, while the others continue."""
-    slot = _follower(world, rng)
-    world.cluster.kill_master(slot)
-    path = _largest_log(world.cluster.directory / f"master-{slot}")
+    master_id = _follower(world, rng)
+    world.cluster.kill_master(master_id)
+    path = _largest_log(world.cluster.directory / f"master-{master_id}")
     good = path.read_bytes()
     place = _written(good) // 2
     path.write_bytes(good[:place] + bytes([good[place] ^ 0x10]) + good[place + 1 :])
     world.cluster.start_missing(wait=False)
-    status = end_of(world.cluster.masters[slot].pid, timeout_s=60)
+    status = end_of(world.cluster.masters[master_id].pid, timeout_s=60)
     assert status == 5, f"a master with a damaged log ended with {status}"
-    assert world.leader() != slot
+    assert world.leader() != master_id
     yield
     path.write_bytes(good)
     world.cluster.start_missing(wait=False)
@@ -169,11 +169,11 @@ def follower_damaged(world: World, rng: random.Random) -> Iterator[None]:
 
 def follower_disk_lost(world: World, rng: random.Random) -> Iterator[None]:
     """Restart a follower with an empty disk and its original command line. It must join as a new member."""
-    slot = _follower(world, rng)
-    world.cluster.kill_master(slot)
-    shutil.rmtree(world.cluster.directory / f"master-{slot}")
+    master_id = _follower(world, rng)
+    world.cluster.kill_master(master_id)
+    shutil.rmtree(world.cluster.directory / f"master-{master_id}")
     yield
-    world.replace_disk(slot)
+    world.replace_disk(master_id)
 
 
 def _written(log: bytes) -> int:
@@ -249,7 +249,7 @@ def strike(world: World, fault: Fault, rng: random.Random, *, hold_s: float) -> 
 
 def chaos(world: World, rng: random.Random, *, until: float) -> Counter[str]:
     """Inject faults in shuffled rounds until the deadline. Return how often each was injected."""
-    struck: Counter[str] = Counter()
+    fired: Counter[str] = Counter()
     deck: list[Fault] = []
     while time.monotonic() < until or deck:
         if not deck:
@@ -257,6 +257,6 @@ def chaos(world: World, rng: random.Random, *, until: float) -> Counter[str]:
         fault = deck.pop()
         print(f"{time.monotonic():.3f} {fault.__name__}")
         strike(world, fault, rng, hold_s=rng.uniform(0.3, 2.0))
-        struck[fault.__name__] += 1
+        fired[fault.__name__] += 1
         time.sleep(rng.uniform(0, 0.7))
-    return struck
+    return fired

@@ -27,21 +27,21 @@ class Network:
         self._healed = asyncio.Event()  # Replaced on every heal.
         self._links: set[_Link] = set()
 
-    def listen(self, slot: int, target: tuple[str, int]) -> str:
-        """Proxy master `slot`, which listens on `target`, and return the proxy address."""
-        return self._loop.run(self._listen(slot, target))
+    def listen(self, master_id: int, target: tuple[str, int]) -> str:
+        """Proxy master `master_id`, which listens on `target`, and return the proxy address."""
+        return self._loop.run(self._listen(master_id, target))
 
-    def know(self, member: str, slot: int) -> None:
-        """Map a new member UUID to master `slot`."""
-        self._members[member] = slot
+    def know(self, member: str, master_id: int) -> None:
+        """Map a new member UUID to master `master_id`."""
+        self._members[member] = master_id
 
     def cut(self, *flows: Flow) -> None:
         self._loop.call(lambda: self.cut_flows.update(flows))
 
-    def mend(self, *, drop: bool = False) -> None:
+    def heal(self, *, drop: bool = False) -> None:
         """Heal all links. With `drop`, abort the connections that were cut, as a long partition would."""
 
-        def mend() -> None:
+        def heal() -> None:
             for link in list(self._links):
                 if drop and {link.there, link.back} & self.cut_flows:
                     link.abort()
@@ -49,19 +49,19 @@ class Network:
             self._healed.set()
             self._healed = asyncio.Event()
 
-        self._loop.call(mend)
+        self._loop.call(heal)
 
     def close(self) -> None:
         self._loop.close()
 
-    async def _listen(self, slot: int, target: tuple[str, int]) -> str:
+    async def _listen(self, master_id: int, target: tuple[str, int]) -> str:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             try:
                 there_reader, there_writer = await asyncio.open_connection(*target)
             except OSError:
                 writer.transport.abort()
                 return
-            link = _Link(slot, writer, there_writer)
+            link = _Link(master_id, writer, there_writer)
             self._links.add(link)
             await asyncio.gather(
                 self._pump(link, reader, there_writer, is_back=False),
@@ -95,11 +95,11 @@ class Network:
 
 
 class _Link:
-    """One connection to master `slot`. It cannot be cut until the caller is identified."""
+    """One connection to master `master_id`. It cannot be cut until the caller is identified."""
 
-    def __init__(self, slot: int, *writers: asyncio.StreamWriter) -> None:
+    def __init__(self, master_id: int, *writers: asyncio.StreamWriter) -> None:
         self.source: int | None = None
-        self._slot = slot
+        self._slot = master_id
         self._writers = writers
         self._start = bytearray()
 

@@ -33,14 +33,14 @@ def test_guarantees_hold_under_chaos(tmp_path: Path) -> None:
         watch, jobs = Watch(running.cluster.directory), Jobs(running.cluster.directory, text, tmp_path)
         watch.start()
         jobs.start()
-        struck = chaos(running, random.Random(SEED), until=time.monotonic() + SECONDS)
-        running.wait_whole()
+        fired = chaos(running, random.Random(SEED), until=time.monotonic() + SECONDS)
+        running.wait_healthy()
         done = jobs.end()
         running.stop_clients()
         kinds = running.check()
         watch.end(running.history)
-    print(f"faults {dict(struck)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
-    assert set(struck) == {fault.__name__ for fault in FAULTS}
+    print(f"faults {dict(fired)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
+    assert set(fired) == {fault.__name__ for fault in FAULTS}
     for kind in ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line"):
         assert kinds[kind] > 5, f"hardly any {kind} was answered: {kinds}"
     assert running.waited > 5, "hardly anybody was seen in line"

@@ -19,7 +19,7 @@ from tests.faults.linearizability.checker import (
     smallest,
 )
 from tests.faults.linearizability.models import JobModel, KeyModel, LockModel, WinnerModel
-from tests.faults.linearizability.world import check_lines
+from tests.faults.linearizability.world import check_wait_queues
 
 
 def op(kind: str, given: object, output: object, call: float, returned: float = OPEN, key: str = "k") -> Operation:
@@ -123,12 +123,12 @@ def look(call: float, waiters: list[tuple[int, int]], holders: list[tuple[int, i
 def test_lock_queue_is_fifo() -> None:
     """A waiter is served before all later arrivals, including readers."""
     first = look(0, [(1, 10), (2, 11)], [(9, 3)])
-    assert check_lines([first, look(1, [(2, 11)], [(1, 4)])]) == 1
-    assert check_lines([first, look(1, [(2, 12), (1, 14)], [(3, 4)])]) == 0, "they left, and came again"
-    assert check_lines([first, look(0.2, [(1, 10)], [(2, 4)])]) == 0, "looks at once have no order"
+    assert check_wait_queues([first, look(1, [(2, 11)], [(1, 4)])]) == 1
+    assert check_wait_queues([first, look(1, [(2, 12), (1, 14)], [(3, 4)])]) == 0, "they left, and came again"
+    assert check_wait_queues([first, look(0.2, [(1, 10)], [(2, 4)])]) == 0, "looks at once have no order"
     for wrong in (look(1, [(1, 10)], [(2, 4)]), look(1, [(2, 11), (1, 10)], [(9, 3)]), look(1, [(1, 10)], [(5, 4)])):
         with pytest.raises(AssertionError):
-            check_lines([first, wrong])
+            check_wait_queues([first, wrong])
 
 
 def test_lock_cannot_expire_before_holder_last_confirmed_it() -> None:

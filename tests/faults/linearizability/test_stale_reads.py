@@ -43,9 +43,9 @@ CALL_S = 60.0
 class Near:
     """A client that is pinned to one master and ignores leader hints."""
 
-    def __init__(self, running: World, slot: int) -> None:
+    def __init__(self, running: World, master_id: int) -> None:
         self._loop = LoopThread("near")
-        address, token = running.cluster.masters[slot].listen, running.cluster.cluster.token
+        address, token = running.cluster.masters[master_id].listen, running.cluster.cluster.token
         self._connection: Connection = self._loop.run(
             connect(
                 address, cluster_id="", cluster_token=token, role="client", decode=message_decoder().decode,
@@ -73,8 +73,8 @@ class Near:
 
 
 @contextmanager
-def near(running: World, slot: int) -> Iterator[Near]:
-    made = Near(running, slot)
+def near(running: World, master_id: int) -> Iterator[Near]:
+    made = Near(running, master_id)
     try:
         yield made
     finally:
@@ -91,7 +91,7 @@ def put(client: Client, value: str) -> Operation:
 def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Operation]:
     """Replace a suspended leader, then resume it with reads queued in its socket. Return all operations."""
     leader = running.leader()
-    others = [slot for slot in range(3) if slot != leader]
+    others = [master_id for master_id in range(3) if master_id != leader]
     addresses = [daemon.address for daemon in running.cluster.masters]
     with Client(addresses, token=running.cluster.cluster.token) as far, near(running, leader) as caller:
         operations = [put(far, values[0]), *(future.result(CALL_S) for future in caller.ask(1))]
@@ -104,8 +104,8 @@ def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Opera
         finally:
             running.cluster.resume(pids)
         operations += [future.result(CALL_S) for future in asked]
-        running.network.mend(drop=True)
-    running.wait_whole()
+        running.network.heal(drop=True)
+    running.wait_healthy()
     return [each for each in operations if each is not None]
 
 

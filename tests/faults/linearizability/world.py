@@ -73,17 +73,17 @@ class World:
         wait_until(leads, what="a leader")
         return found[-1].id
 
-    def wait_whole(self) -> None:
+    def wait_healthy(self) -> None:
         """Wait until all masters are running and have caught up with a leader."""
         wait_until(lambda: len(self.infos()) == len(self.cluster.masters), what="all masters")
         index = next(info.commit_index for info in self.infos() if info.id == self.leader())
         wait_until(lambda: all(info.applied_index >= index for info in self.infos()), what="catching up")
 
-    def replace_disk(self, slot: int) -> None:
+    def replace_disk(self, master_id: int) -> None:
         """Restart a master whose directory is gone, and wait until it replaces the lost member."""
         directory = self.cluster.directory
-        lost = self.cluster.cluster.master(slot)
-        with (directory / f"new-{slot}.log").open("ab") as log:
+        lost = self.cluster.cluster.master(master_id)
+        with (directory / f"new-{master_id}.log").open("ab") as log:
             process = subprocess.Popen([*lost.argv, "--init"], stdout=log, stderr=log, start_new_session=True)
 
         def has_joined() -> bool:
@@ -91,12 +91,14 @@ class World:
             roles = sorted(one.role for one in info.masters)
             return lost.member not in {one.member for one in info.masters} and roles[-1] == "leader" and len(roles) == 3
 
-        wait_until(lambda: self.cluster.cluster.master(slot).member != lost.member, what="a new member's directory")
-        self.network.know(self.cluster.cluster.master(slot).member, slot)
+        wait_until(
+            lambda: self.cluster.cluster.master(master_id).member != lost.member, what="a new member's directory"
+        )
+        self.network.know(self.cluster.cluster.master(master_id).member, master_id)
         wait_until(has_joined, what="a new member in the place of the lost one")
         with locked(directory, wait_s=10):
             cluster = self.cluster.cluster
-            daemon = cluster.master(slot)
+            daemon = cluster.master(master_id)
             daemon.pid, daemon.started = process.pid, process_started(process.pid)
             cluster.write()
 
@@ -139,7 +141,7 @@ class World:
             check(model, history.operations[family])
         check_exclusion(history)
         looks = sorted(history.operations[LINES], key=lambda each: each.key)
-        self.waited = sum(check_lines(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
+        self.waited = sum(check_wait_queues(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
         kinds: Counter[str] = Counter()
         for operations in history.operations.values():
             kinds.update(f"{each.kind}{' unknown' if each.is_open else ''}" for each in operations)
@@ -156,7 +158,7 @@ def check_exclusion(history: History) -> None:
                 assert token < later, f"{name}: token {later} was granted after {token}"
 
 
-def check_lines(looks: Iterable[Operation]) -> int:
+def check_wait_queues(looks: Iterable[Operation]) -> int:
     """Check FIFO order between observations of one lock's queue. Return the number of waiters seen twice.
 
     Waiters present in both must keep their order, and any new holder must have been ahead of them.
@@ -216,7 +218,7 @@ def world(
             print(f"--- {log.name}\n{log.read_text()[-1000:]}")
         raise
     finally:
-        network.mend()
+        network.heal()
         for name in list(running.clients):
             running.kill_client(name)
         cluster.close()

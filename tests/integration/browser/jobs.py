@@ -15,7 +15,7 @@ def numbers(line: str) -> Iterator[tuple[str, int]]:
     yield "sum", int(line)
 
 
-def patiently(line: str) -> Iterator[tuple[str, int]]:
+def slowly(line: str) -> Iterator[tuple[str, int]]:
     """Emit words once the file named by the `gate` parameter exists."""
     print(f"waiting with {line}", flush=True)
     while not os.path.exists(param("gate")):
@@ -40,7 +40,7 @@ def nothing(line: str) -> Iterator[tuple[str, int]]:
 
 
 FAILS = Job(map=numbers, reduce=Sum())
-WAITS = Job(map=patiently, reduce=Sum())
+WAITS = Job(map=slowly, reduce=Sum())
 WORDS = Job(map=words, reduce=Sum())
 LOOKS_LIKE_MARKUP = Job(map=evil, reduce=Count(), name=EVIL)
 EMPTY = Job(map=nothing, reduce=Sum())

@@ -41,7 +41,7 @@ def sign_in(browser: Browser, url: str, **options: Any) -> Page:
     return page
 
 
-class OtherPages(BaseHTTPRequestHandler):
+class OtherSite(BaseHTTPRequestHandler):
     """Another user's web server on the same machine."""
 
     page = ""
@@ -59,10 +59,10 @@ class OtherPages(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def other_pages(page: str = "") -> Iterator[tuple[int, list[str]]]:
+def other_site(page: str = "") -> Iterator[tuple[int, list[str]]]:
     """Serve `page`, and yield the port and the cookies received."""
     cookies: list[str] = []
-    kind = type("Pages", (OtherPages,), {"page": page, "cookies": cookies})
+    kind = type("Pages", (OtherSite,), {"page": page, "cookies": cookies})
     with ThreadingHTTPServer(("127.0.0.1", 0), kind) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
@@ -88,7 +88,7 @@ def test_ui_link_signs_in_one_browser_at_all_masters(browser: Browser, cluster: 
 def test_external_link_opens_page_for_signed_in_user(browser: Browser, cluster: LocalCluster) -> None:
     """Cross-site navigation omits the cookie, but the page itself needs none and its own requests include it."""
     page = sign_in(browser, address_of_ui(cluster.directory))
-    with other_pages(f'<a href="http://{cluster.masters[1].address}/?view=cluster">look</a>') as (port, _):
+    with other_site(f'<a href="http://{cluster.masters[1].address}/?view=cluster">look</a>') as (port, _):
         page.goto(f"http://localhost:{port}/")
         page.get_by_text("look").click()
         page.wait_for_url("**/?view=cluster")
@@ -103,7 +103,7 @@ def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: Loca
     drain = f"http://{cluster.masters[0].address}/api/v1/workers/0/drain"
     jobs = f"http://{cluster.masters[0].address}/api/v1/jobs"
     form = f'<form method="post" enctype="text/plain" action="{drain}"><input name="{{}}"><button>go</button></form>'
-    with other_pages(form) as (port, cookies):
+    with other_site(form) as (port, cookies):
         page.goto(f"http://{host}:{port}/")
         assert page.evaluate(STATUS, jobs) == "hidden"
         page.evaluate("path => fetch(path, {method: 'POST', mode: 'no-cors', credentials: 'include', body: '{}'})"

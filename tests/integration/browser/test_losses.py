@@ -16,7 +16,7 @@ LOSSES = "ERR_|503"  # Browsers log failed requests as errors.
 
 
 @pytest.fixture(autouse=True)
-def mended(cluster: LocalCluster) -> Iterator[None]:
+def fixed(cluster: LocalCluster) -> Iterator[None]:
     """Restore the cluster's daemons between tests."""
     yield
     aside(cluster.start_missing)

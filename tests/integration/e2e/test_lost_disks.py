@@ -30,31 +30,31 @@ class Machines:
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.starts = 0
 
-    def install(self, slot: int) -> None:
+    def install(self, master_id: int) -> None:
         """Install the cluster files on an empty disk, as the unit file instructs."""
-        shutil.rmtree(self.machine(slot), ignore_errors=True)
-        shutil.copytree(self.files, self.machine(slot))
+        shutil.rmtree(self.machine(master_id), ignore_errors=True)
+        shutil.copytree(self.files, self.machine(master_id))
 
-    def machine(self, slot: int) -> Path:
-        return self.home / f"machine-{slot}"
+    def machine(self, master_id: int) -> Path:
+        return self.home / f"machine-{master_id}"
 
-    def start(self, slot: int) -> None:
+    def start(self, master_id: int) -> None:
         self.starts += 1
-        self.processes[slot] = self.run(slot, f"{slot}-{self.starts}")
+        self.processes[master_id] = self.run(master_id, f"{master_id}-{self.starts}")
 
-    def run(self, slot: int, log: str) -> "subprocess.Popen[bytes]":
-        argv = exec_start("jobrunner-master@.service", self.machine(slot), instance=str(slot))
+    def run(self, master_id: int, log: str) -> "subprocess.Popen[bytes]":
+        argv = exec_start("jobrunner-master@.service", self.machine(master_id), instance=str(master_id))
         return daemon(self.home, log, argv, {})
 
-    def log_of(self, slot: int) -> str:
-        return max(self.home.glob(f"{slot}-*.log"), key=lambda path: path.stat().st_mtime).read_text()
+    def log_of(self, master_id: int) -> str:
+        return max(self.home.glob(f"{master_id}-*.log"), key=lambda path: path.stat().st_mtime).read_text()
 
-    def kill(self, slot: int) -> None:
-        self.processes[slot].kill()
-        self.processes[slot].wait()
+    def kill(self, master_id: int) -> None:
+        self.processes[master_id].kill()
+        self.processes[master_id].wait()
 
-    def signal(self, slot: int, number: signal.Signals) -> None:
-        self.processes[slot].send_signal(number)
+    def signal(self, master_id: int, number: signal.Signals) -> None:
+        self.processes[master_id].send_signal(number)
 
     def stop(self) -> None:
         for process in self.processes.values():
@@ -66,12 +66,12 @@ class Machines:
 class Pods(Machines):
     """Three pods of the Kubernetes manifest, each with its own volume."""
 
-    def install(self, slot: int) -> None:
-        shutil.rmtree(self.machine(slot), ignore_errors=True)
-        self.machine(slot).mkdir()
+    def install(self, master_id: int) -> None:
+        shutil.rmtree(self.machine(master_id), ignore_errors=True)
+        self.machine(master_id).mkdir()
 
-    def run(self, slot: int, log: str) -> "subprocess.Popen[bytes]":
-        return start_pod(self.home, "jobrunner-master", slot, log, secret=self.files, data=self.machine(slot))
+    def run(self, master_id: int, log: str) -> "subprocess.Popen[bytes]":
+        return start_pod(self.home, "jobrunner-master", master_id, log, secret=self.files, data=self.machine(master_id))
 
 
 class Restored(Machines):
@@ -79,8 +79,8 @@ class Restored(Machines):
 
     def __init__(self, home: Path, files: Path) -> None:
         cluster = ClusterDir.read(files)
-        for slot in range(3):
-            cluster.init_master(slot)
+        for master_id in range(3):
+            cluster.init_master(master_id)
         backup, now_ms = Recovery(files).backup(), wall_ms()
         made = restore_cluster(
             backup, "a backup", home / "restored", cluster.settings(), workers=0, now_ms=now_ms,
@@ -94,9 +94,9 @@ def three(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Machines]:
     with machines(tmp_path, SETTINGS) as files:
         three = getattr(request, "param", Machines)(tmp_path, files)
         try:
-            for slot in range(3):
-                three.install(slot)
-                three.start(slot)
+            for master_id in range(3):
+                three.install(master_id)
+                three.start(master_id)
             yield three
         finally:
             three.stop()
@@ -111,7 +111,7 @@ def whole_group(client: Client) -> ClusterInfo | None:
     return info if sorted(one.role for one in info.masters) == ["follower", "follower", "leader"] else None
 
 
-def wait_whole(client: Client) -> list[MasterInfo]:
+def wait_healthy(client: Client) -> list[MasterInfo]:
     """Wait for a full group and return its masters, leader first."""
     seen: list[MasterInfo] = []  # Keep the successful poll's result; on a busy machine the next may differ.
 
@@ -139,7 +139,7 @@ def wait_whole(client: Client) -> list[MasterInfo]:
 def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) -> None:
     """It must not vote under its old UUID for a master that has missed acknowledged writes."""
     with Client.from_dir(three.files) as client:
-        leader, behind, blank = wait_whole(client)
+        leader, behind, blank = wait_healthy(client)
         three.kill(behind.id)
         written = {f"key{number}": b"%d" % number for number in range(WRITES)}
         for key, value in written.items():
@@ -147,14 +147,14 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
         three.kill(blank.id)
         three.install(blank.id)
         three.signal(leader.id, signal.SIGSTOP)
-        for slot in (behind.id, blank.id) if order == "old first" else (blank.id, behind.id):
-            three.start(slot)
+        for master_id in (behind.id, blank.id) if order == "old first" else (blank.id, behind.id):
+            three.start(master_id)
             if order != "both at once":
-                wait_until(lambda slot=slot: says_it_runs(three, slot), what=f"master {slot}")  # type: ignore[misc]
+                wait_until(lambda master_id=master_id: says_it_runs(three, master_id), what=f"master {master_id}")  # type: ignore[misc]
         with Client.from_dir(three.files, settings=IMPATIENT) as other, pytest.raises(Unavailable):
             other.kv.put("lost", b"")
         three.signal(leader.id, signal.SIGCONT)
-        masters = wait_whole(client)
+        masters = wait_healthy(client)
         assert {one.key: one.value for one in client.kv.list("key")} == written
         assert blank.member not in {one.member for one in masters}, "it votes under its old uuid"
         assert {leader.member, behind.member} < {one.member for one in masters}
@@ -163,20 +163,20 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
             shutil.copy(three.files / "cluster.json", three.machine(blank.id))  # As configuration management would.
             three.start(blank.id)
             wait_until(lambda: three.log_of(blank.id).count("listens on"), what="the master, with the first files")
-            assert {one.member for one in wait_whole(client)} == {one.member for one in masters}
+            assert {one.member for one in wait_healthy(client)} == {one.member for one in masters}
 
 
 def test_master_restored_from_disk_image_is_rejected(three: Machines) -> None:
     """It has lost entries that it acknowledged, so its vote could cause the group to lose them."""
     with Client.from_dir(three.files) as client:
-        _, restored, other = wait_whole(client)
+        _, restored, other = wait_healthy(client)
         three.kill(restored.id)
         with pytest.raises(SpecError, match="runs at"):  # A cluster running elsewhere must not be bootstrapped here.
             Recovery(three.machine(restored.id))
         image = three.home / "image"
         shutil.copytree(three.machine(restored.id), image)
         three.start(restored.id)
-        wait_whole(client)
+        wait_healthy(client)
         three.kill(other.id)
         client.kv.put("key", b"value")
         three.kill(restored.id)
@@ -189,5 +189,5 @@ def test_master_restored_from_disk_image_is_rejected(three: Machines) -> None:
         assert client.kv.get("key") is not None
 
 
-def says_it_runs(three: Machines, slot: int) -> bool:
-    return "jobrunner" in three.log_of(slot)
+def says_it_runs(three: Machines, master_id: int) -> bool:
+    return "jobrunner" in three.log_of(master_id)

@@ -38,7 +38,7 @@ class ForeignLock(Protocol):
     """A lock that another tool requests when this object is created."""
 
     @property
-    def has_asked(self) -> bool: ...
+    def has_requested(self) -> bool: ...
     @property
     def is_held(self) -> bool: ...
     def release(self) -> None: ...
@@ -79,7 +79,7 @@ class LockServer:
         """Return the entries in a lock's queue."""
         raise NotImplementedError
 
-    def take_away(self, lock: str) -> None:
+    def revoke(self, lock: str) -> None:
         """Revoke the lock from its holder, or end the holder's session."""
         raise NotImplementedError
 
@@ -111,7 +111,7 @@ class Etcd(LockServer):
     def names(self, lock: str) -> list[str]:
         return self.ask("get", f"{lock}/", "--prefix", "--keys-only", "--sort-by=create")
 
-    def take_away(self, lock: str) -> None:
+    def revoke(self, lock: str) -> None:
         self.ask("lease", "revoke", self.names(lock)[0].rpartition("/")[2])
 
 
@@ -128,7 +128,7 @@ class EtcdctlLock:
             self._process = subprocess.Popen(etcd.control("lock", lock), stdout=file, env=ETCD_ENV)
 
     @property
-    def has_asked(self) -> bool:
+    def has_requested(self) -> bool:
         return len(self._etcd.names(self._lock)) > self._before
 
     @property
@@ -174,7 +174,7 @@ class ZooKeeper(LockServer):
         finally:
             client.stop()
 
-    def take_away(self, lock: str) -> None:
+    def revoke(self, lock: str) -> None:
         client = self.client()
         client.delete(f"{lock}/{self.names(lock)[0]}")
         client.stop()
@@ -186,7 +186,7 @@ class KazooLock:
         threading.Thread(target=self._lock.acquire, daemon=True).start()
 
     @property
-    def has_asked(self) -> bool:
+    def has_requested(self) -> bool:
         return self._lock.node is not None
 
     @property
@@ -238,7 +238,7 @@ class Consul(LockServer):
     def names(self, lock: str) -> list[str]:
         return [key["Session"] for key in self.ask(f"kv/{lock}/.lock") if key.get("Session")]
 
-    def take_away(self, lock: str) -> None:
+    def revoke(self, lock: str) -> None:
         """Transfer the lock in one transaction. Consul has no wait queue, so the job could otherwise reacquire it."""
         (key,), (waiting,) = self.ask(f"kv/{lock}/.lock"), self.foreign_sessions(lock)
         steps = [{"Verb": "delete"}, {"Verb": "lock", "Session": waiting, "Flags": key["Flags"]}]
@@ -257,7 +257,7 @@ class ConsulLock:
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file)
 
     @property
-    def has_asked(self) -> bool:
+    def has_requested(self) -> bool:
         return bool(set(self._consul.foreign_sessions(self._lock)) - self._before)
 
     @property

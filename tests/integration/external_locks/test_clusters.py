@@ -34,7 +34,7 @@ def count(line: str) -> Iterator[tuple[str, int]]:
     yield "lines", 1
 
 
-class Life:
+class Scenario:
     """A job whose map task finishes when `go` is called. `lock` is its lock name as other tools spell it."""
 
     def __init__(self, cluster: LocalCluster, guard: LockServer, tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def waits(handle: JobHandle) -> str:
 
 
 def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, guard: LockServer, tmp_path: Path) -> None:
-    life = Life(cluster, guard, tmp_path)
+    life = Scenario(cluster, guard, tmp_path)
     first = guard.want(life.lock)
     wait_until(lambda: first.is_held, what="the other tool's lock")
     handle = life.submit()
@@ -76,7 +76,7 @@ def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, guard: Loc
     first.release()
     wait_until(lambda: runs(handle), what="the map")
     second = guard.want(life.lock)
-    wait_until(lambda: second.has_asked, what="the other tool")
+    wait_until(lambda: second.has_requested, what="the other tool")
     assert not second.is_held
     life.go()
     wait_until(lambda: second.is_held, what="the other tool's turn")
@@ -89,7 +89,7 @@ def test_job_keeps_lock_across_leader_and_lock_service_crashes(
     cluster: LocalCluster, guard: LockServer, tmp_path: Path
 ) -> None:
     """The new leader must resume the old leader's session instead of waiting for it to expire."""
-    life = Life(cluster, guard, tmp_path)
+    life = Scenario(cluster, guard, tmp_path)
     handle = life.submit()
     wait_until(lambda: runs(handle), what="the map")
     names = guard.names(life.lock)
@@ -112,12 +112,12 @@ def test_job_keeps_lock_across_leader_and_lock_service_crashes(
 def test_output_written_by_interim_lock_holder_is_not_overwritten(
     cluster: LocalCluster, guard: LockServer, tmp_path: Path
 ) -> None:
-    life = Life(cluster, guard, tmp_path)
+    life = Scenario(cluster, guard, tmp_path)
     handle = life.submit()
     wait_until(lambda: runs(handle), what="the map")
     other = guard.want(life.lock)
-    wait_until(lambda: other.has_asked, what="the other tool")
-    guard.take_away(life.lock)
+    wait_until(lambda: other.has_requested, what="the other tool")
+    guard.revoke(life.lock)
     wait_until(lambda: other.is_held, what="the other tool's lock")
     wait_until(lambda: (lock := handle.status().lock) and lock.state == "waiting", what="the loss")
     life.go()

@@ -12,12 +12,12 @@ MISSING = missing(Etcd) or missing(ZooKeeper)
 
 @pytest.mark.skipif(bool(MISSING), reason=MISSING)
 def test_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    guards = []
+    servers = []
     for kind in (Etcd, ZooKeeper):
         directory = tmp_path / kind.kind
         directory.mkdir()
-        guards.append(kind(directory))
-    addresses = [f"127.0.0.1:{guard.port}" for guard in guards]
+        servers.append(kind(directory))
+    addresses = [f"127.0.0.1:{guard.port}" for guard in servers]
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", addresses[0])
     try:
         (tmp_path / "page").mkdir()
@@ -27,5 +27,5 @@ def test_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyP
             dict(zip(("127.0.0.1:2379", "127.0.0.1:2181"), addresses, strict=True)),
         )
     finally:
-        for guard in guards:
+        for guard in servers:
             guard.kill()

@@ -19,7 +19,7 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import ClusterInfo
 from jobrunner.testing.local import daemons_logs, wait_until
 from tests.support.bad_jobs import Gate
-from tests.support.crash_cluster import Text, check_alone, make_text, read_counts
+from tests.support.crash_cluster import Text, check_no_temporary_files, make_text, read_counts
 
 COMMAND_S = 170.0
 _START_S = 120.0
@@ -128,15 +128,15 @@ class RayCluster:
         """Return the pids of the live workers."""
         return [one.pid for one in self.info().workers if one.state == "live"]
 
-    def is_whole(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether all masters are running voters with distinct ids and all workers are live."""
         info = self.info()
         roles = sorted(one.role for one in info.masters)
         live = [one for one in info.workers if one.state == "live"]
         return roles == ["follower"] * (self.masters - 1) + ["leader"] and len(live) >= self.workers
 
-    def wait_whole(self, timeout_s: float = 180.0) -> None:
-        wait_until(self.is_whole, timeout_s=timeout_s, what="a whole cluster")
+    def wait_healthy(self, timeout_s: float = 180.0) -> None:
+        wait_until(self.is_healthy, timeout_s=timeout_s, what="a whole cluster")
 
     def is_listed(self, slot: int, pid: int) -> bool:
         """Return whether this process is listed as master `slot`."""
@@ -188,7 +188,7 @@ class Run:
         report = verify_output(str(self.output))
         assert report.ok, report.problems
         wait_until(lambda: not [p for p in self.output.parent.iterdir() if ".jr-" in p.name], what="a tidy job")
-        check_alone(self.output)
+        check_no_temporary_files(self.output)
 
 
 def command(*words: str, status: int = 0, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:

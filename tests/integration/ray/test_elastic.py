@@ -10,7 +10,7 @@ import pytest
 
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import Nodes, RayCluster, command
-from tests.support.crash_cluster import check_alone, make_text, read_counts
+from tests.support.crash_cluster import check_no_temporary_files, make_text, read_counts
 
 pytestmark = pytest.mark.timeout(300)
 WORDCOUNT = str(Path(__file__).parents[3] / "examples" / "wordcount.py")
@@ -68,7 +68,7 @@ def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, monkeypatch
     assert json.loads(found.stdout)["state"] == "committed"
     assert "warning: 1 nodes for 3 masters" in found.stderr
     assert read_counts(tmp_path / "out") == text.counts
-    check_alone(tmp_path / "out")
+    check_no_temporary_files(tmp_path / "out")
     assert not list(nodes.glob("*"))
 
 

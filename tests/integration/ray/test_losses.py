@@ -28,7 +28,7 @@ def running(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> RayCluste
 
 @pytest.fixture
 def cluster(running: RayCluster) -> RayCluster:
-    running.wait_whole()
+    running.wait_healthy()
     return running
 
 
@@ -58,7 +58,7 @@ def test_killed_actors_and_attempts_restart_with_same_identity(cluster: RayClust
     run.gate.open("map")
     run.check()
     wait_until(gone([actor["pid"] for actor in killed]), what="the end of their daemons")
-    cluster.wait_whole()
+    cluster.wait_healthy()
     assert cluster.members() == before
 
 
@@ -69,7 +69,7 @@ def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> No
     [directory] = (cluster.home / "nodes" / cluster.actor(f"master-{follower}")["node"]).iterdir()
     shutil.rmtree(directory, ignore_errors=True)  # Daemons are still writing to it.
     wait_until(lambda: cluster.members()[follower] != before[follower], timeout_s=60, what="a new member")
-    cluster.wait_whole()
+    cluster.wait_healthy()
     cluster.submit().check()
 
 
@@ -83,7 +83,7 @@ def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes)
     run.gate.open("map")
     run.check()
     nodes.add()
-    cluster.wait_whole()
+    cluster.wait_healthy()
     after = cluster.members()
     assert [slot for slot in after if after[slot] != before[slot]] == [leader]
 
@@ -100,7 +100,7 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
         wait_until(lambda: cluster.is_member(follower, survivor), timeout_s=60, what="the survivor in its place")
         nodes.add()
         survivor.wait(120)  # It exits on learning that it was replaced.
-        cluster.wait_whole()
+        cluster.wait_healthy()
         assert not cluster.is_listed(follower, survivor.pid)
         again = cluster.start_by_hand(node, follower)
         assert again.wait(60) == 5  # It can never rejoin.
@@ -136,7 +136,7 @@ def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes)
     ask_ray(nodes.address, f"ray.kill(ray.get_actor({worker['name']!r}, namespace={cluster.home.name!r}))")
     wait_until(gone([worker["pid"]]), what="the end of a worker")
     cluster.up()  # Starts any missing daemons.
-    assert cluster.is_whole()
+    assert cluster.is_healthy()
     members, jobs = cluster.members(), cluster.run("jobs").stdout
     pids = [one["actor_pid"] for one in actors] + [one["pid"] for one in actors]
     info = cluster.info()

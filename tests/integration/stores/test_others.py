@@ -16,7 +16,7 @@ from jobrunner.errors import SpecError
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import process_state, worker_of
-from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
+from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on, torture
 from tests.support.stores.gcs_server import gcs_endpoint
 
 # One job crashes at each kind of step, and its publisher three times (the task limit). Other cases are optional.
@@ -28,39 +28,39 @@ STRUCK = [
 
 
 @pytest.fixture(scope="module", params=["gcs", "fake-gcs", "azurite"])
-def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
+def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
     root = tmp_path_factory.mktemp(request.param)
     if request.param == "gcs":
         with gcs_endpoint() as endpoint:
-            with field_on({"STORAGE_EMULATOR_HOST": endpoint, "FSSPEC_GS_TOKEN": "anon"}, root, "gs") as made:
+            with testbed_on({"STORAGE_EMULATOR_HOST": endpoint, "FSSPEC_GS_TOKEN": "anon"}, root, "gs") as made:
                 made.replaces = True
                 yield made
         return
     name, scheme = ("azurite_server", "abfs") if request.param == "azurite" else ("fake_gcs_server", "gs")
-    with field_on(request.getfixturevalue(name).env, root, scheme) as made:
+    with testbed_on(request.getfixturevalue(name).env, root, scheme) as made:
         yield made
 
 
 @pytest.fixture
-def torn(shared: Field) -> Iterator[Field]:
+def torn(shared: Testbed) -> Iterator[Testbed]:
     with ready(shared):
         yield shared
 
 
 @pytest.mark.parametrize("points", STRUCK, ids=lambda points: points[0])
-def test_killed_steps_are_finished_by_other_processes(torn: Field, points: list[str]) -> None:
+def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
     for point in points:
         torn.faults.arm(point, "kill")
     with Poller(torn.store, path, torn.text.counts):
         status = torn.submit(path).ended(240, tidy=True)
-    assert all(map(torn.faults.struck, points))
+    assert all(map(torn.faults.fired, points))
     torn.check(status)
     assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
-def test_output_is_replaced_or_rejected_before_any_work(torn: Field) -> None:
+def test_output_is_replaced_or_rejected_before_any_work(torn: Testbed) -> None:
     """A store without conditional overwrites could lose another job's output."""
     path = torn.new_output()
     status = torn.submit(path).ended(240, tidy=True)
@@ -68,14 +68,14 @@ def test_output_is_replaced_or_rejected_before_any_work(torn: Field) -> None:
         torn.faults.arm("commit.replace.moved", "kill")
         with Poller(torn.store, path, torn.text.counts, replaces=True):
             status = torn.submit(path, replace=True).ended(240, tidy=True)
-        assert torn.faults.struck("commit.replace.moved")
+        assert torn.faults.fired("commit.replace.moved")
     else:
         with pytest.raises(SpecError, match="no conditional overwrite"):
             torn.submit(path, replace=True)
     torn.check(status)
 
 
-def test_stale_publisher_changes_nothing(torn: Field) -> None:
+def test_stale_publisher_changes_nothing(torn: Testbed) -> None:
     """A paused machine resumes just before its final request."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.before", "pause")
@@ -92,7 +92,7 @@ def test_stale_publisher_changes_nothing(torn: Field) -> None:
     torn.check(status)
 
 
-def test_failed_job_preserves_existing_files(torn: Field) -> None:
+def test_failed_job_preserves_existing_files(torn: Testbed) -> None:
     """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files remain."""
     path = torn.new_output()
     torn.faults.arm("commit.setup.after", "pause")

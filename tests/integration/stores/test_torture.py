@@ -15,7 +15,7 @@ from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
 from tests.support.crash_jobs import wordcount
-from tests.support.store_torture import KILLED, Field, Poller, field_on, ready, torture
+from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on, torture
 from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.servers import StoreServer
 
@@ -28,13 +28,13 @@ ZOMBIES = [
 
 
 @pytest.fixture(scope="module")
-def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
-    with field_on(seaweed_server.env, tmp_path_factory.mktemp("torture"), "s3") as made:
+def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+    with testbed_on(seaweed_server.env, tmp_path_factory.mktemp("torture"), "s3") as made:
         yield made
 
 
 @pytest.fixture
-def torn(shared: Field) -> Iterator[Field]:
+def torn(shared: Testbed) -> Iterator[Testbed]:
     with ready(shared):
         yield shared
 
@@ -42,12 +42,12 @@ def torn(shared: Field) -> Iterator[Field]:
 def test_kill_points_cover_all_steps() -> None:
     """New failpoints must be added here. The omitted one is in the agent, and retraction is tested separately."""
     ours = {name for name in NAMES if name.startswith("commit.")} - {"commit.sealed", *RETRACTING}
-    struck = [point for points in KILLED for point in points if point.startswith("commit.")]
-    assert sorted(struck) == sorted(ours)
+    fired = [point for points in KILLED for point in points if point.startswith("commit.")]
+    assert sorted(fired) == sorted(ours)
 
 
 @pytest.mark.parametrize("points", KILLED, ids=lambda points: points[0])
-def test_killed_steps_are_finished_by_other_processes(torn: Field, points: list[str]) -> None:
+def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
     replace = "commit.replace.moved" in points
@@ -57,12 +57,12 @@ def test_killed_steps_are_finished_by_other_processes(torn: Field, points: list[
         torn.faults.arm(point, "kill")
     with Poller(torn.store, path, torn.text.counts, replaces=replace):
         status = torn.submit(path, replace=replace).ended(120, tidy=True)
-    assert all(map(torn.faults.struck, points))
+    assert all(map(torn.faults.fired, points))
     torn.check(status)
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
-def test_stale_worker_changes_nothing(torn: Field, point: str) -> None:
+def test_stale_worker_changes_nothing(torn: Testbed, point: str) -> None:
     """A paused machine resumes just before its next request, which must not affect the output."""
     path = torn.new_output()
     replace = point == "commit.replace.moved"
@@ -93,7 +93,7 @@ def is_alone(store: ObjectStore, path: str) -> bool:
     return len(store.list_files(path)) == 4 and store.uploads(path) == []
 
 
-def test_refused_publication_is_withdrawn_despite_crashes(torn: Field) -> None:
+def test_refused_publication_is_withdrawn_despite_crashes(torn: Testbed) -> None:
     """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files or uploads remain."""
     path = torn.new_output()
     for point in RETRACTING:
@@ -104,13 +104,13 @@ def test_refused_publication_is_withdrawn_despite_crashes(torn: Field) -> None:
     torn.store.put(f"{path}/_SUCCESS", b"foreign")
     end_stopped([slot])
     status = handle.ended(120, tidy=True)
-    assert all(map(torn.faults.struck, RETRACTING))
+    assert all(map(torn.faults.fired, RETRACTING))
     assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
     assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.uploads(path) == []
     assert torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
 
 
-def test_job_publishes_on_hdfs_by_rename(torn: Field) -> None:
+def test_job_publishes_on_hdfs_by_rename(torn: Testbed) -> None:
     """Workers need only the URL, and a directory listing shows all or nothing."""
     with webhdfs() as (host, tree):
         status = torn.cluster.client.submit(
@@ -121,7 +121,7 @@ def test_job_publishes_on_hdfs_by_rename(torn: Field) -> None:
         assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
-def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Field) -> None:
+def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Testbed) -> None:
     """Both die between the final request and its report."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.after", "pause")
@@ -134,7 +134,7 @@ def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Fiel
     torn.check(status)
 
 
-def test_credentials_appear_in_no_cluster_files(torn: Field, seaweed_server: StoreServer) -> None:
+def test_credentials_appear_in_no_cluster_files(torn: Testbed, seaweed_server: StoreServer) -> None:
     """Logs, master state and manifests are visible to users without write access to the store."""
     path = torn.new_output()
     torn.check(torn.submit(path).ended(120, tidy=True))

@@ -15,38 +15,38 @@ from jobrunner.master.state.commands import AnyCommand, RecordExternalLock, Subm
 if TYPE_CHECKING:
     from tests.simulation.cluster.master import Master
 
-GUARD = "etcd://guard/jobs"
+LOCK_URL = "etcd://guard/jobs"
 
 
-class SimGuard:
+class SimExternalLock:
     """`share` is the fraction of jobs that use it. It does not affect the world's random sequence."""
 
     def __init__(self, seed: int, share: float) -> None:
         self._rng, self._share = Random(f"guard {seed}"), share
         self._sessions = 0
-        self.is_calm = False  # If set, every lock is granted and no session expires.
+        self.is_fault_free = False  # If set, every lock is granted and no session expires.
 
     def protect(self, command: AnyCommand) -> AnyCommand:
         """Add an external lock to some jobs, as the masters' settings would."""
         if isinstance(command, Submit) and crc32(b"guard" + command.job.job.encode()) % 100 < 100 * self._share:
-            return replace(command, job=replace(command.job, guard=GUARD))
+            return replace(command, job=replace(command.job, guard=LOCK_URL))
         return command
 
     def look(self, master: Master) -> None:
-        table, rng = master.state.guards, self._rng
+        table, rng = master.state.external_locks, self._rng
         if not table.locks or rng.random() < 0.7:
             return
-        session = table.sessions.get(GUARD, "")
-        if not session or (not self.is_calm and rng.random() < 0.1):
+        session = table.sessions.get(LOCK_URL, "")
+        if not session or (not self.is_fault_free and rng.random() < 0.1):
             self._sessions += 1
             session = str(self._sessions)
-        answers = [
+        responses = [
             ExternalLockResponse(job, None if lock.is_over else self._state()) for job, lock in table.locks.items()
         ]
-        news = [answer for answer in answers if table.is_change(answer)]
-        if news or session != table.sessions.get(GUARD, ""):
+        news = [answer for answer in responses if table.is_change(answer)]
+        if news or session != table.sessions.get(LOCK_URL, ""):
             try:
-                master.enter(RecordExternalLock(GUARD, session, news))
+                master.enter(RecordExternalLock(LOCK_URL, session, news))
             except JobrunnerError:
                 return
             master.world.mark("lock of a guard changed")
@@ -54,6 +54,6 @@ class SimGuard:
     def _state(self) -> ExternalLockState:
         return (
             ExternalLockState.HELD
-            if self.is_calm
+            if self.is_fault_free
             else self._rng.choice([ExternalLockState.HELD, ExternalLockState.HELD, *ExternalLockState])
         )

@@ -148,8 +148,8 @@ class ControlHistory:
         for token, end in ends.items():
             running = state.assigned.by_token.get(token)
             stage = state.jobs[running.attempt.job].stage(running.attempt.stage) if running is not None else None
-            if stage is not None and running is not None and running.attempt.partition in stage.extra:
-                place = "second" if stage.extra[running.attempt.partition] is running else "first"
+            if stage is not None and running is not None and running.attempt.partition in stage.speculative:
+                place = "second" if stage.speculative[running.attempt.partition] is running else "first"
                 self._world.mark(f"{place} of two attempts {end}")
 
     def applied(self, master: Master, index: int, entry: CommandEntry, result: object, *, newest: bool) -> None:

@@ -194,7 +194,7 @@ class LockHistory:
                 if other.lease.state(other.now) is LeaseState.HELD:
                     raise Broken(f"{user.name} and {other.name} both hold {held.name}: {held.token}, {its.token}")
 
-    def told_gone(self, token: Token) -> None:
+    def notified_of_expiry(self, token: Token) -> None:
         if token not in self._forced:
             raise Broken(f"a program is told that token {token} is gone, and nobody took it")
 

@@ -82,7 +82,7 @@ def snapshot_without_responses(patch: Patch) -> None:
     def restore(service: LockService, found: Any) -> None:
         right(service, found)
         for session in service.clients.live.values():
-            session.answers.clear()
+            session.responses.clear()
 
     patch.setattr(snapshot, "_restore_service", restore)
 

@@ -17,10 +17,8 @@ from jobrunner.ids import ClientId, Token
 from jobrunner.locks.lease import Lease, LeaseState
 from jobrunner.protocol.locks import (
     Acquire,
-    Answered,
     AnyOperation,
     AnyOutcome,
-    Ask,
     AwaitGrant,
     ClientOpened,
     CloseClient,
@@ -32,6 +30,8 @@ from jobrunner.protocol.locks import (
     KeyChanges,
     Keys,
     OpenClient,
+    OperationRequest,
+    OperationResponse,
     Put,
     Queued,
     ReadKeys,
@@ -129,7 +129,7 @@ class LockUser(Actor):
             self.lease.confirmed(sent_at=sent_at, now=self.now)
             for token in answer.gone:
                 if self.held.pop(token, None) is not None:
-                    self.world.lock_history.told_gone(token)
+                    self.world.lock_history.notified_of_expiry(token)
             self.later(int(self.lease.keepalive_s * 1_000_000), lambda: self._keep(number))
 
         def refused(error: JobrunnerError) -> None:
@@ -149,10 +149,10 @@ class LockUser(Actor):
         self.sequence += 1
         sequence = self.sequence
         self._open.add(sequence)
-        message = Ask(client, sequence, min(self._open), operation)
+        message = OperationRequest(client, sequence, min(self._open), operation)
 
         def answered(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, Answered)
+            assert isinstance(answer, OperationResponse)
             self.world.lock_history.answered(client, sequence, answer.outcome)
             if session == self._sessions:
                 self._open.discard(sequence)
@@ -229,7 +229,7 @@ class LockUser(Actor):
 
     def _await(self, number: int, name: str, ticket: int, outcome: Callable[[int, AnyOutcome], None]) -> None:
         def answered(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, Answered)
+            assert isinstance(answer, OperationResponse)
             outcome(ticket, answer.outcome)
 
         def refused(error: JobrunnerError) -> None:

@@ -91,7 +91,7 @@ class Wait(Pending):
     set_exception = set_result
 
 
-class Front:
+class MasterStub:
     """Adapter from Master to the interface that `Requests` expects."""
 
     def __init__(self, master: Master) -> None:
@@ -151,7 +151,7 @@ class Master(Node):
         self.state = MasterState()
         self.encoder = SnapshotEncoder()
         self.agreement = CorruptionCheck(self.member, version="sim", check_s=self.world.check_s)
-        self.requests = Requests(Front(self))
+        self.requests = Requests(MasterStub(self))
         self.requests._locks._wait = self._wait  # type: ignore[method-assign, assignment]  # No asyncio here.
         self.leader: Controller | None = None
         self.mail: list[Deliver] = []
@@ -265,7 +265,7 @@ class Master(Node):
         try:
             self.agreement.applied(index, command, self.state)
         except CorruptData as error:
-            self.world.stopped_for_good(self, str(error))
+            self.world.stopped_permanently(self, str(error))
 
     def leading(self, epoch: int) -> None:
         settings = self.world.cluster_settings
@@ -335,7 +335,7 @@ class Master(Node):
             self._heard[message.session] = self.listened_us
         if isinstance(message, KeepAlive) and self.leader and not self.leader.lock_timers.is_ending(message.client):
             self._heard[message.client] = self.listened_us
-        self._step(self.requests.answer(message), None, reply)
+        self._step(self.requests.handle(message), None, reply)
 
     def _step(self, work: Coroutine[Any, Any, msgspec.Struct], value: object, reply: Reply) -> None:
         try:
@@ -418,12 +418,12 @@ class Master(Node):
             if isinstance(result, JobrunnerError) or own is None:
                 self._looking = False
                 return
-            answers = {self.member: own}
+            responses = {self.member: own}
             for other in self._voters():
                 if other is not self:  # Query twice, in case the follower is lagging.
-                    self._ask_hash(other, own.index, answers)
-                    self.world.later(self, 60 * MS, lambda node, it=other: self._ask_hash(it, own.index, answers))
-            self.world.later(self, 100 * MS, lambda node: self._judge(own, answers))
+                    self._ask_hash(other, own.index, responses)
+                    self.world.later(self, 60 * MS, lambda node, it=other: self._ask_hash(it, own.index, responses))
+            self.world.later(self, 100 * MS, lambda node: self._judge(own, responses))
 
         try:
             self.enter(command).resume = hashed
@@ -433,20 +433,20 @@ class Master(Node):
     def _voters(self) -> list[Master]:
         return [self.world.nodes[member] for member in self.engine.voters]
 
-    def _ask_hash(self, other: Master, index: int, answers: dict[MemberId, StateHash]) -> None:
+    def _ask_hash(self, other: Master, index: int, responses: dict[MemberId, StateHash]) -> None:
         def asked() -> None:
             known = other.agreement.at(index)
             if known is not None:
-                self.world.carry(other.name, self, lambda: answers.update({other.member: known}))
+                self.world.carry(other.name, self, lambda: responses.update({other.member: known}))
 
         self.world.carry(self.name, other, asked)
 
-    def _judge(self, own: StateHash, answers: dict[MemberId, StateHash]) -> None:
+    def _judge(self, own: StateHash, responses: dict[MemberId, StateHash]) -> None:
         self._looking = False
-        comparison = compare_hashes(len(self.engine.voters), answers, own)
-        if len(answers) > 1:
+        comparison = compare_hashes(len(self.engine.voters), responses, own)
+        if len(responses) > 1:
             self.world.mark("states compared")
-        if comparison.undecided or len(answers) < len(self.engine.voters):
+        if comparison.undecided or len(responses) < len(self.engine.voters):
             self.agreement.mark_inconclusive()
         for odd in comparison.differing:
             try:

@@ -28,7 +28,7 @@ class SimSinks:
         self.wanted = WANTED if are_used else {}
         self.told: set[tuple[JobId, str, str]] = set()
         self._expected: set[JobId] = set()  # Jobs that were unfinished when the sinks were configured.
-        self.is_calm = False  # If set, every notification is accepted and recorded.
+        self.is_fault_free = False  # If set, every notification is accepted and recorded.
 
     def send(self, master: Master) -> None:
         """Send the oldest notification of some jobs. The leader may fail before recording the delivery."""
@@ -41,14 +41,14 @@ class SimSinks:
                 continue
             one = notices[0]
             key = (one.job, one.sink, one.event)
-            if self.is_calm or rng.random() < 0.7:
+            if self.is_fault_free or rng.random() < 0.7:
                 if key in self.told:
                     master.world.mark("notice sent twice")
                 self.told.add(key)
                 problem = ""
             else:
                 problem = "answered 503"
-            if self.is_calm or rng.random() < 0.8:
+            if self.is_fault_free or rng.random() < 0.8:
                 try:
                     master.enter(RecordNotification(one.job, one.sink, one.event, problem))
                 except JobrunnerError:

@@ -42,8 +42,8 @@ RAISES = (EndCause.EXCEPTION, EndCause.EXCEPTION, EndCause.STORAGE)
 class Run:
     """One attempt in a slot."""
 
-    def __init__(self, worker: SimWorker, slot: Slot, start: Start, answers: list[msgspec.Struct | None]) -> None:
-        self._worker, self._slot, self._start, self._answers = worker, slot, start, answers
+    def __init__(self, worker: SimWorker, slot: Slot, start: Start, responses: list[msgspec.Struct | None]) -> None:
+        self._worker, self._slot, self._start, self._answers = worker, slot, start, responses
         self._digests: list[int] = []  # Of the edges that it has read.
         self._world = worker.world
         self._life = worker.life
@@ -97,7 +97,7 @@ class Run:
         self._slot.run, self._slot.failed = None, isinstance(report, Failed)
         report = msgspec.structs.replace(report, ran_ms=(self._world.now_us - self._began_us) // 1_000)
         self._say(lambda: self._worker.perform(self._worker.core.ended(report)))
-        self._slot.go_on()
+        self._slot.resume()
 
     # --- failures ----------------------------------------------------------------------------------------------------
 

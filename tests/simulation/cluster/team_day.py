@@ -106,7 +106,7 @@ class TeamDay:
         self.leader = Controller(Epoch(self.epoch), self.now, limits)
         for session, worker in self._workers.items():
             worker.sequence = 0
-            self._beat(session)
+            self._heartbeat(session)
         self._wants_since.clear()
         self.marks["leader"] += 1
 
@@ -149,7 +149,7 @@ class TeamDay:
         session = self._apply(command)
         assert isinstance(session, int)
         self._workers[SessionId(session)] = TeamWorker(self._slots)
-        self._beat(SessionId(session))
+        self._heartbeat(SessionId(session))
         self._at(self.now + self.rng.expovariate(1 / (12 * HOUR_S)), lambda: self._lose(SessionId(session), number))
 
     def _lose(self, session: SessionId, number: int) -> None:
@@ -158,7 +158,7 @@ class TeamDay:
         del self._workers[session]
         self._at(self.now + self.rng.uniform(10, 1200), lambda: self._join(number))
 
-    def _beat(self, session: SessionId) -> None:
+    def _heartbeat(self, session: SessionId) -> None:
         worker = self._workers.get(session)
         if worker is None:
             return
@@ -166,9 +166,9 @@ class TeamDay:
         self.leader.on_heartbeat(Heartbeat(session, Epoch(self.epoch), worker.sequence, held), self.now)
         self._wake()
 
-    def _beat_all(self) -> None:
+    def _heartbeat_all(self) -> None:
         for session in list(self._workers):
-            self._beat(session)
+            self._heartbeat(session)
 
     def _follow(self, instruct: Instruct) -> None:
         worker = self._workers.get(instruct.session)
@@ -253,7 +253,7 @@ class TeamDay:
 
     def _look(self) -> None:
         """Check the cluster twice a minute."""
-        self._beat_all()
+        self._heartbeat_all()
         self._at(self.now + 30, self._look)
         self._at(self.now + 0.1, self._check)
 

@@ -22,11 +22,11 @@ def play_drains(seed: int) -> set[bool]:
     """Run one seed. Return the draining states that the responses reported."""
     world, rng = ControlWorld(seed), Random(f"drain {seed}")
     drained: set[int] = set()
-    answers: list[msgspec.Struct] = []
+    responses: list[msgspec.Struct] = []
 
     def ask(number: int, *, on: bool) -> None:
         client = rng.choice(world.clients)
-        client.caller.ask(DrainWorker(number, on, "a new kernel"), answers.append, lambda error: None)
+        client.caller.ask(DrainWorker(number, on, "a new kernel"), responses.append, lambda error: None)
 
     def operate() -> None:
         number = rng.randrange(WORKERS_MAX)
@@ -43,4 +43,4 @@ def play_drains(seed: int) -> set[bool]:
     for turn in range(100):  # Repeat, to cover workers that register late.
         world.at(turn * 200 * MS, resume)
     world.finish()
-    return {answer.draining for answer in answers if isinstance(answer, Draining)}
+    return {answer.draining for answer in responses if isinstance(answer, Draining)}

@@ -52,11 +52,11 @@ class Life:
             elif isinstance(action, todo.KillSlot):
                 self.processes[action.slot].killed = True
             elif isinstance(action, todo.Recall):
-                tokens = self.take_back(action.slot)
+                tokens = self.recall(action.slot)
                 self.perform(self.core.recalled(action.slot, tokens))
             self.todo.popleft()
 
-    def take_back(self, number: int) -> list[Token]:
+    def recall(self, number: int) -> list[Token]:
         process = self.processes[number]
         tokens = [item.token for item in process.given]
         process.given.clear()
@@ -68,7 +68,7 @@ class Life:
         while told:
             self.perform(self.core.ended(told.popleft(), run_us=self.rng.choice((50, 50, 5000))))
 
-    def go_on(self, process: Process) -> None:
+    def resume(self, process: Process) -> None:
         """Finish the current attempt and start the next."""
         if process.over:
             return
@@ -96,11 +96,11 @@ class Life:
         if draw < 0.15 or not number:
             items = [start(len(self.items) + 1 + count) for count in range(self.rng.randint(1, 20))]
             self.items += items
-            self.perform(self.worker.tell(*items))
+            self.perform(self.worker.instruct(*items))
             for item in items:
                 self.perform(self.core.prepared(item.token, 10.0))
         elif draw < 0.6:
-            self.go_on(self.processes[number])
+            self.resume(self.processes[number])
         elif draw < 0.8:
             self.hear(number)
         elif draw < 0.85 or self.processes[number].killed:
@@ -109,7 +109,7 @@ class Life:
             item = self.rng.choice(self.items)
             if item.token not in self.core._ended:
                 self.stopped.add(item.token)
-                self.perform(self.worker.tell(Stop(item.token, EndCause.SUPERSEDED)))
+                self.perform(self.worker.instruct(Stop(item.token, EndCause.SUPERSEDED)))
         else:
             self.now += 0.1
             self.perform(self.core.tick(self.now))
@@ -117,7 +117,7 @@ class Life:
     def finish(self) -> None:
         while self.processes:
             for number in list(self.processes):
-                self.go_on(self.processes[number])
+                self.resume(self.processes[number])
                 self.hear(number)
                 process = self.processes[number]
                 if process.killed or (process.runs is None and not process.given):

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.simulation.traces import play_control, play_hosts, play_notices, play_seeds
+from tests.simulation.traces import play_control, play_hosts, play_notifications, play_seeds
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "60"))
@@ -100,4 +100,4 @@ def test_jobs_on_separate_hosts_end_and_lose_no_output() -> None:
 
 def test_sinks_are_notified_of_every_job_end_despite_failovers() -> None:
     """A leader may fail between a sink's response and the log entry. Delivery must be at least once."""
-    assert play_seeds(play_notices, range(FIRST, FIRST + 8))["notice sent twice"]
+    assert play_seeds(play_notifications, range(FIRST, FIRST + 8))["notice sent twice"]

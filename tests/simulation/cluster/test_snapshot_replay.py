@@ -87,7 +87,7 @@ def write_fixture(fixture: Path) -> None:
     member = MemberId("m1")
     members = (Member(member, 0, "127.0.0.1:1"),)
     settings = RaftSettings(segment_bytes_max=40_000)
-    init_store(str(fixture), cluster_id="c", member=member, slot=0, members=members)
+    init_store(str(fixture), cluster_id="c", member=member, master_id=0, members=members)
     jobs = entries_of_jobs(3, level=LEVEL)  # This seed has stage graphs and named outputs.
     entries = [*jobs, *entries_of_locks(2, level=LEVEL, after=jobs)]
     store = Store.open(str(fixture), settings)

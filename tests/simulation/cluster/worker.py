@@ -71,14 +71,14 @@ class Slot:
 
     def give(self, run: Run) -> None:
         self.queue.append(run)
-        self.go_on()
+        self.resume()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         if self.queue and self.run is None and self.alive and not self.failed:
             self.run = self.queue.popleft()
             self.run.begin()
 
-    def take_back(self) -> list[Token]:
+    def recall(self) -> list[Token]:
         tokens = [run.token for run in self.queue]
         self.queue.clear()
         return tokens
@@ -191,14 +191,14 @@ class SimWorker(Actor):
                 return
             for job in {block.attempt.job: None for block in self.blocks.values() if block.attempt.job not in kept}:
                 self._forget(job)
-            self._wake_beat()
+            self._wake_heartbeat()
 
         settled()
 
     def _not_possible(self, error: JobrunnerError) -> None:
         raise AssertionError(f"{self.name}: {type(error).__name__}: {error}")
 
-    def _beat(self, number: int) -> None:
+    def _heartbeat(self, number: int) -> None:
         """Run the session's single heartbeat loop. A wake-up triggers the next heartbeat immediately."""
         if number != self._beats:
             return
@@ -208,20 +208,20 @@ class SimWorker(Actor):
         def answered(answer: msgspec.Struct) -> None:
             assert isinstance(answer, WorkerHeartbeatAck)
             self.core.leader(answer.epoch)
-            self.later(beat_us, lambda: self._beat(number))
+            self.later(beat_us, lambda: self._heartbeat(number))
 
         def refused(error: JobrunnerError) -> None:
             if isinstance(error, SessionEnded):
                 self._over(beat.session)
             else:
-                self.later(beat_us, lambda: self._beat(number))
+                self.later(beat_us, lambda: self._heartbeat(number))
 
         self.caller.ask(beat, answered, refused, timeout_us=beat_us, for_us=beat_us)
 
-    def _wake_beat(self) -> None:
+    def _wake_heartbeat(self) -> None:
         self._lines += 1
         self._beats = self._lines
-        self._beat(self._beats)
+        self._heartbeat(self._beats)
 
     def _over(self, session: int) -> None:
         if session != self.core.session or not session:
@@ -276,7 +276,7 @@ class SimWorker(Actor):
             self._asking = True
             message = ReportLostOutput(session, reader, lost, kind)
             refused = lambda error: self._ask_failed(error, session)  # noqa: E731
-            self.caller.ask(message, lambda answer: self._told_lost(session), refused)
+            self.caller.ask(message, lambda answer: self._reported_lost(session), refused)
             return
         reports = self.core.reports(self.world.rng.choice((1, 2, 1000)))
         if not reports:
@@ -294,7 +294,7 @@ class SimWorker(Actor):
 
         self.caller.ask(Report(session, reports), answered, lambda error: self._ask_failed(error, session))
 
-    def _told_lost(self, session: int) -> None:
+    def _reported_lost(self, session: int) -> None:
         if session == self.core.session:
             self._lost.popleft()
             self._asking = False
@@ -321,15 +321,15 @@ class SimWorker(Actor):
         if isinstance(message, LeaderChanged):
             self.caller.leader_is(message.epoch, message.address)
             if self.core.leader(message.epoch) and self._beats:
-                self._wake_beat()
+                self._wake_heartbeat()
         elif isinstance(message, Instruct):
             if message.session > self.core.session:
                 self._early.append(message)
             else:
                 self.perform(self.core.instruct(message))
-                if message.ask and self._beats:
+                if message.wants_heartbeat and self._beats:
                     self.world.mark("asked what it holds")
-                    self._wake_beat()
+                    self._wake_heartbeat()
 
     # --- actions of the core -----------------------------------------------------------------------------------------
 
@@ -365,7 +365,7 @@ class SimWorker(Actor):
                     self.world.mark("attempt prefetched")
             case todo.Recall(number):
                 slot = self.slots[number]
-                tokens = slot.take_back()
+                tokens = slot.recall()
                 slot.hear()
                 self.world.mark("recalled" if tokens else "recalled nothing")
                 self.perform(self.core.recalled(number, tokens))
@@ -441,7 +441,7 @@ class SimWorker(Actor):
         slot = self.slots.get(number)
         if slot is not None and slot.alive:
             slot.alive = False
-            not_begun = slot.take_back()
+            not_begun = slot.recall()
             slot.hear()
             del self.slots[number]
             self.perform(self.core.slot_exited(number, cause, f"slot ended: {cause}", not_begun=not_begun))

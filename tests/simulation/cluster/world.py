@@ -19,7 +19,7 @@ from jobrunner.master.state.commands import GRAPH_LEVEL, LOCATIONS_LEVEL
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.spec.settings import Settings
 from tests.simulation.cluster.client import SimClient, SimJob
-from tests.simulation.cluster.external_lock import SimGuard
+from tests.simulation.cluster.external_lock import SimExternalLock
 from tests.simulation.cluster.faults import QUEUES, ControlFaults, Load, draw_raft, draw_settings
 from tests.simulation.cluster.history import ControlHistory, state_bytes
 from tests.simulation.cluster.hosts import DiskOutputs, Hosts
@@ -57,7 +57,7 @@ class ControlWorld(RaftWorld):
         self.lock_history = LockHistory(self)
         self.cluster_settings = replace(cluster, queues=QUEUES) if cluster else draw_settings(draw)
         self.load = load or Load.draw(draw)
-        self.guard = SimGuard(seed, self.load.guarded if load or seed % 3 else 0.5)
+        self.guard = SimExternalLock(seed, self.load.guarded if load or seed % 3 else 0.5)
         self.sinks = SimSinks(seed, are_used=notices)
         self.check_s = draw.choice((0.05, 0.3))
         self.users: list[LockUser] = []
@@ -260,13 +260,13 @@ class ControlWorld(RaftWorld):
     def _cut_worker(self) -> None:
         """Partition a worker, sometimes only in the inbound direction at first."""
         name = self.rng.choice(list(self.workers))
-        answers, questions = ({(master, name) for master in self.nodes}, {(name, master) for master in self.nodes})
+        responses, questions = ({(master, name) for master in self.nodes}, {(name, master) for master in self.nodes})
         first_us = self.rng.choice((0, self.rng.randint(0, 300 * MS)))
-        self._cut |= answers  # type: ignore[arg-type]
+        self._cut |= responses  # type: ignore[arg-type]
         self.at(first_us, lambda: self._cut.update(questions))  # type: ignore[arg-type]
         ttl_us = self.cluster_settings.session.ttl_ms * MS
         end_us = first_us + ttl_us + self.rng.randint(0, ttl_us)
-        self.at(end_us, lambda: self._cut.difference_update(answers | questions))  # type: ignore[arg-type]
+        self.at(end_us, lambda: self._cut.difference_update(responses | questions))  # type: ignore[arg-type]
 
     def _join_worker(self) -> None:
         if len(self.workers) < 6:
@@ -322,7 +322,7 @@ class ControlWorld(RaftWorld):
         share = self._control_faults.failed_syncs
         return share > 0 and self.rng.random() < share
 
-    def stopped_for_good(self, node: Master, why: str) -> None:
+    def stopped_permanently(self, node: Master, why: str) -> None:
         """Record that a master stopped because its state diverged."""
         if node.member not in self.stopped:
             self.mark("master with another state stopped")
@@ -377,7 +377,7 @@ class ControlWorld(RaftWorld):
         """Heal all faults. Every job must then end and be cleaned up, and every slot and queue must empty."""
         self.faults = ControlFaults()
         self._cut.clear()
-        self.guard.is_calm = self.sinks.is_calm = True
+        self.guard.is_fault_free = self.sinks.is_fault_free = True
         for process in [*self.masters, *self.workers.values(), *self.users]:
             if isinstance(process, Master) and process.wiped:
                 continue
@@ -396,9 +396,9 @@ class ControlWorld(RaftWorld):
         """Return the members, except those with a lost or unusable disk."""
         leaders = [node for node in self.masters if node.leading_epoch]
         group = max(leaders, key=lambda node: node.leading_epoch).engine.members if leaders else self.nodes
-        return [node for node in self.masters if self._is_well(node) and node.member in group]
+        return [node for node in self.masters if self._is_healthy(node) and node.member in group]
 
-    def _is_well(self, node: Master) -> bool:
+    def _is_healthy(self, node: Master) -> bool:
         return not node.wiped and node.member not in self.stopped
 
     def _run_until(self, bound_us: int, done: Callable[[], bool]) -> bool:
@@ -431,8 +431,8 @@ class ControlWorld(RaftWorld):
         service = healthy[0].state.service
         if not waits and (service.names.locks or service.clients.live):
             waits.append(f"locks {service.names.locks}, sessions {service.clients.live}")
-        if not waits and healthy[0].state.guards.locks:
-            waits.append(f"locks at guards {healthy[0].state.guards.locks}")
+        if not waits and healthy[0].state.external_locks.locks:
+            waits.append(f"locks at guards {healthy[0].state.external_locks.locks}")
         if not waits and healthy[0].state.outbox.pending:
             waits.append(f"notices {healthy[0].state.outbox.pending}")
         if not waits:

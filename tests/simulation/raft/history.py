@@ -54,7 +54,7 @@ class History:
         self.observed[member] = Observed([], synced_term=0)
         self.orders[member] = Order(member)
 
-    def made_anew(self, member: MemberId) -> None:
+    def recreated(self, member: MemberId) -> None:
         """Record the creation of a founding member's directory, initially or after a disk loss."""
         self.observed[member] = Observed([self.first])
         self.orders[member] = Order(member)

@@ -86,4 +86,4 @@ def campaign_after_promotion_is_undone(patch: pytest.MonkeyPatch) -> None:
 
 def quorum_not_checked(patch: pytest.MonkeyPatch) -> None:
     """Disable the quorum check. A leader that reaches only one follower then holds on to it forever."""
-    patch.setattr(leader, "hears_quorum", lambda me, role: True)
+    patch.setattr(leader, "has_active_quorum", lambda me, role: True)

@@ -164,7 +164,7 @@ def change_members(world: RaftWorld, *, growth: float) -> None:
     else:
         unused = (node for node in world.nodes.values() if not world.history.was_member(node.member))
         node = next(unused, None) or world.join()
-        change = AddLearner(Member(node.member, node.slot, f"host{node.slot}:1"))
+        change = AddLearner(Member(node.member, node.master_id, f"host{node.master_id}:1"))
     world.operator.ask(leader, change)
 
 

@@ -128,7 +128,7 @@ def snapshot_with_a_later_configuration(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Memberships, "at", lambda self, index: self.current)
 
 
-def new_directory_takes_the_old_place(patch: pytest.MonkeyPatch) -> None:
+def new_directory_reuses_member_id(patch: pytest.MonkeyPatch) -> None:
     """Let a master with an empty disk bootstrap again under its old UUID and vote."""
     patch.setattr(blank, "admit_new", lambda *_, **__: Admission.BOOTSTRAP)
 
@@ -136,5 +136,5 @@ def new_directory_takes_the_old_place(patch: pytest.MonkeyPatch) -> None:
 ALL = (
     two_changes_at_once, change_before_own_term, effective_on_commit, quorum_of_the_old_configuration, learner_counted,
     configuration_kept_on_truncation, removed_leader_counts_itself, snapshot_with_a_later_configuration,
-    new_directory_takes_the_old_place,
+    new_directory_reuses_member_id,
 )  # fmt: skip

@@ -42,7 +42,7 @@ def play_overlapping_changes(seed: int) -> None:
     assert first is not None
     learner = world.join()
     others = set(world.nodes) - {first.member, learner.member}
-    world.operator.ask(first, AddLearner(Member(learner.member, learner.slot, "host5:1")))
+    world.operator.ask(first, AddLearner(Member(learner.member, learner.master_id, "host5:1")))
     world.run(200 * MS)
     world.cut_between({first.member, learner.member}, others)
     world.operator.ask(first, Promote(learner.member))
@@ -60,7 +60,7 @@ def play_overlapping_changes(seed: int) -> None:
     world.settle()
 
 
-def play_changes_taken_back(seed: int) -> None:
+def play_reverted_changes(seed: int) -> None:
     """Partition a leader with an uncommitted change, let the others make progress, then heal the partition."""
     world = RaftWorld(seed, members=5, settings=TAKEN_BACK, faults=Faults())
     rng = world.rng

@@ -84,7 +84,7 @@ def votes_for_any_log(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Log, "is_up_to_date", lambda self, last_index, last_term: True)
 
 
-def any_answer_confirms(patch: pytest.MonkeyPatch) -> None:
+def any_reply_confirms(patch: pytest.MonkeyPatch) -> None:
     """Let a reply to an older heartbeat round confirm a newer read (etcd#20418)."""
     real = leader.on_heartbeat_reply
 

@@ -22,7 +22,7 @@ from tests.simulation.raft.plays import Play
 PLAYS: tuple[Play, ...] = (
     plays.play_hard, plays.play_failing, plays.play_lossy_leaders, plays.play_figure_8, plays.play_elections,
     plays.play_reads, plays.play_reads_of_new_leaders, plays.play_snapshots, changes.play_changes,
-    changes.play_overlapping_changes, changes.play_changes_taken_back, changes.play_changes_while_cut_off,
+    changes.play_overlapping_changes, changes.play_reverted_changes, changes.play_changes_while_cut_off,
     changes.play_lost_disks, changes.play_first_starts, links.play_links, links.play_copies, links.play_replaced_copies,
     links.play_last_holder, links.play_changing_links,
 )  # fmt: skip
@@ -47,7 +47,7 @@ MUTANTS = {
         Mutant(core.commits_older_terms, plays.play_figure_8, "without the committed entry|another"),
         Mutant(core.truncates_always, plays.play_hard),
         Mutant(core.votes_for_any_log, plays.play_lossy_leaders, "without the committed entry"),
-        Mutant(core.any_answer_confirms, plays.play_reads, "serves a read"),
+        Mutant(core.any_reply_confirms, plays.play_reads, "serves a read"),
         Mutant(core.reads_without_own_term, plays.play_reads_of_new_leaders, "serves a read"),
         Mutant(core.trusts_what_it_reads, plays.play_failing),
         Mutant(members.two_changes_at_once, changes.play_changes_while_cut_off),
@@ -55,10 +55,10 @@ MUTANTS = {
         Mutant(members.effective_on_commit, changes.play_changes),
         Mutant(members.quorum_of_the_old_configuration, changes.play_changes, "have synced"),
         Mutant(members.learner_counted, changes.play_changes, "have synced"),
-        Mutant(members.configuration_kept_on_truncation, changes.play_changes_taken_back, "its log says"),
+        Mutant(members.configuration_kept_on_truncation, changes.play_reverted_changes, "its log says"),
         Mutant(members.removed_leader_counts_itself, changes.play_changes, "have synced", first=4),
-        Mutant(members.snapshot_with_a_later_configuration, changes.play_changes_taken_back, "writes a snapshot"),
-        Mutant(members.new_directory_takes_the_old_place, changes.play_lost_disks, "without the committed|log ends at"),
+        Mutant(members.snapshot_with_a_later_configuration, changes.play_reverted_changes, "writes a snapshot"),
+        Mutant(members.new_directory_reuses_member_id, changes.play_lost_disks, "without the committed|log ends at"),
         Mutant(
             copies.copy_of_a_log_that_is_behind, links.play_last_holder, "have synced|without the committed|replace"
         ),
@@ -77,7 +77,7 @@ MUTANTS = {
         Mutant(order.log_cut_past_the_snapshot, plays.play_snapshots, "indexes out of order"),
         Mutant(order.older_term_taken, plays.play_hard, "went back from term"),
         Mutant(order.vote_forgotten, plays.play_hard, "had voted in term"),
-        Mutant(order.commit_taken_as_told, plays.play_hard, "went back from commit"),
+        Mutant(order.commit_index_not_checked, plays.play_hard, "went back from commit"),
         Mutant(order.older_snapshot_installed, plays.play_snapshots, "went back from applied", first=13),
     )
 }
@@ -92,7 +92,7 @@ INVARIANTS = {
     "committed is immutable": order.commit_not_bounded_by_match,
     "state ordering": order.log_cut_past_the_snapshot,
     "monotonic term": order.older_term_taken,
-    "monotonic commit": order.commit_taken_as_told,
+    "monotonic commit": order.commit_index_not_checked,
     "monotonic applied": order.older_snapshot_installed,
     "monotonic vote": order.vote_forgotten,
     "monotonic keys of the machine": order.state_not_restored,

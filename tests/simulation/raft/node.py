@@ -42,12 +42,12 @@ class Node:
     """One member: a persistent disk and, while it is running, a process."""
 
     def __init__(
-        self, world: "RaftWorld", member: MemberId, slot: int, *, joins: bool = False, blank: bool = False
+        self, world: "RaftWorld", member: MemberId, master_id: int, *, joins: bool = False, blank: bool = False
     ) -> None:
         """Create a member. With `joins`, it waits to be added to the group. With `blank`, it has no directory yet."""
         self.world = world
         self.takes_snapshots = type(self).apply is Node.apply or type(self).snapshot is not Node.snapshot
-        self.member, self.slot = member, slot
+        self.member, self.master_id = member, master_id
         self.disk = FaultyDisk(world.rng, lose_all=world.faults.lose_all)
         self.life = 0  # Process incarnation. Events from earlier ones are discarded.
         self.running = False
@@ -72,12 +72,14 @@ class Node:
 
     def _make_directory(self, members: tuple[Member, ...]) -> None:
         files = FaultyFiles(self.disk)
-        init_store(DIRECTORY, cluster_id="c", member=self.member, slot=self.slot, members=members, files=files)
+        init_store(
+            DIRECTORY, cluster_id="c", member=self.member, master_id=self.master_id, members=members, files=files
+        )
         self.wiped = False
 
     def found(self, members: tuple[Member, ...]) -> None:
         """Create the directory and start as a founding member of a new group."""
-        self.world.history.made_anew(self.member)
+        self.world.history.recreated(self.member)
         self._make_directory(members)
         self.start()
 
@@ -227,8 +229,8 @@ class Node:
         while True:
             if not self.running:
                 return
-            self._notice_role()
-            self._notice_members()
+            self._observe_role()
+            self._observe_members()
             self.world.history.check(self.engine)
             ready = self.engine.ready()
             self._send(ready.send_now)
@@ -351,10 +353,10 @@ class Node:
             engine.applied(entry.index)
             self.world.history.applied(self.member, entry.index, self.chain, self.keys)
         self._begin_snapshot()
-        self._notice_role()
+        self._observe_role()
         return True
 
-    def _notice_role(self) -> None:
+    def _observe_role(self) -> None:
         role, epoch = self.engine.role, self.engine.term
         if self.reads and not (isinstance(role, Leader) and epoch == self.reads_term):
             self._drop_reads()
@@ -366,7 +368,7 @@ class Node:
             self.world.note(f"{self.member} leads term {epoch}")
             self.leading(epoch)
 
-    def _notice_members(self) -> None:
+    def _observe_members(self) -> None:
         index = self.engine.membership.index
         if index < self._config_index and self.engine.log.first_index <= index + 1:
             self.world.mark("configuration taken back")

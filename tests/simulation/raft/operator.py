@@ -87,15 +87,15 @@ class Operator:
             ]  # fmt: skip
             if strangers or len(world.nodes) < 12:
                 node = strangers[0] if strangers else world.join()
-                kinds.append(AddLearner(Member(node.member, node.slot, f"host{node.slot}:1")))
+                kinds.append(AddLearner(Member(node.member, node.master_id, f"host{node.master_id}:1")))
         if len(group.voters) < VOTERS_MAX:
             kinds += [Promote(name) for name in learners]
         kinds += [Remove(name) for name in group.members if len(group.voters) > 1 or name in group.learners]
         kinds += [Remove(name) for name in lost] * 3
         wanted = world.rng.choice(kinds) if kinds else None
-        return wanted if wanted is None or self._is_wise(leader, wanted) else None
+        return wanted if wanted is None or self._is_safe(leader, wanted) else None
 
-    def _is_wise(self, leader: "Node", wanted: Change) -> bool:
+    def _is_safe(self, leader: "Node", wanted: Change) -> bool:
         """Return False for a change that would leave no majority with intact disks."""
         voters = set(leader.engine.voters)
         if isinstance(wanted, Remove):

@@ -109,7 +109,7 @@ def vote_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MemberState, "become_follower", become_follower)
 
 
-def commit_taken_as_told(patch: pytest.MonkeyPatch) -> None:
+def commit_index_not_checked(patch: pytest.MonkeyPatch) -> None:
     """Let a delayed heartbeat lower the commit index."""
     real = follower.on_heartbeat
 

@@ -37,7 +37,7 @@ def test_new_member_catches_up_despite_frequent_snapshots(padding: int, monkeypa
     world.run(500 * MS)
     assert leader.engine.snapshot is not None
     learner = world.join()
-    world.operator.ask(leader, AddLearner(Member(learner.member, learner.slot, "host4:1")))
+    world.operator.ask(leader, AddLearner(Member(learner.member, learner.master_id, "host4:1")))
 
     def has_caught_up() -> bool:
         return learner.engine.log.last_index >= leader.engine.commit_index - 5 > 0

@@ -43,7 +43,7 @@ def play_all_replaced_but_one(world: RaftWorld) -> None:
     asleep.crash(power=False)
     for gone in old:
         fresh.append(world.join())
-        ask(AddLearner(Member(fresh[-1].member, fresh[-1].slot, "host:1")))
+        ask(AddLearner(Member(fresh[-1].member, fresh[-1].master_id, "host:1")))
         ask(Promote(fresh[-1].member))
         ask(Remove(gone.member))
     world.run(500 * MS)

@@ -54,10 +54,12 @@ class RaftWorld:
         self.marks: Counter[str] = Counter()  # Coverage counters for notable events.
         self._cut: set[tuple[MemberId, MemberId]] = set()  # (from, to)
         count = members or self.rng.choice((1, 3, 3, 3, 5))
-        names = [MemberId(f"m{slot}") for slot in range(1, count + 1)]
-        self.members = tuple(Member(name, slot, f"host{slot}:1") for slot, name in enumerate(names, 1))
+        names = [MemberId(f"m{master_id}") for master_id in range(1, count + 1)]
+        self.members = tuple(Member(name, master_id, f"host{master_id}:1") for master_id, name in enumerate(names, 1))
         self.history = History(names, first_entry(self.members))
-        self.nodes = {name: self.node_class(self, name, slot, blank=blank) for slot, name in enumerate(names, 1)}
+        self.nodes = {
+            name: self.node_class(self, name, master_id, blank=blank) for master_id, name in enumerate(names, 1)
+        }
         self.operator = Operator(self)
         for node in self.nodes.values():
             if blank:
@@ -113,10 +115,10 @@ class RaftWorld:
 
     def join(self) -> Node:
         """Start a new member that is not yet in any configuration."""
-        slot = len(self.nodes) + 1
-        name = MemberId(f"m{slot}")
+        master_id = len(self.nodes) + 1
+        name = MemberId(f"m{master_id}")
         self.history.joined(name)
-        node = self.nodes[name] = self.node_class(self, name, slot, joins=True)
+        node = self.nodes[name] = self.node_class(self, name, master_id, joins=True)
         node.start()
         return node
 

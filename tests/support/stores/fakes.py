@@ -181,7 +181,7 @@ class WeakAborts(FakeStore):
         self.gate("withdraw", staged.target)
 
 
-class LateAnswers(FakeStore):
+class LostResponses(FakeStore):
     """A store where every write takes effect but every other response times out, causing a retry."""
 
     def __init__(self, kind: Kind = "multipart") -> None:

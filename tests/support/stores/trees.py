@@ -107,7 +107,7 @@ class MovesInside(FakeTree):
         return False
 
 
-class SaysYes(FakeTree):
+class FalseSuccess(FakeTree):
     """A tree where every other rename does nothing but reports success, like a library that ignores `false`."""
 
     _count = 0
@@ -121,7 +121,7 @@ class SaysYes(FakeTree):
                 pass
 
 
-class FailsAfterwards(FakeTree):
+class LostRenameResponses(FakeTree):
     """A tree where every rename succeeds but its response is lost."""
 
     def do_rename(self, source: str, target: str) -> None:

@@ -28,7 +28,7 @@ def remote() -> Iterator[ClusterConnection]:
 
 def test_results_and_errors_return_to_calling_thread(remote: ClusterConnection) -> None:
     """Threads that share a client must each get their own response."""
-    answers: list[int | str] = []
+    responses: list[int | str] = []
 
     async def double(number: int) -> int:
         await asyncio.sleep(0)
@@ -39,16 +39,16 @@ def test_results_and_errors_return_to_calling_thread(remote: ClusterConnection) 
     def work(number: int) -> None:
         for _ in range(50):
             try:
-                answers.append(remote.run(double(number)))
+                responses.append(remote.run(double(number)))
             except Refused as error:
-                answers.append(str(error))
+                responses.append(str(error))
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert sorted(answers, key=str) == sorted([0, 2, 4, "three"] * 50, key=str)
+    assert sorted(responses, key=str) == sorted([0, 2, 4, "three"] * 50, key=str)
 
 
 def test_interrupt_cancels_pending_call(remote: ClusterConnection) -> None:

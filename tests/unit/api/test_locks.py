@@ -19,7 +19,6 @@ from jobrunner.locks.lease import KEEPALIVES_PER_TTL, LeaseState
 from jobrunner.protocol.cluster import locks_view
 from jobrunner.protocol.locks import (
     Acquire,
-    Ask,
     Compare,
     Get,
     KeepAlive,
@@ -28,6 +27,7 @@ from jobrunner.protocol.locks import (
     LockList,
     LockOwner,
     OpenClient,
+    OperationRequest,
     Put,
     Release,
     Transact,
@@ -77,7 +77,7 @@ class Delayed:
 
     def __init__(self, masters: FakeMasters, client: Client, operation: type) -> None:
         self._call, self._masters, self._operation = masters.call, masters, operation
-        self._late: Ask | None = None
+        self._late: OperationRequest | None = None
         self._waits, self._may_end = threading.Event(), threading.Event()
         masters.call = self.call  # type: ignore[method-assign]
         self._other = threading.Thread(target=lambda: client.kv.delete("another"))
@@ -85,7 +85,7 @@ class Delayed:
         assert self._waits.wait(60)
 
     async def call(self, message: Any, **times: float) -> Any:
-        if not self._waits.is_set() and isinstance(message, Ask):
+        if not self._waits.is_set() and isinstance(message, OperationRequest):
             self._waits.set()
             await asyncio.to_thread(self._may_end.wait, 60)
         elif self._late is None and isinstance(getattr(message, "operation", None), self._operation):
@@ -96,7 +96,7 @@ class Delayed:
     def arrive(self) -> None:
         assert self._late is not None
         with contextlib.suppress(Refused):
-            asyncio.run(self._masters.requests.answer(self._late))
+            asyncio.run(self._masters.requests.handle(self._late))
         self._may_end.set()
         self._other.join()
 
@@ -306,9 +306,9 @@ def test_each_request_acknowledges_earlier_ones(masters: FakeMasters, client: Cl
         with client.lock("x"):
             pass
     (session,) = masters.state.service.clients.live.values()
-    assert len(session.answers) == 1
-    assert [each.sequence for each in masters.asked if isinstance(each, Ask)] == list(range(1, 11))
-    assert all(each.lowest == each.sequence for each in masters.asked if isinstance(each, Ask))
+    assert len(session.responses) == 1
+    assert [each.sequence for each in masters.asked if isinstance(each, OperationRequest)] == list(range(1, 11))
+    assert all(each.lowest == each.sequence for each in masters.asked if isinstance(each, OperationRequest))
 
 
 @pytest.mark.parametrize("options", [{"ttl": 0.1}, {"ttl": 1e9}, {"delay": -1}, {"delay": 1e9}, {"wait": -1.0}])

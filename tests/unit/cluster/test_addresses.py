@@ -97,7 +97,7 @@ def test_invalid_environment_variable_is_named(name: str, value: str, said: str)
 
 def test_slots_come_from_settings_then_init_then_the_machine(tmp_path: Path) -> None:
     unsized, sized = cluster_at(tmp_path / "a", "a:1"), cluster_at(tmp_path / "b", "a:1", slots=70)
-    assert unsized.worker_slots(unsized.settings()) == system.processors()
+    assert unsized.worker_slots(unsized.settings()) == system.cpu_count()
     assert sized.worker_slots(sized.settings()) == 70
     assert sized.worker_slots(Settings(worker=WorkerSection(slots=90))) == 90
     both = cluster_at(tmp_path / "c", "127.0.0.1:1", slots=70, settings=Settings(worker=WorkerSection(slots=90)))
@@ -119,4 +119,4 @@ def test_limits_of_the_cgroup_and_its_ancestors_apply(
     monkeypatch.setattr(system, "_CGROUPS", tmp_path)
     monkeypatch.setattr(system, "_OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
-    assert (system.processors(), system.machine_bytes()) == (3, 4096)
+    assert (system.cpu_count(), system.machine_bytes()) == (3, 4096)

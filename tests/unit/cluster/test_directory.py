@@ -50,11 +50,11 @@ def test_down_succeeds_for_cluster_that_never_started(tmp_path: Path) -> None:
 def test_all_masters_have_same_initial_members(tmp_path: Path) -> None:
     """Masters with different initial members would form separate clusters."""
     made = make(tmp_path / "c")
-    for slot in range(3):
-        made.init_master(slot)
-        made.init_master(slot)  # Idempotent.
-        identity = read_identity(str(tmp_path / "c" / f"master-{slot}"))
-        assert (identity.slot, identity.member) == (slot, made.file.masters[slot].member)
+    for master_id in range(3):
+        made.init_master(master_id)
+        made.init_master(master_id)  # Idempotent.
+        identity = read_identity(str(tmp_path / "c" / f"master-{master_id}"))
+        assert (identity.master_id, identity.member) == (master_id, made.file.masters[master_id].member)
     assert len(made.members()) == 3
 
 

@@ -18,7 +18,7 @@ from jobrunner.cluster.ray.autoscaling_policy import Limits, Plan, Worker, bette
 from jobrunner.cluster.ray.daemon import (
     DaemonStatus,
     files_to_send,
-    is_founded,
+    is_bootstrapped,
     read_files,
     with_certificates_in,
     write_files,
@@ -76,9 +76,9 @@ def test_draining_worker_is_resumed_before_starting_new_one() -> None:
 
 def test_worker_on_draining_node_is_drained_and_replaced() -> None:
     """Otherwise its attempts would be lost with the node despite Ray's advance notice."""
-    plan = plan_workers([live(0, running=2, node_goes=True), live(1, running=2)], 0, LIMITS)
+    plan = plan_workers([live(0, running=2, node_draining=True), live(1, running=2)], 0, LIMITS)
     assert (plan.drain, plan.start) == ([0], [2])
-    assert plan_workers([live(0, draining=True, node_goes=True), live(1)], 0, LIMITS).stop == [0]
+    assert plan_workers([live(0, draining=True, node_draining=True), live(1)], 0, LIMITS).stop == [0]
 
 
 def test_only_runnable_tasks_count_as_queued() -> None:
@@ -141,7 +141,7 @@ def test_actor_does_not_overwrite_files_changed_by_another_actor(tmp_path: Path)
         return sent | {"cluster.json": msgspec.json.encode(ClusterFile("id", 1, masters, [], 1))}
 
     write_files(tmp_path, say("old:1", founded=False))
-    assert not is_founded(read_files(tmp_path))
+    assert not is_bootstrapped(read_files(tmp_path))
     write_files(tmp_path, say("new:1", founded=True))  # A repeated first start replaces the unfounded files.
     write_files(tmp_path, say("old:1", founded=True))
     assert read_files(tmp_path) == say("new:1", founded=True)
@@ -177,7 +177,7 @@ def test_non_ray_server_is_detected(says: bytes | None, monkeypatch: pytest.Monk
 
 def test_workers_move_off_draining_nodes_and_keep_numbers() -> None:
     """Otherwise preemption would permanently cost a fixed-size cluster a worker and its attempts."""
-    going = live(1, running=2, node_goes=True, left_s=60.0)
+    going = live(1, running=2, node_draining=True, left_s=60.0)
     assert plan_moves([live(0), going], 5.0).drain == [1]
     drained = replace(going, draining=True)
     assert plan_moves([live(0), drained], 5.0) == Plan(2)
@@ -188,7 +188,7 @@ def test_workers_move_off_draining_nodes_and_keep_numbers() -> None:
 
 def test_busy_worker_stops_shortly_before_node_removal() -> None:
     """Otherwise the loss of its attempts would only be detected after a timeout."""
-    late = live(0, running=2, node_goes=True, draining=True, left_s=4.0)
+    late = live(0, running=2, node_draining=True, draining=True, left_s=4.0)
     limits = Limits(least=1, most=4, slots=2, idle_s=60.0, leave_s=5.0)
     assert plan_workers([late, live(1, running=2)], 0, limits).stop == [0]
     assert plan_workers([replace(late, left_s=6.0), live(1, running=2)], 0, limits).stop == []

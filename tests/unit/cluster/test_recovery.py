@@ -42,21 +42,23 @@ def make(path: Path, *, odd: int | None = None) -> ClusterDir:
     Logs with three keys end with an entry that stops master `odd`.
     """
     cluster = create_cluster_dir(path, SETTINGS, workers=1, slots=2)
-    for slot in range(3):
-        cluster.init_master(slot)
-        write_log(cluster, slot, keys=slot + 1, stops=cluster.file.masters[odd].member if odd is not None else "")
+    for master_id in range(3):
+        cluster.init_master(master_id)
+        write_log(
+            cluster, master_id, keys=master_id + 1, stops=cluster.file.masters[odd].member if odd is not None else ""
+        )
     for daemon in cluster.file.masters:
         daemon.joins = daemon.id == 1  # Simulate an added or replacement master.
     cluster.write()
     return cluster
 
 
-def write_log(cluster: ClusterDir, slot: int, *, keys: int, stops: str = "") -> None:
+def write_log(cluster: ClusterDir, master_id: int, *, keys: int, stops: str = "") -> None:
     commands: list[AnyCommand] = [BeginClient("k", "k", 1000)]
     commands += [RunOperation(ClientId(1), n + 1, 1, Transact([], [Put(f"key{n}", b"v")], [])) for n in range(keys)]
     if stops and keys == 3:
         commands.append(StopMaster(MemberId(stops), 4, "another hash"))
-    store = Store.open(str(cluster.path / f"master-{slot}"), RaftSettings())
+    store = Store.open(str(cluster.path / f"master-{master_id}"), RaftSettings())
     for index, command in enumerate(commands, 2):
         data = encode_entry(CommandEntry(1, NOW_MS - 1000, Epoch(2), command))
         store.write(Save(HardState(2, None, 1), (LogEntry(index, 2, EntryKind.DATA, data),)))
@@ -77,7 +79,7 @@ def test_best_surviving_log_is_chosen(tmp_path: Path) -> None:
     shutil.rmtree(cluster.path / "master-2")
     found = Recovery(cluster.path)
     assert [master.log is not None for master in found.masters] == [True, True, False]
-    assert (found.best.slot, found.has_quorum) == (1, True)
+    assert (found.best.master_id, found.has_quorum) == (1, True)
     assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
 
 
@@ -86,7 +88,7 @@ def test_diverged_master_is_not_used_for_recovery(tmp_path: Path) -> None:
     cluster = make(tmp_path / "c", odd=2)
     shutil.rmtree(cluster.path / "master-0")
     found = Recovery(cluster.path)
-    assert found.best.slot == 1
+    assert found.best.master_id == 1
     assert "since entry 4 or before, and it was told to stop: another hash" in found.masters[2].problem
     assert not found.has_quorum, "the other one may have agreed with it on what only its log has"
     assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
@@ -102,14 +104,14 @@ def test_diverged_master_log_still_counts_towards_quorum(tmp_path: Path) -> None
     shutil.rmtree(cluster.path / "master-0")
     write_log(cluster, 1, keys=3, stops=cluster.file.masters[1].member)
     found = Recovery(cluster.path)
-    assert (found.best.slot, found.has_quorum, bool(found.masters[1].problem)) == (2, True, True)
+    assert (found.best.master_id, found.has_quorum, bool(found.masters[1].problem)) == (2, True, True)
 
 
 def test_backup_is_required_if_only_diverged_master_survives(tmp_path: Path) -> None:
     """There is no way to tell which parts of its state are correct."""
     cluster = make(tmp_path / "c", odd=2)
-    for slot in range(2):
-        shutil.rmtree(cluster.path / f"master-{slot}")
+    for master_id in range(2):
+        shutil.rmtree(cluster.path / f"master-{master_id}")
     with pytest.raises(CorruptData, match=r"master 2: its state differed.*Restore a backup"):
         Recovery(cluster.path)
 
@@ -125,10 +127,10 @@ def test_new_masters_start_from_end_of_best_log(tmp_path: Path) -> None:
     after = ClusterDir.read(before.path)
     assert after.addresses == before.addresses and after.cluster_id != before.cluster_id
     assert not {daemon.member for daemon in after.file.masters} & {daemon.member for daemon in before.file.masters}
-    for slot in range(3):
-        place = after.path / f"master-{slot}"
+    for master_id in range(3):
+        place = after.path / f"master-{master_id}"
         identity = read_identity(str(place))
-        assert (identity.cluster_id, identity.member) == (after.cluster_id, after.file.masters[slot].member)
+        assert (identity.cluster_id, identity.member) == (after.cluster_id, after.file.masters[master_id].member)
         assert keys_of(place) == ["key0"]
     assert sorted(path.name for path in after.path.glob("master-*.old-*")) == ["master-0.old-1", "master-1.old-1"]
 
@@ -202,8 +204,8 @@ def test_recovery_is_rejected_while_cluster_is_running(tmp_path: Path) -> None:
 def test_error_suggests_backup_when_no_master_survives(tmp_path: Path) -> None:
     """The operator needs to know the remaining option."""
     cluster = make(tmp_path / "c")
-    for slot in range(3):
-        damage(cluster.path / f"master-{slot}" / "00000001.log")
+    for master_id in range(3):
+        damage(cluster.path / f"master-{master_id}" / "00000001.log")
     with pytest.raises(CorruptData, match=r"damaged record at offset \d+.*Restore a backup"):
         Recovery(cluster.path)
 

@@ -19,7 +19,7 @@ from jobrunner.protocol.client import JobError
 from jobrunner.protocol.worker import CommitTaskDone
 from tests.support.fake_cluster import JOB, FakeCluster, cluster, run_slowly  # noqa: F401
 
-GUARD = "etcd://host:2379/jobs"
+LOCK_URL = "etcd://host:2379/jobs"
 OTHER = job_id_from_number(8)
 
 
@@ -71,14 +71,14 @@ def test_password_in_url_is_rejected_and_not_echoed() -> None:
 def test_missing_library_error_shows_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobrunner.external_locks.address.find_spec", lambda name: None)
     with pytest.raises(SpecError, match=r"pip install 'jobrunner\[etcd\]'"):
-        check_external_lock(GUARD, "/out")
+        check_external_lock(LOCK_URL, "/out")
 
 
 # --- jobs -------------------------------------------------------------------------------------------------------------
 
 
 def say(cluster: FakeCluster, state: ExternalLockState | None, detail: str = "", **more: bool) -> None:  # noqa: F811
-    cluster.propose(RecordExternalLock(GUARD, "session 1", [ExternalLockResponse(JOB, state, detail, **more)]))
+    cluster.propose(RecordExternalLock(LOCK_URL, "session 1", [ExternalLockResponse(JOB, state, detail, **more)]))
 
 
 def phase(cluster: FakeCluster) -> JobPhase:  # noqa: F811
@@ -89,7 +89,7 @@ def phase(cluster: FakeCluster) -> JobPhase:  # noqa: F811
 def guarded(cluster: FakeCluster) -> FakeCluster:  # noqa: F811
     """Return a cluster with a job that is waiting for its lock."""
     cluster.register(1)
-    cluster.submit(guard=GUARD)
+    cluster.submit(guard=LOCK_URL)
     return cluster
 
 
@@ -103,9 +103,9 @@ def test_job_starts_only_after_acquiring_lock(guarded: FakeCluster) -> None:
     say(guarded, ExternalLockState.HELD)
     guarded.run()
     assert phase(guarded) == JobPhase.COMMITTED_CLEAN
-    assert guarded.state.guards.locks[JOB].is_over
+    assert guarded.state.external_locks.locks[JOB].is_over
     say(guarded, None)
-    assert guarded.state.guards.locks == {}
+    assert guarded.state.external_locks.locks == {}
 
 
 @pytest.mark.parametrize("loss", ["another holder", "the session ended", "no answer", "a new leader"])
@@ -116,13 +116,13 @@ def test_lost_lock_blocks_publication_but_not_tasks(guarded: FakeCluster, loss: 
     if loss == "a new leader":
         guarded.new_leader()
     elif loss == "the session ended":
-        guarded.propose(RecordExternalLock(GUARD, "session 2"))
+        guarded.propose(RecordExternalLock(LOCK_URL, "session 2"))
     else:
         say(guarded, ExternalLockState.IN_DOUBT if loss == "no answer" else ExternalLockState.WAITING, loss)
     for stage in ("map", "reduce", "publish"):
         guarded.run_stage(stage)
     assert guarded.state.jobs[JOB].all_sealed() and phase(guarded) == JobPhase.RUNNING
-    guarded.propose(RecordExternalLock(GUARD, "session 2", [ExternalLockResponse(JOB, ExternalLockState.HELD)]))
+    guarded.propose(RecordExternalLock(LOCK_URL, "session 2", [ExternalLockResponse(JOB, ExternalLockState.HELD)]))
     guarded.run()
     assert phase(guarded) == JobPhase.COMMITTED_CLEAN
 
@@ -209,10 +209,10 @@ def test_permanent_lock_error_fails_job_only_before_start(guarded: FakeCluster) 
     guarded.run_stage("setup")
     say(guarded, ExternalLockState.IN_DOUBT, "wrong password", is_final=True)
     assert phase(guarded) == JobPhase.RUNNING
-    guarded.submit(job=OTHER, output="/other", guard=GUARD)
+    guarded.submit(job=OTHER, output="/other", guard=LOCK_URL)
     guarded.propose(
         RecordExternalLock(
-            GUARD, "session 1", [ExternalLockResponse(OTHER, ExternalLockState.IN_DOUBT, "wrong password", True)]
+            LOCK_URL, "session 1", [ExternalLockResponse(OTHER, ExternalLockState.IN_DOUBT, "wrong password", True)]
         )
     )
     error = guarded.state.jobs[OTHER].error
@@ -223,8 +223,10 @@ def test_snapshot_preserves_locks_and_sessions(guarded: FakeCluster) -> None:
     """The next leader resumes them."""
     say(guarded, ExternalLockState.HELD)
     restored = decode_state(encode_state(guarded.state))
-    assert restored.guards == guarded.state.guards and restored.guards.sessions == {GUARD: "session 1"}
-    assert "session 1" not in repr(RecordExternalLock(GUARD, "session 1"))
+    assert restored.external_locks == guarded.state.external_locks and restored.external_locks.sessions == {
+        LOCK_URL: "session 1"
+    }
+    assert "session 1" not in repr(RecordExternalLock(LOCK_URL, "session 1"))
 
 
 # --- lock holder ------------------------------------------------------------------------------------------------------
@@ -281,7 +283,7 @@ def new_holder(guard: FakeLockService) -> LockHolder:
 
 
 def locks(**outputs: str) -> Mapping[JobId, ExternalLock]:
-    return {JobId(job): ExternalLock(GUARD, output, 0) for job, output in outputs.items()}
+    return {JobId(job): ExternalLock(LOCK_URL, output, 0) for job, output in outputs.items()}
 
 
 def test_session_is_logged_before_it_acquires_locks() -> None:
@@ -303,11 +305,11 @@ def test_outputs_with_same_lock_name_take_turns() -> None:
     guard, wanted = FakeLockService(), dict(locks(a="/x/y", b="/x:y"))
     holder = new_holder(guard)
     holder.poll("", wanted)
-    answers = holder.poll("1", wanted).answers
-    assert [(one.state, one.detail) for one in answers] == [("held", ""), ("waiting", "held by jobrunner job a")]
-    wanted[JobId("a")] = ExternalLock(GUARD, "/x/y", 0, is_over=True)
-    assert [one.state for one in holder.poll("1", wanted).answers] == [None, "held"]
-    assert holder.poll("1", {JobId("b"): ExternalLock(GUARD, "/x:y", 0, is_over=True)}) == ExternalLockReport(
+    responses = holder.poll("1", wanted).responses
+    assert [(one.state, one.detail) for one in responses] == [("held", ""), ("waiting", "held by jobrunner job a")]
+    wanted[JobId("a")] = ExternalLock(LOCK_URL, "/x/y", 0, is_over=True)
+    assert [one.state for one in holder.poll("1", wanted).responses] == [None, "held"]
+    assert holder.poll("1", {JobId("b"): ExternalLock(LOCK_URL, "/x:y", 0, is_over=True)}) == ExternalLockReport(
         "", [ExternalLockResponse(JobId("b"), None)]
     )
     assert guard.lines == {"/jobs/:x:y": []} and not guard.live
@@ -319,16 +321,16 @@ def test_outage_reason_is_stable_and_omits_library_messages() -> None:
     holder = new_holder(guard)
     for text in ("http://host/session/renew/secret", "another text"):
         guard.problem = ConnectionError(text)
-        (answer,) = holder.poll("1", locks(a="/out")).answers
+        (answer,) = holder.poll("1", locks(a="/out")).responses
         assert answer == ExternalLockResponse(
             JobId("a"), ExternalLockState.IN_DOUBT, "which cannot be reached: Connection refused"
         )
     guard.problem = ExternalLockError("wrong password", is_final=True)
-    (answer,) = holder.poll("1", locks(a="/out")).answers
+    (answer,) = holder.poll("1", locks(a="/out")).responses
     assert (answer.detail, answer.is_final) == ("which refuses: wrong password", True)
 
 
 def test_killed_job_drops_lock_if_service_was_never_reached() -> None:
-    guard, over = FakeLockService(), {JobId("a"): ExternalLock(GUARD, "/out", 0, is_over=True)}
+    guard, over = FakeLockService(), {JobId("a"): ExternalLock(LOCK_URL, "/out", 0, is_over=True)}
     guard.problem = ConnectionError()
     assert new_holder(guard).poll("", over) == ExternalLockReport("", [ExternalLockResponse(JobId("a"), None)])

@@ -21,25 +21,29 @@ from jobrunner.protocol.locks import (
     Transact,
     Transacted,
 )
-from tests.support.lock_fakes import Bench
+from tests.support.lock_fakes import LockHarness
 
 BIG = 1 << 20
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench(value_bytes_max=100, kv_bytes_max=400, name_bytes_max=20, steps_max=4)
+def bench() -> LockHarness:
+    return LockHarness(value_bytes_max=100, kv_bytes_max=400, name_bytes_max=20, steps_max=4)
 
 
 def transact(
-    bench: Bench, client: ClientId, *then: KeyStep, compares: Sequence[Compare] = (), otherwise: Sequence[KeyStep] = ()
+    bench: LockHarness,
+    client: ClientId,
+    *then: KeyStep,
+    compares: Sequence[Compare] = (),
+    otherwise: Sequence[KeyStep] = (),
 ) -> Transacted:
     outcome = bench.ask(client, Transact([*compares], [*then], [*otherwise]))
     assert isinstance(outcome, Transacted), outcome
     return outcome
 
 
-def refused(bench: Bench, client: ClientId, *then: KeyStep) -> str:
+def refused(bench: LockHarness, client: ClientId, *then: KeyStep) -> str:
     before = dict(bench.service.keys.items)
     outcome = bench.ask(client, Transact([], list(then), []))
     assert isinstance(outcome, OperationRefused), outcome
@@ -47,11 +51,11 @@ def refused(bench: Bench, client: ClientId, *then: KeyStep) -> str:
     return outcome.reason
 
 
-def changes(bench: Bench, revision: int, prefix: str = "", bytes_max: int = BIG) -> tuple[list[KeyChange], int]:
+def changes(bench: LockHarness, revision: int, prefix: str = "", bytes_max: int = BIG) -> tuple[list[KeyChange], int]:
     return bench.service.keys.changes(prefix, revision, bytes_max=bytes_max)
 
 
-def test_key_keeps_creation_revision_until_deleted(bench: Bench) -> None:
+def test_key_keeps_creation_revision_until_deleted(bench: LockHarness) -> None:
     """Otherwise a comparison on `created` would mistake a recreated key for the old one."""
     a = bench.client()
     assert transact(bench, a, Put("k", b"1")).found == [KeyValue("k", b"1", 1, 1)]
@@ -60,7 +64,7 @@ def test_key_keeps_creation_revision_until_deleted(bench: Bench) -> None:
     assert transact(bench, a, Put("k", b"3")).found == [KeyValue("k", b"3", 4, 4)]
 
 
-def test_compare_and_set_admits_one_of_two_writers(bench: Bench) -> None:
+def test_compare_and_set_admits_one_of_two_writers(bench: LockHarness) -> None:
     a, b = bench.client("a"), bench.client("b")
     absent = [Compare("k", modified=0)]
     assert transact(bench, a, Put("k", b"a"), compares=absent).succeeded
@@ -85,14 +89,14 @@ def test_compare_and_set_admits_one_of_two_writers(bench: Bench) -> None:
         (Compare("absent", value=b""), False),
     ],
 )
-def test_comparison_result(bench: Bench, compare: Compare, holds: bool) -> None:
+def test_comparison_result(bench: LockHarness, compare: Compare, holds: bool) -> None:
     a = bench.client()
     transact(bench, a, Put("k", b"1"))
     transact(bench, a, Put("k", b"2"))
     assert transact(bench, a, compares=[compare]).succeeded is holds
 
 
-def test_transaction_is_one_revision_and_reads_its_own_writes(bench: Bench) -> None:
+def test_transaction_is_one_revision_and_reads_its_own_writes(bench: LockHarness) -> None:
     """A partial transaction must never be visible."""
     a = bench.client()
     done = transact(bench, a, Put("x", b"1"), Put("y", b"1"), Delete("x"), Get("y"))
@@ -102,7 +106,7 @@ def test_transaction_is_one_revision_and_reads_its_own_writes(bench: Bench) -> N
     assert transact(bench, a, Get("x"), Delete("x")).revision == 1
 
 
-def test_retried_write_is_applied_once(bench: Bench) -> None:
+def test_retried_write_is_applied_once(bench: LockHarness) -> None:
     """Otherwise a counter would be incremented twice."""
     a = bench.client()
     request = Transact([], [Put("k", b"1")], [])
@@ -110,7 +114,7 @@ def test_retried_write_is_applied_once(bench: Bench) -> None:
     assert bench.service.keys.revision == 1
 
 
-def test_session_end_deletes_ephemeral_keys_in_one_revision(bench: Bench) -> None:
+def test_session_end_deletes_ephemeral_keys_in_one_revision(bench: LockHarness) -> None:
     """Clients use ephemeral keys to track liveness."""
     a, b = bench.client("a"), bench.client("b")
     transact(bench, a, Put("a1", b"", ephemeral=True), Put("a2", b"", ephemeral=True), Put("stays", b""))
@@ -125,7 +129,7 @@ def test_session_end_deletes_ephemeral_keys_in_one_revision(bench: Bench) -> Non
         bench.ask(b, Transact([], [Put("k", b"", True)], []))
 
 
-def test_exceeding_limit_rejects_whole_transaction(bench: Bench) -> None:
+def test_exceeding_limit_rejects_whole_transaction(bench: LockHarness) -> None:
     """Masters hold every value in memory."""
     a = bench.client()
     assert "value_bytes_max" in refused(bench, a, Put("x", b""), Put("k", b"v" * 101))
@@ -140,7 +144,7 @@ def test_exceeding_limit_rejects_whole_transaction(bench: Bench) -> None:
     transact(bench, a, Put("k3", b""))  # Shrinking the store is always allowed.
 
 
-def test_prefix_read_is_paginated_in_key_order(bench: Bench) -> None:
+def test_prefix_read_is_paginated_in_key_order(bench: LockHarness) -> None:
     """Each response must fit in one message."""
     a = bench.client()
     for key in ("b2", "a1", "b1", "c1"):
@@ -156,7 +160,7 @@ def test_prefix_read_is_paginated_in_key_order(bench: Bench) -> None:
     assert [item.key for item in read("", exact=False, after="", bytes_max=BIG).items] == ["a1", "b2", "c1"]
 
 
-def test_watch_returns_each_change_once_and_reports_compaction(bench: Bench) -> None:
+def test_watch_returns_each_change_once_and_reports_compaction(bench: LockHarness) -> None:
     """An unreported gap would leave a client's cache permanently stale."""
     bench.service.limits = type(bench.service.limits)(history_bytes_max=3 * (CHANGE_BYTES + 2))
     a = bench.client()
@@ -172,7 +176,7 @@ def test_watch_returns_each_change_once_and_reports_compaction(bench: Bench) -> 
     assert changes(bench, 2, bytes_max=1) == ([KeyChange(2, "k1", b"")], 3)
 
 
-def test_change_page_ends_at_revision_boundary_if_possible(bench: Bench) -> None:
+def test_change_page_ends_at_revision_boundary_if_possible(bench: LockHarness) -> None:
     """Otherwise a client that applies each page would expose a partial transaction."""
     a = bench.client()
     transact(bench, a, Put("w", b""))
@@ -186,7 +190,7 @@ def test_change_page_ends_at_revision_boundary_if_possible(bench: Bench) -> None
 @given(st.lists(st.sampled_from([1, 2, 3, 30]), max_size=6), st.integers(1, 1000), st.sampled_from(["", "k", "k1"]))
 def test_change_pages_are_bounded_and_hold_each_change_once(sizes: list[int], bytes_max: int, prefix: str) -> None:
     """The end of a session deletes all its keys in one revision, which may be larger than any message."""
-    bench = Bench(steps_max=30)
+    bench = LockHarness(steps_max=30)
     a, b = bench.client("a"), bench.client("b")
     for revision, size in enumerate(sizes, 1):
         transact(bench, a, *(Put(f"k{number}", bytes(revision), ephemeral=True) for number in range(size)))
@@ -203,7 +207,7 @@ def test_change_pages_are_bounded_and_hold_each_change_once(sizes: list[int], by
     assert found == there
 
 
-def test_cursor_within_revision_reports_compaction(bench: Bench) -> None:
+def test_cursor_within_revision_reports_compaction(bench: LockHarness) -> None:
     """An older master without such cursors treats one as a compacted revision."""
     a = bench.client()
     transact(bench, a, Put("x", b""), Put("y", b""))
@@ -232,7 +236,7 @@ REQUESTS = st.tuples(
 @given(st.lists(st.one_of(REQUESTS, st.just(None)), max_size=12))
 def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object]) -> None:
     """Compare values and revisions with a dict model. Replaying all changes must yield the same keys."""
-    bench = Bench()
+    bench = LockHarness()
     clients = [bench.client("a"), bench.client("b")]
     model: dict[str, tuple[bytes, int, ClientId]] = {}
     revision = 0

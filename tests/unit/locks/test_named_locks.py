@@ -9,17 +9,17 @@ from jobrunner.errors import Refused, SessionEnded
 from jobrunner.ids import ClientId, Token, job_id_from_number
 from jobrunner.locks.named_locks import FORCED_KEPT_MAX
 from jobrunner.protocol.locks import Acquire, Busy, Granted, OperationRefused, Queued, Release, Released
-from tests.support.lock_fakes import Bench
+from tests.support.lock_fakes import LockHarness
 
 JOB, OTHER = job_id_from_number(1), job_id_from_number(2)
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench(waiters_max=3, locks_max=4, sessions_max=5, unanswered_max=8)
+def bench() -> LockHarness:
+    return LockHarness(waiters_max=3, locks_max=4, sessions_max=5, unanswered_max=8)
 
 
-def test_lock_is_granted_in_fifo_order_with_increasing_tokens(bench: Bench) -> None:
+def test_lock_is_granted_in_fifo_order_with_increasing_tokens(bench: LockHarness) -> None:
     """FIFO order prevents starvation, and increasing tokens let a store fence off the previous holder."""
     a, b, c = bench.client("a"), bench.client("b"), bench.client("c")
     first, granted = bench.lock(a)
@@ -36,7 +36,7 @@ def test_lock_is_granted_in_fifo_order_with_increasing_tokens(bench: Bench) -> N
     assert last is not None and last > token
 
 
-def test_retried_acquire_returns_same_token(bench: Bench) -> None:
+def test_retried_acquire_returns_same_token(bench: LockHarness) -> None:
     """A lost response must not leave a client waiting behind itself."""
     a = bench.client("a")
     ticket, granted = bench.lock(a)
@@ -44,7 +44,7 @@ def test_retried_acquire_returns_same_token(bench: Bench) -> None:
     assert len(bench.service.names.locks["x"].holders) == 1
 
 
-def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: Bench) -> None:
+def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: LockHarness) -> None:
     """The lock would never be released."""
     a = bench.client("a")
     ticket, _ = bench.lock(a)
@@ -57,7 +57,7 @@ def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: Bench) -
     assert "x" not in bench.service.names.locks
 
 
-def test_two_requests_of_one_session_exclude_each_other(bench: Bench) -> None:
+def test_two_requests_of_one_session_exclude_each_other(bench: LockHarness) -> None:
     """Two threads of one program are two holders."""
     a = bench.client("a")
     first, granted = bench.lock(a)
@@ -67,7 +67,7 @@ def test_two_requests_of_one_session_exclude_each_other(bench: Bench) -> None:
     assert bench.token(a, second) is not None
 
 
-def test_failed_try_acquire_names_holder_and_does_not_queue(bench: Bench) -> None:
+def test_failed_try_acquire_names_holder_and_does_not_queue(bench: LockHarness) -> None:
     """If it were queued, it would later acquire a lock that no caller is waiting for."""
     a, b = bench.client("a"), bench.client("b")
     ticket, _ = bench.lock(a)
@@ -76,7 +76,7 @@ def test_failed_try_acquire_names_holder_and_does_not_queue(bench: Bench) -> Non
     assert not bench.service.names.locks
 
 
-def test_readers_share_and_queued_writer_blocks_later_readers(bench: Bench) -> None:
+def test_readers_share_and_queued_writer_blocks_later_readers(bench: LockHarness) -> None:
     """Otherwise a stream of readers would starve the writer."""
     a, b, w, c = (bench.client(name) for name in "abwc")
     one, two = bench.lock(a, shared=True), bench.lock(b, shared=True)
@@ -92,7 +92,7 @@ def test_readers_share_and_queued_writer_blocks_later_readers(bench: Bench) -> N
     assert bench.token(c, later[0]) is not None
 
 
-def test_cancelled_writer_unblocks_readers_behind_it(bench: Bench) -> None:
+def test_cancelled_writer_unblocks_readers_behind_it(bench: LockHarness) -> None:
     """Otherwise they would wait although no holder conflicts with them."""
     a, w, c = (bench.client(name) for name in "awc")
     bench.lock(a, shared=True)
@@ -101,7 +101,7 @@ def test_cancelled_writer_unblocks_readers_behind_it(bench: Bench) -> None:
     assert bench.token(c, reader[0]) is not None
 
 
-def test_failed_holder_blocks_lock_until_delay_ends(bench: Bench) -> None:
+def test_failed_holder_blocks_lock_until_delay_ends(bench: LockHarness) -> None:
     """A write by the old holder may still be in flight."""
     a, b = bench.client("a"), bench.client("b")
     _, granted = bench.lock(a, delay=1000)
@@ -115,7 +115,7 @@ def test_failed_holder_blocks_lock_until_delay_ends(bench: Bench) -> None:
     assert bench.end_delay(granted.token) is False
 
 
-def test_release_and_clean_close_skip_lock_delay(bench: Bench) -> None:
+def test_release_and_clean_close_skip_lock_delay(bench: LockHarness) -> None:
     """An orderly handover must not incur the delay."""
     a, b = bench.client("a"), bench.client("b")
     bench.lock(a, delay=1000)
@@ -126,7 +126,7 @@ def test_release_and_clean_close_skip_lock_delay(bench: Bench) -> None:
     assert not bench.service.names.locks
 
 
-def test_failed_reader_delays_only_writers(bench: Bench) -> None:
+def test_failed_reader_delays_only_writers(bench: LockHarness) -> None:
     """A late read cannot harm other readers."""
     a, w, c = (bench.client(name) for name in "awc")
     bench.lock(a, shared=True, delay=1000)
@@ -135,7 +135,7 @@ def test_failed_reader_delays_only_writers(bench: Bench) -> None:
     assert bench.lock(w)[1] == Queued(0)
 
 
-def test_waiter_is_dequeued_when_its_session_ends(bench: Bench) -> None:
+def test_waiter_is_dequeued_when_its_session_ends(bench: LockHarness) -> None:
     """etcd issue 11456: a waiter with an expired lease believed that it held the lock."""
     a, b, c = (bench.client(name) for name in "abc")
     held, _ = bench.lock(a)
@@ -150,7 +150,7 @@ def test_waiter_is_dequeued_when_its_session_ends(bench: Bench) -> None:
         bench.lock(b)
 
 
-def test_ended_session_is_not_granted_its_own_lock(bench: Bench) -> None:
+def test_ended_session_is_not_granted_its_own_lock(bench: LockHarness) -> None:
     """The session both holds and awaits the lock, so ending it must not grant the lock to its own waiter."""
     a = bench.client("a")
     bench.lock(a)
@@ -159,7 +159,7 @@ def test_ended_session_is_not_granted_its_own_lock(bench: Bench) -> None:
     assert not bench.service.names.locks
 
 
-def test_forced_release_applies_once_and_starts_lock_delay(bench: Bench) -> None:
+def test_forced_release_applies_once_and_starts_lock_delay(bench: LockHarness) -> None:
     """The holder may be alive, and learns of the release only at its next keepalive."""
     a, b = bench.client("a"), bench.client("b")
     ticket, granted = bench.lock(a, delay=500)
@@ -177,7 +177,7 @@ def test_forced_release_applies_once_and_starts_lock_delay(bench: Bench) -> None
     assert bench.token(b, waiting) is not None
 
 
-def test_forced_release_history_is_bounded(bench: Bench) -> None:
+def test_forced_release_history_is_bounded(bench: LockHarness) -> None:
     a = bench.client("a")
     for number in range(1, FORCED_KEPT_MAX + 10):
         outcome = bench.ask(a, Acquire("x", False, True, 0), lowest=number)
@@ -186,7 +186,7 @@ def test_forced_release_history_is_bounded(bench: Bench) -> None:
     assert len(bench.service.names.forced) == FORCED_KEPT_MAX
 
 
-def test_job_and_client_exclude_each_other_from_output(bench: Bench) -> None:
+def test_job_and_client_exclude_each_other_from_output(bench: LockHarness) -> None:
     """Two writers would mix their files in one directory."""
     a, names = bench.client("a"), bench.service.names
     assert names.reserve("output:/o", JOB) == ""
@@ -205,7 +205,7 @@ def test_job_and_client_exclude_each_other_from_output(bench: Bench) -> None:
     assert names.reserve("output:/o", OTHER) == "a"
 
 
-def test_exceeding_limit_is_rejected_without_side_effects(bench: Bench) -> None:
+def test_exceeding_limit_is_rejected_without_side_effects(bench: LockHarness) -> None:
     """A client in a loop must not fill the masters' memory."""
     clients = [bench.client(name) for name in "abcde"]
     with pytest.raises(Refused, match="sessions_max"):
@@ -224,7 +224,7 @@ def test_exceeding_limit_is_rejected_without_side_effects(bench: Bench) -> None:
             bench.service.open("k", "o", ttl_ms, 0)
 
 
-def test_request_beyond_unacknowledged_limit_is_not_applied(bench: Bench) -> None:
+def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) -> None:
     """Cached responses are replicated state, so a client that never acknowledges them must be stopped."""
     a = bench.client("a")
     for _ in range(8):
@@ -235,7 +235,7 @@ def test_request_beyond_unacknowledged_limit_is_not_applied(bench: Bench) -> Non
     assert isinstance(bench.ask(a, Acquire("x", False, True, 0), lowest=9), Granted)
 
 
-def test_opening_session_is_idempotent(bench: Bench) -> None:
+def test_opening_session_is_idempotent(bench: LockHarness) -> None:
     """Otherwise a lost response would leak a session that counts toward sessions_max until it expires."""
     assert bench.client("a") == bench.client("a")
     assert bench.end(bench.client("a")) is True
@@ -247,7 +247,7 @@ class LockMachine(RuleBasedStateMachine):
 
     @initialize()
     def begin(self) -> None:
-        self.bench = Bench()
+        self.bench = LockHarness()
         self.clients = [self.bench.client(name) for name in "abc"]
         self.tickets: list[tuple[ClientId, int, str]] = []
         self.seen: dict[str, int] = {}

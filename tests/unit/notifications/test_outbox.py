@@ -69,7 +69,7 @@ def test_exhausted_retries_appear_in_event_history_and_snapshots() -> None:
         record(cluster, "oncall", "committed", "answered 503")
     assert cluster.state.outbox.pending == {}
     assert cluster.state.outbox.given_up == {"oncall": 1}
-    last = cluster.state.jobs[JOB].story.events()[-1]
+    last = cluster.state.jobs[JOB].history.events()[-1]
     assert (last.what, last.cause) == ("notice given up", "oncall: answered 503")
     assert encoder.encode(cluster.state) == encode_state(cluster.state)
 

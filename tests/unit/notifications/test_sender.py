@@ -18,7 +18,7 @@ from jobrunner.errors import NotLeader, Unavailable
 from jobrunner.ids import JobId, StageName
 from jobrunner.notifications import sender
 from jobrunner.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
-from jobrunner.notifications.sender import PAUSES_S, NotificationSender
+from jobrunner.notifications.sender import BACKOFF_S, NotificationSender
 from jobrunner.notifications.webhook import BYTES_MAX, webhook_body
 from jobrunner.protocol.client import JobError, StageStatus
 from jobrunner.protocol.values import TaskKind
@@ -36,7 +36,7 @@ class World:
     def __init__(self) -> None:
         self.got: list[tuple[dict[str, str], bytes]] = []
         self.hanging = 0
-        self.answers: list[int] = []  # Status codes of the next responses, followed by 204.
+        self.responses: list[int] = []  # Status codes of the next responses, followed by 204.
         self.outbox = NotificationOutbox()
         self.time = 0.0
         self.leads = True
@@ -48,7 +48,7 @@ class World:
             self.hanging += 1
             await asyncio.sleep(600)
         self.got.append(({name.lower(): text for name, text in request.headers.items()}, await request.read()))
-        status = self.answers.pop(0) if self.answers else 204
+        status = self.responses.pop(0) if self.responses else 204
         return web.Response(status=status, headers={"Location": "/elsewhere"} if status == 302 else None)
 
     async def record(self, notification: Notification, problem: str) -> None:
@@ -128,10 +128,10 @@ def test_delivery_is_retried_with_backoff_then_dropped() -> None:
 
     async def scene() -> None:
         world = World()
-        world.answers = [503, 302, 400, *[500] * TRIES_MAX]
+        world.responses = [503, 302, 400, *[500] * TRIES_MAX]
         async with sending(world, oncall=SinkSection()):
             world.outbox.add(JOB, "failed", 2_800)
-            for tries, pause_s in enumerate(PAUSES_S):
+            for tries, pause_s in enumerate(BACKOFF_S):
                 world.time += pause_s - 0.5
                 for _ in range(5 if pause_s else 0):
                     await asyncio.sleep(0.002)

@@ -95,7 +95,7 @@ def test_leader_disconnect_triggers_early_election(tmp_path: Path) -> None:
         for member in [member.id for member in group.members]:
             await group.drivers.pop(member).stop()
         for member in group.members:
-            await group.start(member.id, campaign=member.slot == 1)
+            await group.start(member.id, campaign=member.master_id == 1)
         leader = await group.leader()
         await leader.propose(add(1))  # Followers must know the leader to notice its loss.
         await group.kill(leader.member)

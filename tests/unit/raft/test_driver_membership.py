@@ -21,7 +21,9 @@ NEWCOMER = Member(NEW, 4, "h4:1")
 
 async def join(group: Group, leader: Driver, member: Member = NEWCOMER) -> Driver:
     """Create a new member and add it as a learner."""
-    init_store(str(group.directory / member.id), cluster_id="c", member=member.id, slot=member.slot, members=())
+    init_store(
+        str(group.directory / member.id), cluster_id="c", member=member.id, master_id=member.master_id, members=()
+    )
     driver = await group.start(member.id)
     await leader.add_learner(member)
     return driver
@@ -143,4 +145,4 @@ def test_invalid_membership_changes_are_rejected(tmp_path: Path) -> None:
 
 def _silent(leader: Driver, member: MemberId) -> bool:
     (follower,) = (one for one in leader.status().followers if one.member == member)
-    return follower.answered_ms is None or follower.answered_ms > SETTINGS.election_ms
+    return follower.responded_ms is None or follower.responded_ms > SETTINGS.election_ms

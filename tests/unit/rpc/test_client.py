@@ -22,7 +22,7 @@ from tests.support.rpc_fakes import (
     TOKEN,
     Answer,
     Ask,
-    Leads,
+    LeaderPush,
     Recorder,
     decode,
     outcome,
@@ -88,7 +88,7 @@ class FakeMaster(Recorder):
 
     def announce(self, epoch: int, address: str) -> None:
         for connection in self.opened:
-            connection.push(Leads(epoch, address))
+            connection.push(LeaderPush(epoch, address))
 
 
 class Group:
@@ -139,7 +139,7 @@ async def group() -> AsyncIterator[Group]:
 @contextlib.asynccontextmanager
 async def client(addresses: list[str], **options: Any) -> AsyncIterator[MasterClient]:
     def on_push(connection: Connection, message: msgspec.Struct) -> None:
-        assert isinstance(message, Leads)
+        assert isinstance(message, LeaderPush)
         masters.set_leader(message.epoch, message.address, source=connection)
 
     given: dict[str, Any] = {
@@ -446,7 +446,7 @@ def test_on_connected_runs_before_first_message() -> None:
         class Greeting(FakeMaster):
             def on_open(self, peer: Connection) -> None:
                 super().on_open(peer)
-                peer.push(Leads(1, self.address))
+                peer.push(LeaderPush(1, self.address))
 
         def push(connection: Connection, message: msgspec.Struct) -> None:
             events.append("pushed")

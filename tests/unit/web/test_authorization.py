@@ -7,13 +7,13 @@ import pytest
 
 from jobrunner.errors import Denied, SpecError
 from jobrunner.web.authorization import ANONYMOUS, Authorizer, Caller, GrantKind, WebRole, check_user
-from tests.support.web_fakes import NOW, SECRET, bearer, make_guard, token
+from tests.support.web_fakes import NOW, SECRET, bearer, make_authorizer, token
 
 
 def caller_of(
     headers: Mapping[str, str], cookies: Mapping[str, str] = {}, authorizer: Authorizer | None = None
 ) -> Caller:
-    return asyncio.run((authorizer or make_guard()).caller(headers, cookies))
+    return asyncio.run((authorizer or make_authorizer()).caller(headers, cookies))
 
 
 @pytest.mark.parametrize(
@@ -21,14 +21,14 @@ def caller_of(
     ["", "127.0.0.1:7180", "localhost", "LOCALHOST:1", "[::1]:7180", "10.0.0.7:7180", "jobs.example.com", "node7"],
 )
 def test_known_host_is_accepted(host: str) -> None:
-    make_guard().check_name({"Host": host})
+    make_authorizer().check_name({"Host": host})
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:7180", "127.0.0.1.evil.example", "localhost.evil"])
 def test_unknown_host_is_rejected(host: str) -> None:
     """With DNS rebinding, a page reaches the server under its own name and the browser treats it as same-origin."""
     with pytest.raises(Denied, match="a name in"):
-        make_guard().check_name({"Host": host})
+        make_authorizer().check_name({"Host": host})
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "FROB"])
@@ -53,16 +53,16 @@ def test_cross_origin_requests_are_rejected_for_every_method(method: str, header
     """Checking only POST would leave DELETE exposed."""
     request = {"Host": "127.0.0.1:7180", "Content-Type": "application/json"} | headers
     if ours:
-        make_guard().check_origin(method, request)
+        make_authorizer().check_origin(method, request)
     else:
         with pytest.raises(Denied, match="cross-origin"):
-            make_guard().check_origin(method, request)
+            make_authorizer().check_origin(method, request)
 
 
 @pytest.mark.parametrize("kind", ["", "text/plain", "application/x-www-form-urlencoded", "application/jsonp"])
 def test_mutating_requests_require_json(kind: str) -> None:
     """A cross-origin form can send the other content types without a preflight request."""
-    authorizer = make_guard()
+    authorizer = make_authorizer()
     for method in ("GET", "HEAD"):
         authorizer.check_origin(method, {"Content-Type": kind})
     for method in ("POST", "PUT", "PATCH", "DELETE", "OPTIONS", "FROB"):
@@ -92,7 +92,7 @@ def test_forged_token_is_rejected(text: str) -> None:
 
 
 def test_token_expires_and_can_be_revoked() -> None:
-    authorizer = make_guard({"grafana": 1})
+    authorizer = make_authorizer({"grafana": 1})
     with pytest.raises(Denied, match="revoked"):
         caller_of(bearer(token()), authorizer=authorizer)
     assert caller_of(bearer(token(generation=1)), authorizer=authorizer).user == "grafana"
@@ -107,7 +107,7 @@ def test_cookie_is_not_valid_as_token_and_stale_cookie_is_anonymous() -> None:
     assert caller_of({}, {f"__Host-{name}": "old", name: good}).role == WebRole.VIEW
     for cookies in ({name: token()}, {name: SECRET}, {"jobrunner-other": good}, {name: "x"}):
         assert caller_of({}, cookies) == ANONYMOUS
-    assert caller_of({}, {name: good}, make_guard({"grafana": 2})) == ANONYMOUS
+    assert caller_of({}, {name: good}, make_authorizer({"grafana": 2})) == ANONYMOUS
 
 
 def test_user_names_are_validated() -> None:

@@ -11,16 +11,16 @@ import pytest
 from aiohttp import web
 
 from jobrunner.errors import SpecError
-from jobrunner.host import pages_address
+from jobrunner.host import ui_address
 from jobrunner.spec.settings import WebSection
 from jobrunner.web.authorization import COOKIE_S, Caller, GrantKind, WebRole
-from jobrunner.web.frontend import HEADERS, FrontEnd, HealthCheck, PageServer
+from jobrunner.web.frontend import HEADERS, FrontEnd, HealthCheck, UiServer
 from jobrunner.web.rest import TABLE
 from jobrunner.web.static_files import read_static_files
 from tests.support.rpc_fakes import run
-from tests.support.web_fakes import NOW, SECRET, bearer, make_guard, token
+from tests.support.web_fakes import NOW, SECRET, bearer, make_authorizer, token
 
-CHECKS = [HealthCheck("disk", ok=True, vital=True), HealthCheck("leader", ok=True)]
+CHECKS = [HealthCheck("disk", ok=True, critical=True), HealthCheck("leader", ok=True)]
 
 
 class Visitor:
@@ -49,8 +49,8 @@ async def visiting(
     async def answer(request: web.Request, caller: Caller) -> web.Response:
         return web.Response(text=f"{caller.role.name} {caller.user}")
 
-    frontend = FrontEnd(make_guard(generations), answer, health=lambda: checks, **options)
-    server = PageServer(frontend)
+    frontend = FrontEnd(make_authorizer(generations), answer, health=lambda: checks, **options)
+    server = UiServer(frontend)
     address = await server.start("127.0.0.1", 0)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
         yield Visitor(session, frontend, address)
@@ -149,9 +149,9 @@ def test_view_role_is_read_only() -> None:
 
 def test_web_listen_requires_tls_or_proxy(tmp_path: Path) -> None:
     files = {"tls_cert": "cert.pem", "tls_key": "key.pem"}
-    assert pages_address(WebSection()) is None
-    assert pages_address(WebSection(listen="127.0.0.1:7180")) == ("127.0.0.1", 7180)
-    assert pages_address(WebSection(listen="[::]:7180", **files)) == ("::", 7180)
+    assert ui_address(WebSection()) is None
+    assert ui_address(WebSection(listen="127.0.0.1:7180")) == ("127.0.0.1", 7180)
+    assert ui_address(WebSection(listen="[::]:7180", **files)) == ("::", 7180)
     for section, reason in (
         (WebSection(listen="7180"), "host:port"),
         (WebSection(listen="a:0", **files), "host:port"),
@@ -159,4 +159,4 @@ def test_web_listen_requires_tls_or_proxy(tmp_path: Path) -> None:
         (WebSection(listen="127.0.0.1:7180", tls_cert="cert.pem"), "both"),
     ):
         with pytest.raises(SpecError, match=reason):
-            pages_address(section)
+            ui_address(section)

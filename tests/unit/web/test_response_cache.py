@@ -57,12 +57,12 @@ def test_errors_are_not_cached() -> None:
 
 def test_job_history_resumes_from_last_event_id_on_any_master() -> None:
     """All masters number events identically, so the id alone identifies the position."""
-    source, story = FakeSource(), [HistoryEvent(number, 0, "assigned") for number in range(1, 6)]
+    source, history = FakeSource(), [HistoryEvent(number, 0, "assigned") for number in range(1, 6)]
 
     async def ask(message: Any) -> Any:
         if isinstance(message, GetChanges):
             return Changes(9, (JobChange(JOB, 3, JobState.RUNNING, []),))
-        left = [event for event in story if event.number > message.after]
+        left = [event for event in history if event.number > message.after]
         return JobHistory(left[:2], 0, "", more=len(left) > 2)
 
     source.ask = ask  # type: ignore[method-assign]

@@ -95,7 +95,7 @@ def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
             report = await _end(cluster, job)
             assert report.cause is EndCause.MEMORY, report
             assert f"more than its limit of {limit} bytes (attempt.memory_bytes" in report.message
-            assert report.place is not None and report.place.offset == 5
+            assert report.position is not None and report.position.offset == 5
             assert "in hoards" in report.traceback
             child = cluster.job(
                 StepCode(hoards_in_a_child, Sum()), ["line\n"], memory_bytes=limit, params={"limit": str(limit)}

@@ -15,12 +15,12 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import IfExists
 from jobrunner.storage.hdfs import RenameResult, probe_renames, rename_and_check
-from tests.support.commit_fixtures import make_plan, no_sleep, prepare, run_attempt, run_job, run_job_struck
-from tests.support.stores.trees import FailsAfterwards, FakeTree, MovesInside, Replaces, SaysYes
+from tests.support.commit_fixtures import make_plan, no_sleep, prepare, run_attempt, run_job, run_job_with_failpoint
+from tests.support.stores.trees import FakeTree, FalseSuccess, LostRenameResponses, MovesInside, Replaces
 
 OUT = "/results/out"
-TREES = [FakeTree, MovesInside, SaysYes, FailsAfterwards]
-REPLACING = [FakeTree, SaysYes, FailsAfterwards]
+TREES = [FakeTree, MovesInside, FalseSuccess, LostRenameResponses]
+REPLACING = [FakeTree, FalseSuccess, LostRenameResponses]
 POINTS = [name for name in NAMES if name.startswith("commit.") and "retract" not in name and name != "commit.sealed"]
 
 
@@ -84,7 +84,7 @@ def test_step_failing_at_any_point_is_finished_by_retry(tree: FakeTree, point: s
     """Each step must be safe to repeat after an interruption at any point."""
     commit = make_commit(tree)
     arm(f"{point}=error")
-    run_job_struck(commit)
+    run_job_with_failpoint(commit)
     assert seen(tree) == job(1) and beside(tree) == []
 
 
@@ -97,7 +97,7 @@ def stop_before(tree: FakeTree, index: int, meanwhile: object = None) -> list[st
     passed: list[str] = []
 
     def gate(request: str, path: str) -> None:
-        if isinstance(tree, SaysYes | FailsAfterwards) and request in ("info", "list", "read"):
+        if isinstance(tree, FalseSuccess | LostRenameResponses) and request in ("info", "list", "read"):
             return  # Only mutating requests are fault points; the reads between them are covered implicitly.
         passed.append(f"{request} {path}")
         if len(passed) == index + 1:
@@ -249,8 +249,8 @@ def test_probe_detects_rename_semantics() -> None:
 def test_rename_result_is_verified_rather_than_trusted() -> None:
     """A false success would report a missing output, and a false failure would run the job twice."""
     for kind, outcomes in (
-        (SaysYes, [RenameResult.DONE, RenameResult.NOTHING]),
-        (FailsAfterwards, [RenameResult.DONE] * 2),
+        (FalseSuccess, [RenameResult.DONE, RenameResult.NOTHING]),
+        (LostRenameResponses, [RenameResult.DONE] * 2),
     ):
         tree = kind()
         for number, outcome in enumerate(outcomes):

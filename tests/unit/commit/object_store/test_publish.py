@@ -14,12 +14,12 @@ from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitKind
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import Kind, Staged, to_os_error
-from tests.support.commit_fixtures import prepare, run_attempt, run_job, run_job_struck
-from tests.support.stores.fakes import FakeStore, LateAnswers, StaleListings, WeakAborts, WithoutConditions
+from tests.support.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint
+from tests.support.stores.fakes import FakeStore, LostResponses, StaleListings, WeakAborts, WithoutConditions
 from tests.support.stores.jobs import OUTPUT, expected, files, make_commit, seen_by_readers
 
 KINDS: list[Kind] = ["multipart", "move", "manifest"]
-STORES = [*((FakeStore, kind) for kind in KINDS), *((LateAnswers, kind) for kind in KINDS),
+STORES = [*((FakeStore, kind) for kind in KINDS), *((LostResponses, kind) for kind in KINDS),
           (WeakAborts, "multipart")]  # fmt: skip
 POINTS = [name for name in NAMES if name.startswith("commit.") and "retract" not in name and name != "commit.sealed"]
 
@@ -110,7 +110,7 @@ def test_step_failing_at_any_point_is_finished_by_retry(store: FakeStore, point:
     run_job(old, 3)
     commit = make_commit(store, 2)
     arm(f"{point}=error")
-    run_job_struck(commit)
+    run_job_with_failpoint(commit)
     found = seen_by_readers(store)
     assert found is not None and found[0] == commit.paths.job and len(found[1]) == 2
     assert len(files(store)) == 5

@@ -41,12 +41,12 @@ def test_graph_is_refused_until_all_masters_are_upgraded() -> None:
     request = SubmitWithBlobs(SubmitJob(JOB, "job", "/out", blob, blob, diamond(2, 2), 1, 1), {blob: b"blob"})
     master.tick()
     with pytest.raises(Refused, match="needs log level 4, but the cluster is at level 3: upgrade all masters"):
-        asyncio.run(master.requests.answer(request))
+        asyncio.run(master.requests.handle(request))
     master.controller.level = GRAPH_LEVEL
     with pytest.raises(Unavailable):  # Clients retry this.
-        asyncio.run(master.requests.answer(request))
+        asyncio.run(master.requests.handle(request))
     master.tick()
-    asyncio.run(master.requests.answer(request))
+    asyncio.run(master.requests.handle(request))
     assert JOB in master.state.jobs
 
 

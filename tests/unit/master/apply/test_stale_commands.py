@@ -44,7 +44,7 @@ from jobrunner.raft.storage.store import Store, init_store
 from jobrunner.rpc.channel import Channel
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
-from tests.support.lock_cluster import Front, LockCluster, run
+from tests.support.lock_cluster import LockCluster, MasterStub, run
 
 
 def test_report_for_dropped_job_does_not_crash_leader() -> None:
@@ -56,7 +56,7 @@ def test_report_for_dropped_job_does_not_crash_leader() -> None:
 # --- deposed leaders --------------------------------------------------------------------------------------------------
 
 
-class DeposedLeader(Front):
+class DeposedLeader(MasterStub):
     """A deposed leader with stale state, which learns of its replacement from the read barrier."""
 
     async def barrier(self) -> None:
@@ -82,7 +82,7 @@ def test_deposed_leader_sends_no_negative_responses(message: Any) -> None:
 
 def test_confirmed_leader_sends_negative_responses() -> None:
     """A caller that waited for the new leader must eventually get a definite response."""
-    front = Front(LockCluster())
+    front = MasterStub(LockCluster())
     with pytest.raises(SessionEnded):
         run(front.ask(WorkerHeartbeat(LATE, Epoch(9), 0, [])))
     with pytest.raises(UnknownJob):
@@ -92,7 +92,7 @@ def test_confirmed_leader_sends_negative_responses() -> None:
 def test_entries_applied_during_barrier_are_visible() -> None:
     """The barrier exists to bring this master up to date."""
     lagging = LockCluster()
-    front = Front(lagging)
+    front = MasterStub(lagging)
 
     async def barrier() -> None:
         if not lagging.state.sessions.live:
@@ -114,7 +114,7 @@ def test_single_unreachable_report_does_not_rerun_maps() -> None:
     table = masters.state.jobs[JOB].stages[MAP]
     lost = [AttemptId(JOB, MAP, p, table.done_attempt[p]) for p in table.outputs_at(sessions[0])]
     assert len(lost) > 1
-    front = Front(masters)
+    front = MasterStub(masters)
     for maps_left in (4, 4 - len(lost)):
         reader = masters.running("reduce")[0][1].attempt
         run(front.ask(ReportLostOutput(sessions[1], reader, lost, LossKind.UNREACHABLE)))
@@ -200,7 +200,7 @@ class InterleavingFiles(RealFiles):
 def test_receiving_snapshot_while_taking_one_is_safe(tmp_path: Path) -> None:
     """A lagging follower does both. If one removed the other's file, the master would crash."""
     files, directory = InterleavingFiles(), str(tmp_path / "d")
-    init_store(directory, cluster_id="c", member=ME, slot=1, members=MEMBERS, files=files)
+    init_store(directory, cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=files)
     store = Store.open(directory, RaftSettings(), files)
     installed = []
     arrived = Save(HardState(2, None, 90), (), Snapshot(90, 2, GROUP, b"theirs"))

@@ -99,11 +99,11 @@ def test_event_history_records_time_of_restore() -> None:
     cluster.propose(RaiseLevel(2))
     start_job(cluster, maps=4)
     finish_maps(cluster)
-    story = cluster.state.jobs[JOB].story
-    assert story is not None
-    before = story.count
+    history = cluster.state.jobs[JOB].history
+    assert history is not None
+    before = history.count
     reset_for_new_group(cluster.state, NOW_MS)
-    assert {event.at_ms for event in story.events()[before:]} == {NOW_MS}
+    assert {event.at_ms for event in history.events()[before:]} == {NOW_MS}
 
 
 @pytest.mark.parametrize("seed", range(1, 5))

@@ -23,8 +23,8 @@ A, B, C, D = (MemberId(letter * 32) for letter in "abcd")
 SETTINGS = Settings(raft=RaftSection(heartbeat_ms=5, election_ms=60, replace_after_ms=1000))
 
 
-def member(id: MemberId, slot: int) -> Member:
-    return Member(id, slot, f"127.0.0.1:{1000 + slot}")
+def member(id: MemberId, master_id: int) -> Member:
+    return Member(id, master_id, f"127.0.0.1:{1000 + master_id}")
 
 
 class FakeDriver:

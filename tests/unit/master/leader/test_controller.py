@@ -192,7 +192,7 @@ def test_reduce_is_not_restarted_based_on_stale_heartbeat(cluster: FakeCluster) 
     cluster.ready.add(start.token)
     cluster.propose(EndSession(sessions[0], "gone"))
     proposals, instructs = cluster.leader.tick(cluster.state, cluster.now)
-    assert [instruct.session for instruct in instructs if instruct.ask] == [session]
+    assert [instruct.session for instruct in instructs if instruct.wants_heartbeat] == [session]
     assert not any(isinstance(proposal.command, DropAttempts) for proposal in proposals)
     cluster.sequence[session] = instructs[0].sequence
     cluster.beat(session)
@@ -207,7 +207,7 @@ def test_lost_query_to_worker_is_resent(cluster: FakeCluster) -> None:  # noqa: 
     cluster.propose(EndSession(sessions[0], "gone"))
     asked = 0
     for _ in range(4):  # Its instructions are lost, but its heartbeats arrive.
-        asked += sum(instruct.ask for instruct in cluster.leader.tick(cluster.state, cluster.now)[1])
+        asked += sum(instruct.wants_heartbeat for instruct in cluster.leader.tick(cluster.state, cluster.now)[1])
         cluster.beat(sessions[1])
     assert asked == 2 and len(cluster.state.jobs[JOB].stages[REDUCE].running) == 1
     cluster.tick()

@@ -147,7 +147,7 @@ def test_winning_speculative_setup_revokes_original_chain(cluster: FakeCluster) 
     job = cluster.state.jobs[JOB]
     set_up = job.commit_stages[StageName("setup")]
     cluster.propose(Speculate([Placement(JOB, set_up.spec.name, 0, other)]))
-    (second,) = set_up.extra.values()
+    (second,) = set_up.speculative.values()
     cluster.report(other, CommitTaskDone(second.attempt, second.token, "done"))
     check_state(cluster.state)
     assert cluster.job == JobState.RUNNING and not cluster.state.attempts[session]

@@ -88,7 +88,7 @@ def test_losing_one_of_two_attempts_keeps_task_running(race: tuple[FakeCluster, 
     gone, left = (slow, other) if lost == "first" else (other, slow)
     masters.propose(EndSession(gone, "gone"))
     stage = masters.state.jobs[JOB].stages[MAP]
-    assert [one.token for one in stage.running.values()].count(running[left].token) == 1 and not stage.extra
+    assert [one.token for one in stage.running.values()].count(running[left].token) == 1 and not stage.speculative
     assert report(masters, left, running[left], 9_000) == Verdict.ACCEPTED
 
 
@@ -108,7 +108,7 @@ def test_both_attempts_survive_snapshot(race: tuple[FakeCluster, SessionId]) -> 
     """A restored master would otherwise reopen the task when one of them is lost."""
     masters, _ = race
     state = decode_state(encode_state(masters.state))
-    assert state.jobs[JOB].stages[MAP].extra == masters.state.jobs[JOB].stages[MAP].extra
+    assert state.jobs[JOB].stages[MAP].speculative == masters.state.jobs[JOB].stages[MAP].speculative
     assert list(state.assigned.by_token) == list(masters.state.assigned.by_token)
     assert encode_state(state) == encode_state(masters.state)
 
@@ -156,7 +156,7 @@ def test_straggler_detection_requires_enough_finished_tasks(
             report(cluster, fast, start, 2_000 if run_ms > 1_000 else 100)
     run_slowly(cluster, slow, run_ms)
     assert done < DONE_MIN
-    assert cluster.state.jobs[JOB].stages[MAP].extras_started == extras
+    assert cluster.state.jobs[JOB].stages[MAP].speculative_started == extras
 
 
 def test_speculative_attempts_are_limited_per_job(cluster: FakeCluster) -> None:  # noqa: F811
@@ -168,7 +168,7 @@ def test_speculative_attempts_are_limited_per_job(cluster: FakeCluster) -> None:
         if session == fast:
             report(cluster, fast, start, 2_000)
     run_slowly(cluster, slow, 30_000)
-    assert cluster.state.jobs[JOB].stages[MAP].extras_started == cluster.state.jobs[JOB].submit.extras_max == 10
+    assert cluster.state.jobs[JOB].stages[MAP].speculative_started == cluster.state.jobs[JOB].submit.extras_max == 10
 
 
 def test_large_partition_is_not_straggler(cluster: FakeCluster) -> None:  # noqa: F811

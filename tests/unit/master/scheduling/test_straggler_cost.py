@@ -15,10 +15,10 @@ SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}  # Other kinds take one time
 class TimedCluster(FakeCluster):
     """A cluster of single-slot workers whose attempts take simulated time. Worker 0 can be slower than the others."""
 
-    def __init__(self, workers: int, *, pace: float = 1.0) -> None:
+    def __init__(self, workers: int, *, slowdown: float = 1.0) -> None:
         super().__init__()
         self._speeds = {self.register(number, slots=1): 1.0 for number in range(workers)}
-        self._speeds[min(self._speeds)] = 1 / pace
+        self._speeds[min(self._speeds)] = 1 / slowdown
         self._ran_s: dict[int, float] = {}
 
     def run_for(self, maps: int, reduces: int) -> float:
@@ -61,12 +61,12 @@ class TimedCluster(FakeCluster):
 def test_one_tenfold_slower_worker_of_four_adds_little_time(maps: int, reduces: int) -> None:
     """Without speculation, it would delay both the map and the reduce stage by ten task durations."""
     without = TimedCluster(3).run_for(maps, reduces)
-    with_slow = TimedCluster(4, pace=10).run_for(maps, reduces)
+    with_slow = TimedCluster(4, slowdown=10).run_for(maps, reduces)
     assert with_slow < 1.15 * without, f"{with_slow:.1f} s, {without:.1f} s without it"
 
 
 def test_slow_worker_stays_avoided_for_next_job() -> None:
     """Each job would otherwise have to rediscover it."""
-    cluster = TimedCluster(4, pace=10)
+    cluster = TimedCluster(4, slowdown=10)
     cluster.run_for(16, 4)
     assert [info for info in cluster.leader.health.reasons(cluster.now).values() if "overtook" in info], JOB

@@ -15,8 +15,6 @@ from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.state.commands import EndAttempts, EndClient, Kill, RunOperation
 from jobrunner.protocol.locks import (
     Acquire,
-    Answered,
-    Ask,
     AwaitGrant,
     CloseClient,
     Delete,
@@ -28,6 +26,8 @@ from jobrunner.protocol.locks import (
     KeyStep,
     ListLocks,
     OpenClient,
+    OperationRequest,
+    OperationResponse,
     Put,
     Queued,
     ReadKeys,
@@ -39,7 +39,7 @@ from jobrunner.protocol.locks import (
 from jobrunner.protocol.worker import CommitTaskDone
 from jobrunner.spec.settings import LimitsSection, LocksSection, Settings
 from tests.support.fake_cluster import JOB
-from tests.support.lock_cluster import Front, LockCluster, run
+from tests.support.lock_cluster import LockCluster, MasterStub, run
 
 Patch = pytest.MonkeyPatch
 
@@ -50,8 +50,8 @@ def cluster() -> LockCluster:
 
 
 @pytest.fixture
-def front(cluster: LockCluster) -> Front:
-    return Front(cluster)
+def front(cluster: LockCluster) -> MasterStub:
+    return MasterStub(cluster)
 
 
 # --- expiry -----------------------------------------------------------------------------------------------------------
@@ -63,9 +63,9 @@ def test_silent_client_expires_after_ttl_and_lock_frees_after_delay(cluster: Loc
     cluster.acquire(a, delay=500)
     cluster.acquire(b)
     cluster.ticks(0.9)
-    assert cluster.lives(a)
+    assert cluster.is_live(a)
     cluster.ticks(0.3)
-    assert not cluster.lives(a) and cluster.lives(b)
+    assert not cluster.is_live(a) and cluster.is_live(b)
     assert isinstance(cluster.state.service.names.outcome(b, "x", 1), Queued)
     cluster.ticks(0.6)
     assert isinstance(cluster.state.service.names.outcome(b, "x", 1), Granted)
@@ -75,7 +75,7 @@ def test_keepalives_keep_session_alive(cluster: LockCluster) -> None:
     """Keepalives are not logged; only the leader tracks them."""
     a = cluster.open("a", 1000)
     cluster.ticks(5, beat=a)
-    assert cluster.lives(a)
+    assert cluster.is_live(a)
 
 
 def test_new_leader_restarts_session_and_delay_timers(cluster: LockCluster) -> None:
@@ -84,9 +84,9 @@ def test_new_leader_restarts_session_and_delay_timers(cluster: LockCluster) -> N
     cluster.ticks(0.9)
     cluster.new_leader()
     cluster.ticks(0.9)
-    assert cluster.lives(a)
+    assert cluster.is_live(a)
     cluster.ticks(0.3)
-    assert not cluster.lives(a)
+    assert not cluster.is_live(a)
 
 
 def test_leader_pause_does_not_count_toward_expiry(cluster: LockCluster) -> None:
@@ -95,9 +95,9 @@ def test_leader_pause_does_not_count_toward_expiry(cluster: LockCluster) -> None
     cluster.ticks(0.5)
     cluster.now += 100
     cluster.ticks(0.4)
-    assert cluster.lives(a)
+    assert cluster.is_live(a)
     cluster.ticks(0.4)
-    assert not cluster.lives(a)
+    assert not cluster.is_live(a)
 
 
 def test_expiry_from_deposed_leader_is_rejected(cluster: LockCluster) -> None:
@@ -108,7 +108,7 @@ def test_expiry_from_deposed_leader_is_rejected(cluster: LockCluster) -> None:
     cluster.open("b")
     with pytest.raises(NotLeader):
         cluster.propose(EndClient(a, True, "silent"), epoch=cluster.epoch - 1)
-    assert cluster.lives(a)
+    assert cluster.is_live(a)
 
 
 def test_leaders_lock_limits_are_replicated(cluster: LockCluster) -> None:
@@ -161,7 +161,7 @@ def test_job_holds_output_lock_until_cleaned_up(cluster: LockCluster) -> None:
 # --- requests --------------------------------------------------------------------------------------------------------
 
 
-def test_keepalive_waits_for_barrier_and_reports_lost_locks(cluster: LockCluster, front: Front) -> None:
+def test_keepalive_waits_for_barrier_and_reports_lost_locks(cluster: LockCluster, front: MasterStub) -> None:
     """A deposed leader must not renew a lease that the new leader has expired."""
     a = cluster.open()
     held = cluster.acquire(a)
@@ -175,7 +175,7 @@ def test_keepalive_waits_for_barrier_and_reports_lost_locks(cluster: LockCluster
         run(front.ask(KeepAlive(a, [])))
 
 
-def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster, front: Front) -> None:
+def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster, front: MasterStub) -> None:
     """The client would otherwise continue for a full TTL after its session ended."""
     a = cluster.open("a", 1000)
     cluster.ticks(0.1)
@@ -189,7 +189,7 @@ def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster
         run(front.ask(KeepAlive(a, [])))
 
 
-def test_reopening_session_renews_its_lease(cluster: LockCluster, front: Front, monkeypatch: Patch) -> None:
+def test_reopening_session_renews_its_lease(cluster: LockCluster, front: MasterStub, monkeypatch: Patch) -> None:
     """Regression test: the lease expired between applying the entry and responding that the session was alive."""
     monkeypatch.setattr(front, "now", lambda: cluster.now)
     apply = front.propose
@@ -203,10 +203,10 @@ def test_reopening_session_renews_its_lease(cluster: LockCluster, front: Front, 
     opened = run(front.ask(OpenClient("a", "a", 1000)))
     cluster.ticks(0.8)
     assert run(front.ask(OpenClient("a", "a", 1000))) == opened
-    assert cluster.lives(opened.client)
+    assert cluster.is_live(opened.client)
 
 
-def test_keepalive_spanning_leader_change_is_not_confirmed(cluster: LockCluster, front: Front) -> None:
+def test_keepalive_spanning_leader_change_is_not_confirmed(cluster: LockCluster, front: MasterStub) -> None:
     """The new leader does not know about the renewal."""
     a = cluster.open()
 
@@ -218,17 +218,17 @@ def test_keepalive_spanning_leader_change_is_not_confirmed(cluster: LockCluster,
         run(front.ask(KeepAlive(a, [])))
 
 
-def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Front) -> None:
+def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: MasterStub) -> None:
     """Polling would add its interval to every handover."""
     a, b = cluster.open("a"), cluster.open("b")
     cluster.acquire(a)
 
     async def scenario() -> None:
-        queued = await front.ask(Ask(b, 1, 1, Acquire("x", False, True, 0)))
-        assert queued == Answered(Queued(0))
+        queued = await front.ask(OperationRequest(b, 1, 1, Acquire("x", False, True, 0)))
+        assert queued == OperationResponse(Queued(0))
         waiting = asyncio.ensure_future(front.ask(AwaitGrant(b, "x", 1, 4_000)))
         await asyncio.sleep(0)
-        await front.ask(Ask(a, 2, 1, Release("x", 1)))
+        await front.ask(OperationRequest(a, 2, 1, Release("x", 1)))
         granted = (await waiting).outcome
         assert isinstance(granted, Granted)
         assert (await front.ask(AwaitGrant(b, "x", 1, 0))).outcome == granted
@@ -237,7 +237,7 @@ def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Fr
     run(scenario())
 
 
-def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: Front) -> None:
+def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: MasterStub) -> None:
     """This covers a timeout, the end of the session and the loss of leadership."""
     a, b = cluster.open("a"), cluster.open("b")
     cluster.acquire(a)
@@ -261,16 +261,16 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: Front) -
     run(scenario())
 
 
-def test_rejection_is_returned_and_repeated_on_retry(cluster: LockCluster, front: Front) -> None:
+def test_rejection_is_returned_and_repeated_on_retry(cluster: LockCluster, front: MasterStub) -> None:
     """A rejected operation must not succeed when the same request is retried."""
     a = cluster.open()
-    message = Ask(a, 1, 1, Acquire("", False, True, 0))
+    message = OperationRequest(a, 1, 1, Acquire("", False, True, 0))
     for _ in range(2):
         with pytest.raises(Refused, match="name"):
             run(front.ask(message))
 
 
-def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, front: Front) -> None:
+def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, front: MasterStub) -> None:
     """The operator must see who holds each lock, and later who released it and why."""
     a, b = cluster.open("a"), cluster.open("b")
     held = cluster.acquire(a)
@@ -288,7 +288,7 @@ def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, f
     assert after.forced[0].reason == "stuck" and after.locks[0].holders[0].owner == "b"
 
 
-def test_lock_with_many_shared_holders_is_listed(cluster: LockCluster, front: Front) -> None:
+def test_lock_with_many_shared_holders_is_listed(cluster: LockCluster, front: MasterStub) -> None:
     """Regression test: the list exceeded a frame, so no lock was shown and this one could not be force-released."""
     service, a = cluster.state.service, cluster.open("somebody@somewhere.example:12345")
     for ticket in range(3 * OWNERS_SHOWN_MAX):
@@ -299,13 +299,13 @@ def test_lock_with_many_shared_holders_is_listed(cluster: LockCluster, front: Fr
     assert len(found.locks[0].holders) == OWNERS_SHOWN_MAX
 
 
-def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front: Front) -> None:
+def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front: MasterStub) -> None:
     """Changes to other keys must not end the watch, and no change may be missed between two watches."""
     opened = run(front.ask(OpenClient("a", "a", 1000)))
     a = opened.client
 
     async def put(sequence: int, key: str) -> None:
-        await front.ask(Ask(a, sequence, 1, Transact([], [Put(key, b"v")], [])))
+        await front.ask(OperationRequest(a, sequence, 1, Transact([], [Put(key, b"v")], [])))
 
     async def scenario() -> None:
         watching = asyncio.ensure_future(front.ask(WatchKeys("p/", 1, 4_000)))
@@ -323,7 +323,7 @@ def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front:
     run(scenario())
 
 
-def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster, front: Front) -> None:
+def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster, front: MasterStub) -> None:
     """The deletions share one revision, which is too large for a single response."""
     front.settings = Settings(limits=LimitsSection(frame_bytes_max=65_536))
     a, keys = cluster.open(), [f"{number:0100}" for number in range(640)]
@@ -342,24 +342,24 @@ def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster,
     assert (seen, start) == (keys, 12)
 
 
-def test_only_leader_serves_lock_requests(cluster: LockCluster, front: Front) -> None:
+def test_only_leader_serves_lock_requests(cluster: LockCluster, front: MasterStub) -> None:
     """A follower's view of a lock may be stale."""
     a = cluster.open()
     cluster.leads = False
     for message in (OpenClient("b", "b", 1000), KeepAlive(a, []), CloseClient(a), AwaitGrant(a, "x", 1, 1),
                     ListLocks(), ForceRelease("x", Token(1), "r"), ReadKeys(""), WatchKeys("", 1, 1),
-                    Ask(a, 1, 1, Release("x", 1))):  # fmt: skip
+                    OperationRequest(a, 1, 1, Release("x", 1))):  # fmt: skip
         with pytest.raises(JobrunnerError, match="not here"):
             run(front.ask(message))
 
 
-def test_transaction_with_oversized_response_is_rejected_before_applying(front: Front) -> None:
+def test_transaction_with_oversized_response_is_rejected_before_applying(front: MasterStub) -> None:
     """Regression test: the client got an error although the keys had been deleted."""
     client = front.cluster.open()
     keys = [f"k{number}" for number in range(20)]
 
     def ask(sequence: int, *steps: KeyStep) -> Any:
-        return run(front.ask(Ask(client, sequence, sequence, Transact([], [*steps], []))))
+        return run(front.ask(OperationRequest(client, sequence, sequence, Transact([], [*steps], []))))
 
     for number, key in enumerate(keys):
         ask(number + 1, Put(key, bytes(65_000)))
@@ -369,4 +369,6 @@ def test_transaction_with_oversized_response_is_rejected_before_applying(front: 
     found = ask(101, *(Delete(key) for key in keys[:16]))
     assert len(msgspec.msgpack.encode(found)) < Settings().limits.frame_bytes_max
     assert list(front.state.service.keys.items) == keys[16:]
-    assert not begin(Ask(client, 102, 102, Transact([], [Get("a"), Get("b")], [])), pytest.fail, pytest.fail)
+    assert not begin(
+        OperationRequest(client, 102, 102, Transact([], [Get("a"), Get("b")], [])), pytest.fail, pytest.fail
+    )

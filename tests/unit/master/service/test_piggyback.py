@@ -1,7 +1,7 @@
 """Small responses that a master piggybacks on an instruction, so that the worker need not request them."""
 
 from jobrunner.ids import Epoch, SessionId, Token
-from jobrunner.master.service.handlers import attach_small_data
+from jobrunner.master.service.handlers import piggyback_data
 from jobrunner.master.views.jobs import map_outputs, winners
 from jobrunner.protocol.worker import Instruct
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps  # noqa: F401 - a fixture
@@ -20,7 +20,7 @@ def instruction_for(cluster: FakeCluster, stage: str, *, room: int = ROOM) -> tu
     """Return one instruction for a stage's running attempts, with its piggybacked data, and the first token."""
     starts = [start for _, start in cluster.running(stage)]
     instruct = Instruct(Epoch(1), SessionId(1), 1, list(starts))
-    return attach_small_data(cluster.state, instruct, bytes_max=room), starts[0].token
+    return piggyback_data(cluster.state, instruct, bytes_max=room), starts[0].token
 
 
 def test_small_job_gets_all_data_piggybacked(cluster: FakeCluster) -> None:  # noqa: F811
@@ -31,16 +31,16 @@ def test_small_job_gets_all_data_piggybacked(cluster: FakeCluster) -> None:  # n
     cluster.tick()
     cluster.tick()
     maps, _ = instruction_for(cluster, "map")
-    assert (maps.blobs, maps.answers) == ((), {})
+    assert (maps.blobs, maps.responses) == ((), {})
     finish_maps(cluster)
     reduces, first = instruction_for(cluster, "reduce")
     assert len(reduces.items) == 2
-    assert reduces.answers == {first: map_outputs(cluster.state, JOB, MAP, 1)}, "once for both"
+    assert reduces.responses == {first: map_outputs(cluster.state, JOB, MAP, 1)}, "once for both"
     cluster.finish_all("reduce")
     for _ in range(3):  # Commit, assign the publication, and send it.
         cluster.tick()
     publish, first = instruction_for(cluster, "publish")
-    assert publish.answers == {first: winners(cluster.state, JOB)}
+    assert publish.responses == {first: winners(cluster.state, JOB)}
 
 
 def test_large_data_is_not_piggybacked(cluster: FakeCluster) -> None:  # noqa: F811
@@ -53,4 +53,4 @@ def test_large_data_is_not_piggybacked(cluster: FakeCluster) -> None:  # noqa: F
         cluster.finish_all("map")
     cluster.tick()
     cluster.tick()
-    assert not instruction_for(cluster, "reduce")[0].answers
+    assert not instruction_for(cluster, "reduce")[0].responses

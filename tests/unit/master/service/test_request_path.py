@@ -9,7 +9,7 @@ from jobrunner.cluster.daemons import load_master_web
 from jobrunner.ids import ClientId, MemberId
 from jobrunner.master.config import MasterConfig, raft_settings
 from jobrunner.master.service.server import MasterServer
-from jobrunner.protocol.locks import Answered, Ask, ClientOpened, OpenClient, Put, Transact
+from jobrunner.protocol.locks import ClientOpened, OpenClient, OperationRequest, OperationResponse, Put, Transact
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.raft.core.messages import Member
 from jobrunner.raft.storage.store import Store, init_store
@@ -26,7 +26,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
     """
     settings = Settings()
     directory = tmp_path / "master-0"
-    init_store(str(directory), cluster_id=CLUSTER, member=ME, slot=0, members=(Member(ME, 0, ADDRESS),))
+    init_store(str(directory), cluster_id=CLUSTER, member=ME, master_id=0, members=(Member(ME, 0, ADDRESS),))
     config = MasterConfig(CLUSTER, TOKEN, directory, 0, ME, {ME: (0, ADDRESS)}, settings)
 
     async def main() -> None:
@@ -41,7 +41,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
             opened = await connection.call(OpenClient("k", "me", 10_000), 5)
             assert isinstance(opened, ClientOpened)
             answered = await connection.call(_put(opened.client), 5)
-            assert isinstance(answered, Answered)
+            assert isinstance(answered, OperationResponse)
             assert [type(message) for message in asked] == [OpenClient]
             assert left == [1]
             await connection.close()
@@ -51,15 +51,15 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
     run(main)
 
 
-def _put(client: ClientId) -> Ask:
-    return Ask(client, 1, 1, Transact([], [Put("key", b"value")], []))
+def _put(client: ClientId) -> OperationRequest:
+    return OperationRequest(client, 1, 1, Transact([], [Put("key", b"value")], []))
 
 
 def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
     """Record the requests that are handled by a task, and the number of connections with responses at each flush."""
     asked: list[msgspec.Struct] = []
     left: list[int] = []
-    answer, outbox = server._requests.answer, server._server.outbox
+    answer, outbox = server._requests.handle, server._server.outbox
     cycle_end: Any = server._driver._on_completed
 
     async def recorded(message: msgspec.Struct) -> msgspec.Struct:
@@ -73,6 +73,6 @@ def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
         cycle_end()
         assert not outbox.waiting
 
-    server._requests.answer = recorded  # type: ignore[method-assign]
+    server._requests.handle = recorded  # type: ignore[method-assign]
     server._driver._on_completed = answered
     return asked, left

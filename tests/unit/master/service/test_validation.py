@@ -75,7 +75,7 @@ class Scene(FuzzedMaster):
         self.tick()
 
     def ask(self, message: Any) -> Any:
-        return through_wire(asyncio.run(self.requests.answer(message)), to_master=False)
+        return through_wire(asyncio.run(self.requests.handle(message)), to_master=False)
 
     def submit(self, number: int = 1, *, tasks: int = 2, **fields: Any) -> JobId:
         """Submit a job, map-only by default. Nothing is assigned, because no worker has sent a heartbeat."""
@@ -295,7 +295,8 @@ def test_leader_with_failing_ticks_records_event_and_transfers_leadership() -> N
     vars(server).update(
         state=None, _controller=object(), _failure_logged_at=float("-inf"),
         _requests=SimpleNamespace(changed=lambda: None), _corruption=SimpleNamespace(tick=lambda *_: 1 / 0),
-        _config=SimpleNamespace(slot=0), _roster=SimpleNamespace(own_address="m:1"), hand_over=lambda: "hands over",
+        _config=SimpleNamespace(master_id=0), _roster=SimpleNamespace(own_address="m:1"),
+        hand_over=lambda: "hands over",
         _propose_for=lambda _, proposal: events.append(proposal.command.what), _start_task=events.append,
     )  # fmt: skip
     for seconds in range(15):

@@ -64,15 +64,15 @@ def test_task_history_includes_current_wait_reason(cluster: FakeCluster) -> None
 
 def test_failures_are_retained_in_history_of_large_job() -> None:
     """Failures are the most useful events, but ordinary events vastly outnumber them."""
-    chronicle = JobEventLog()
+    event_log = JobEventLog()
     for number in range(100):
         attempt = AttemptId(JOB, MAP, number, 0)
-        chronicle.add_of_attempt(attempt, number, "assigned", kept_max=10)
+        event_log.add_of_attempt(attempt, number, "assigned", kept_max=10)
         if number % 25 == 0:
-            chronicle.add_of_attempt(attempt, number, "exception", cause="boo", kept_max=10)
-    assert [event.partition for event in chronicle.notable] == [0, 25, 50, 75]
-    assert [event.partition for event in chronicle.ordinary] == [0, 1, 2, 3, 4, 95, 96, 97, 98, 99]
-    assert chronicle.dropped == 90 and len(chronicle.events()) == 14
+            event_log.add_of_attempt(attempt, number, "exception", cause="boo", kept_max=10)
+    assert [event.partition for event in event_log.notable] == [0, 25, 50, 75]
+    assert [event.partition for event in event_log.ordinary] == [0, 1, 2, 3, 4, 95, 96, 97, 98, 99]
+    assert event_log.dropped == 90 and len(event_log.events()) == 14
 
 
 def test_history_is_paginated(cluster: FakeCluster) -> None:

@@ -17,7 +17,7 @@ from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import PartitionSizes
 from jobrunner.master.views import jobs
-from jobrunner.master.views.tasks import LOOKED_MAX, attempt_list, task_columns
+from jobrunner.master.views.tasks import SCANNED_MAX, attempt_list, task_columns
 from jobrunner.protocol.client import (
     COLUMN_ROWS_MAX,
     AttemptInfo,
@@ -36,7 +36,7 @@ from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, columns_of, large
 from tests.support.master_invariants import check_state
 
 TASKS = 40_000
-TOUCHED_MAX = 4 * LOOKED_MAX  # Column rows that one request may access individually.
+TOUCHED_MAX = 4 * SCANNED_MAX  # Column rows that one request may access individually.
 
 
 class Touches:
@@ -134,7 +134,7 @@ def test_no_request_scans_all_tasks(state: MasterState, request_: msgspec.Struct
     requests = Requests(cast("Master", LeadingMaster(state)))
     Touches.count = 0
     with suppress(Unavailable):  # The job has no winners to publish yet.
-        asyncio.run(requests.answer(request_))
+        asyncio.run(requests.handle(request_))
     assert Touches.count <= TOUCHED_MAX
 
 
@@ -178,12 +178,12 @@ def test_attempt_pages_have_no_gaps_or_duplicates() -> None:
 
 def test_open_tasks_without_attempts_do_not_end_pagination() -> None:
     """A page can be empty if it covers only reopened tasks."""
-    state = large_state(2 * LOOKED_MAX + 10)
+    state = large_state(2 * SCANNED_MAX + 10)
     stage = state.jobs[LARGE_JOB].stages[MAPS]
-    for partition in range(2 * LOOKED_MAX):
+    for partition in range(2 * SCANNED_MAX):
         stage.forget_output(partition)
     page = attempt_list(state, GetAttempts(LARGE_JOB), bytes_max=100_000)
-    assert (page.attempts, page.next) == ([], f"map/{LOOKED_MAX}")
+    assert (page.attempts, page.next) == ([], f"map/{SCANNED_MAX}")
 
 
 def test_columns_include_duration_and_worker_of_each_task(state: MasterState) -> None:

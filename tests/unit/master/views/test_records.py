@@ -160,7 +160,7 @@ def test_leader_records_its_election_once(cluster: FakeCluster) -> None:  # noqa
     cluster.leader = Controller(cluster.leader.epoch, 0.0, limits)
     cluster.tick()
     cluster.tick()
-    assert [(event.who, event.what) for event in cluster.state.chronicle.events] == [("master 1 (h:1)", "leads")]
+    assert [(event.who, event.what) for event in cluster.state.event_log.events] == [("master 1 (h:1)", "leads")]
 
 
 def test_event_log_records_membership_changes() -> None:

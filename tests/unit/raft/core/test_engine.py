@@ -23,7 +23,7 @@ from jobrunner.raft.core.ready import HardState
 from jobrunner.raft.core.roles import Candidate, Follower, Leader, PreCandidate
 from tests.support.raft_group import SETTINGS, RaftGroup
 
-M1, M2, M3, M4, M5 = (MemberId(f"m{slot}") for slot in range(1, 6))
+M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
 
 
 def candidate(group: RaftGroup, member: MemberId = M1) -> Engine:
@@ -159,7 +159,7 @@ def test_stale_vote_replies_are_ignored() -> None:
 def test_lagging_candidate_gets_no_vote_or_pre_vote() -> None:
     """Raft, 5.4.1: the leader must hold every committed entry."""
     group = RaftGroup(3)
-    engine = group.give_log(M2, [1, 2], term=2)
+    engine = group.set_log(M2, [1, 2], term=2)
     for last_index, last_term in ((2, 2), (9, 1)):
         engine.step(M1, PreVoteRequest(5, last_index, last_term))
         engine.step(M1, VoteRequest(5, last_index, last_term))
@@ -243,7 +243,7 @@ def test_simultaneous_early_candidates_back_off() -> None:
 def test_stale_leader_and_candidate_learn_higher_term() -> None:
     """etcd#8499: silently dropping their messages leaves them stuck forever."""
     group = RaftGroup(3)
-    engine = group.give_log(M2, [], term=7)
+    engine = group.set_log(M2, [], term=7)
     for message in (Append(5, 1, 1, 1, ()), Heartbeat(5, 1), PreVoteRequest(5, 1, 1), VoteRequest(5, 1, 1)):
         engine.step(M1, message)
         group.pump(M2)
@@ -361,8 +361,8 @@ def test_new_leader_appends_noop_entry() -> None:
 def test_entry_from_older_term_is_not_committed_by_counting() -> None:
     """See Raft, 5.4.2."""
     group = RaftGroup(3)
-    group.give_log(M1, [2], term=3)
-    group.give_log(M2, [2], term=3)
+    group.set_log(M1, [2], term=3)
+    group.set_log(M2, [2], term=3)
     engine = candidate(group)
     group.save(M1)
     engine.step(M2, VoteReply(4, True))
@@ -377,9 +377,9 @@ def test_entry_from_older_term_is_not_committed_by_counting() -> None:
 def test_heartbeat_commit_never_exceeds_match_index() -> None:
     """Beyond it, the follower may hold conflicting entries from an older term."""
     group = RaftGroup(3)
-    group.give_log(M3, [1, 1, 1, 1, 1, 1])
-    group.give_log(M1, [1, 1, 2])
-    group.give_log(M2, [1, 1, 2])
+    group.set_log(M3, [1, 1, 1, 1, 1, 1])
+    group.set_log(M1, [1, 1, 2])
+    group.set_log(M2, [1, 1, 2])
     engine = group.engines[M1]
     engine.campaign()
     group.stabilize({M1, M2})
@@ -430,7 +430,7 @@ def test_delayed_append_does_not_truncate_log() -> None:
 def test_conflict_truncates_from_first_mismatch() -> None:
     """Raft, figure 7: a deposed leader's tail is replaced, and the matching prefix is kept."""
     group = RaftGroup(3)
-    follower = group.give_log(M2, [1, 1, 2, 2, 2])
+    follower = group.set_log(M2, [1, 1, 2, 2, 2])
     entries = (Entry(3, 1, EntryKind.DATA, b"old3"), Entry(4, 3, EntryKind.DATA, b"new"))
     follower.step(M1, Append(3, 2, 1, 1, entries))
     assert follower.log.last_index == 4 and follower.log.term_at(4) == 3
@@ -439,9 +439,9 @@ def test_conflict_truncates_from_first_mismatch() -> None:
 def test_long_divergence_takes_one_round_per_term() -> None:
     """Backing up one entry at a time would take 1,000 round trips."""
     group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1 << 20, bulk_bytes_max=1 << 20))
-    group.give_log(M1, [1] * 10 + [7], term=8)
-    group.give_log(M2, [1] * 10 + [7], term=8)
-    group.give_log(M3, [1] * 10 + [2] * 200 + [3] * 200 + [4] * 200 + [5] * 200 + [6] * 200, term=8)
+    group.set_log(M1, [1] * 10 + [7], term=8)
+    group.set_log(M2, [1] * 10 + [7], term=8)
+    group.set_log(M3, [1] * 10 + [2] * 200 + [3] * 200 + [4] * 200 + [5] * 200 + [6] * 200, term=8)
     engine = group.engines[M1]
     engine.campaign()
     group.stabilize({M1, M2})

@@ -26,15 +26,15 @@ from jobrunner.raft.core.messages import (
 )
 from jobrunner.raft.core.roles import Follower, Leader, PreCandidate
 from jobrunner.raft.core.snapshot import Snapshot, read_chunk
-from tests.support.raft_group import SETTINGS, Kept, RaftGroup
+from tests.support.raft_group import SETTINGS, RaftGroup, StoredSnapshotStub
 
-M1, M2, M3, M4, M5 = (MemberId(f"m{slot}") for slot in range(1, 6))
+M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
 SMALL_CHUNKS = replace(SETTINGS, snapshot_piece_bytes=10)
 
 
 def give_logs(group: RaftGroup, logs: dict[MemberId, list[int]], *, term: int) -> None:
     for member, terms in logs.items():
-        group.give_log(member, terms, term=term)
+        group.set_log(member, terms, term=term)
 
 
 def terms_of(engine: Engine) -> list[int | None]:
@@ -109,7 +109,7 @@ def test_copy_is_not_acknowledged() -> None:
     group.engines[M2].campaign()
     group.stabilize(only={M2, M3})
     assert terms_of(group.engines[M2]) == [2, 2]
-    assert not [line for line in group.story if "AppendReply" in line or "HeartbeatReply" in line]
+    assert not [line for line in group.trace if "AppendReply" in line or "HeartbeatReply" in line]
 
 
 def test_vote_request_waits_until_copy_is_durable() -> None:
@@ -159,7 +159,7 @@ def test_snapshot_is_copied_if_donor_log_is_compacted() -> None:
         group.tick(member, 2 * settings.election_ms)
     group.network.clear()
     hub = campaign(group, M2, {M1, M4, M5})
-    assert [line for line in group.story if "SnapshotChunk" in line]
+    assert [line for line in group.trace if "SnapshotChunk" in line]
     assert isinstance(hub.role, Leader)
     assert hub.commit_index == hub.log.last_index == 7
 
@@ -379,7 +379,7 @@ def test_member_whose_promotion_is_undone_by_a_copy_does_not_campaign() -> None:
 
 def snapshot_chunk(group: RaftGroup, term: int) -> SnapshotChunk:
     """Return a complete snapshot at index 9 as a single chunk."""
-    snapshot = Kept(Snapshot(9, 1, group.engines[M1].membership, b"state"))
+    snapshot = StoredSnapshotStub(Snapshot(9, 1, group.engines[M1].membership, b"state"))
     return read_chunk(snapshot, term=term, offset=0, bytes_max=snapshot.size)
 
 
@@ -407,7 +407,7 @@ def test_transfer_starts_no_election_during_a_snapshot_install() -> None:
 
 
 def compacted_donor(group: RaftGroup, member: MemberId, terms: list[int], *, index: int) -> None:
-    engine = group.give_log(member, terms, term=5)
+    engine = group.set_log(member, terms, term=5)
     engine.commit_index = index
     group.pump(member)
     group.compact(member)

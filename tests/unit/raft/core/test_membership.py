@@ -31,15 +31,15 @@ from jobrunner.raft.core.messages import (
 from jobrunner.raft.core.roles import Follower, Leader
 from tests.support.raft_group import SETTINGS, RaftGroup
 
-M1, M2, M3, M4 = (MemberId(f"m{slot}") for slot in range(1, 5))
+M1, M2, M3, M4 = (MemberId(f"m{master_id}") for master_id in range(1, 5))
 
 
-def member(slot: int) -> Member:
-    return Member(MemberId(f"m{slot}"), slot, f"h{slot}:1")
+def member(master_id: int) -> Member:
+    return Member(MemberId(f"m{master_id}"), master_id, f"h{master_id}:1")
 
 
 def configuration(*slots: int) -> Configuration:
-    return Configuration(tuple(member(slot) for slot in slots))
+    return Configuration(tuple(member(master_id) for master_id in slots))
 
 
 def test_configurations_track_log_changes() -> None:

@@ -26,7 +26,7 @@ from jobrunner.raft.core.messages import (
 )
 from jobrunner.raft.core.progress import Progress, ProgressState, VoteResult, majority, quorum_index, tally
 
-names = [MemberId(f"m{slot}") for slot in range(1, 8)]
+names = [MemberId(f"m{master_id}") for master_id in range(1, 8)]
 
 
 # --- quorums ---
@@ -233,6 +233,6 @@ def test_arbitrary_bytes_decode_or_raise_refused(data: bytes) -> None:
 
 def test_first_entry_is_identical_on_every_member() -> None:
     """Its bytes are never compared, so any difference would be permanent."""
-    members = tuple(Member(name, slot, f"h{slot}:1") for slot, name in enumerate(names[:3], 1))
+    members = tuple(Member(name, master_id, f"h{master_id}:1") for master_id, name in enumerate(names[:3], 1))
     assert first_entry(members) == first_entry(members[::-1])
     assert decode_configuration(first_entry(members)).voters == members

@@ -22,7 +22,7 @@ class Rig:
     """A writer on a real directory, with a fake clock on which each sync takes `sync_s`."""
 
     def __init__(self, directory: Path) -> None:
-        init_store(str(directory), cluster_id="c", member=ME, slot=0, members=(Member(ME, 0, "h:1"),))
+        init_store(str(directory), cluster_id="c", member=ME, master_id=0, members=(Member(ME, 0, "h:1"),))
         self.store = Store.open(str(directory), RaftSettings())
         self.time = 0.0
         self.sync_s = 0.0

@@ -32,7 +32,7 @@ def entry(index: int, term: int = 2) -> Entry:
 
 
 def new_store(disk: FaultyDisk, entries: int = 20, *, commit: int = 99) -> Store:
-    init_store("/d", cluster_id="c", member=ME, slot=1, members=MEMBERS, files=FaultyFiles(disk))
+    init_store("/d", cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=FaultyFiles(disk))
     store = Store.open("/d", SETTINGS, FaultyFiles(disk))
     for index in range(2, entries + 1):
         store.write(Save(HardState(2, ME, min(index - 1, commit)), (entry(index),)))

@@ -37,7 +37,7 @@ def test_new_member_starts_with_committed_configuration(disk: Disk) -> None:
     assert [entry.kind for entry in entries] == [EntryKind.CONFIG]
     assert state == HardState(1, None, 1)
     identity = read_identity(disk.directory, disk.files)
-    assert (identity.cluster_id, identity.member, identity.slot) == ("c", MEMBER, 1)
+    assert (identity.cluster_id, identity.member, identity.master_id) == ("c", MEMBER, 1)
 
 
 def test_saves_survive_reopen(disk: Disk) -> None:
@@ -154,7 +154,7 @@ def test_hole_before_valid_record_is_corruption(disk: Disk) -> None:
 def test_torn_record_with_embedded_frames_is_torn(disk: Disk, tmp_path: Path) -> None:
     """User data may contain anything, so a frame inside a payload does not prove that the record was durable."""
     other = Disk(str(tmp_path / "other"), disk.files)
-    init_store(other.directory, cluster_id="c", member=MEMBERS[1].id, slot=2, members=MEMBERS, files=disk.files)
+    init_store(other.directory, cluster_id="c", member=MEMBERS[1].id, master_id=2, members=MEMBERS, files=disk.files)
     disk.write(save(data(2)))
     disk.write(save(data(3, 1, other.bytes_of(other.path(1)))))
     content = disk.bytes_of(disk.path(1))
@@ -187,7 +187,7 @@ def test_missing_segment_is_corruption(disk: Disk, number: int) -> None:
 def test_segment_from_another_member_is_corruption(disk: Disk, tmp_path: Path) -> None:
     """A file copied from another member contains that member's votes."""
     other = Disk(str(tmp_path / "other"), disk.files)
-    init_store(other.directory, cluster_id="c", member=MEMBERS[1].id, slot=2, members=MEMBERS, files=disk.files)
+    init_store(other.directory, cluster_id="c", member=MEMBERS[1].id, master_id=2, members=MEMBERS, files=disk.files)
     disk.put(disk.path(1), other.bytes_of(other.path(1)))
     with pytest.raises(CorruptData, match="belongs to member"):
         disk.open()
@@ -302,7 +302,7 @@ def _init_until(simulated: FaultyDisk, steps: int) -> bool:
             super().sync_dir(directory)
 
     try:
-        init_store("/d", cluster_id="c", member=MEMBER, slot=1, members=MEMBERS, files=Counting(simulated))
+        init_store("/d", cluster_id="c", member=MEMBER, master_id=1, members=MEMBERS, files=Counting(simulated))
     except Cut:
         return True
     return False

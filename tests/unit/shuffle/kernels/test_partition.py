@@ -46,13 +46,13 @@ def test_hash_matches_pinned_values() -> None:
 
 def test_hash_is_independent_of_python_hash_seed() -> None:
     """Python's hash() differs between processes, which would send a key to two reducers."""
-    answers = {
+    responses = {
         subprocess.run(
             [sys.executable, "-c", PROGRAM], env={**os.environ, "PYTHONHASHSEED": seed}, capture_output=True, check=True
         ).stdout
         for seed in ("1", "2")
     }
-    assert len(answers) == 1
+    assert len(responses) == 1
 
 
 def test_hash_is_independent_of_row_position() -> None:

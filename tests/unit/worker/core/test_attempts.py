@@ -21,7 +21,7 @@ from tests.support.worker_core import JOB, OTHER, Worker, failed, kinds, map_don
 def test_attempt_is_prepared_run_and_reported() -> None:
     """The full lifecycle of a successful attempt."""
     worker, item = Worker(), start(1)
-    assert worker.tell(item) == [todo.Prepare(item)]
+    assert worker.instruct(item) == [todo.Prepare(item)]
     assert worker.core.phase(item.attempt) is Phase.PREPARING
     assert worker.core.prepared(item.token, 10) == [todo.StartSlot(1, JOB), todo.RunAttempt(1, item)]
     assert worker.core.running_on(1) == item
@@ -71,12 +71,12 @@ def test_idle_slot_of_another_job_is_evicted() -> None:
 def test_jobs_with_same_owner_share_slot_that_outlives_them() -> None:
     """The slot has both jobs' code. Files that a job may still write are deleted after the slot exits."""
     worker, first, second, code = Worker(slots=1), start(1), start(2, job=OTHER), Hash("c" * 64)
-    worker.tell(first, second)
+    worker.instruct(first, second)
     assert worker.core.prepared(1, 10, code) == [todo.StartSlot(1, code), todo.RunAttempt(1, first)]
     worker.core.ended(map_done(first))
     assert worker.core.prepared(2, 10, code) == [todo.RunAttempt(1, second)]
-    assert kinds(worker.tell(Forget(JOB))) == ["ForgetJob"]
-    assert kinds(worker.tell(Forget(OTHER))) == ["KillSlot", "DeleteFiles", "ForgetJob"]
+    assert kinds(worker.instruct(Forget(JOB))) == ["ForgetJob"]
+    assert kinds(worker.instruct(Forget(OTHER))) == ["KillSlot", "DeleteFiles", "ForgetJob"]
     assert worker.core.slot_exited(1, EndCause.SIGNAL, "killed") == [todo.ForgetJob(OTHER)]
 
 
@@ -120,7 +120,7 @@ def test_instruction_from_stale_epoch_is_rejected() -> None:
     """A deposed leader could otherwise start tasks that the new leader has assigned elsewhere."""
     worker = Worker()
     worker.core.leader(Epoch(4))
-    assert kinds(worker.tell(start(1), epoch=3)) == ["Refuse"]
+    assert kinds(worker.instruct(start(1), epoch=3)) == ["Refuse"]
     assert worker.core.held() == []
 
 
@@ -143,27 +143,27 @@ def test_sequence_gap_shows_in_heartbeats_until_leader_voids_it() -> None:
     """Otherwise a later instruction would acknowledge the lost one, and its Forget or Stop would never be applied."""
     core = Worker().core
 
-    def tell(sequence: int, void: int = 0) -> int:
+    def instruct(sequence: int, void: int = 0) -> int:
         assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), sequence, [start(sequence)], void))) == ["Prepare"]
         return core.sequence
 
-    assert [tell(1), tell(3), tell(4)] == [1, 1, 1]
+    assert [instruct(1), instruct(3), instruct(4)] == [1, 1, 1]
     assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), 2, [start(9)]))) == ["Refuse"]
-    assert [tell(5, void=4), tell(6, void=4)] == [5, 6]
+    assert [instruct(5, void=4), instruct(6, void=4)] == [5, 6]
 
 
 def test_stale_token_rejects_only_that_start() -> None:
     """Tokens only increase, so a lower one is stale. The rest of the instruction is still valid."""
     worker = Worker()
-    worker.tell(start(5))
-    actions = worker.tell(start(5), start(4), start(6))
+    worker.instruct(start(5))
+    actions = worker.instruct(start(5), start(4), start(6))
     assert kinds(actions) == ["Refuse", "Refuse", "Prepare"]
 
 
 def test_new_leader_resets_reported_sequence() -> None:
     """The new leader would mistake its predecessor's sequence for an acknowledgment of its own instructions."""
     worker = Worker()
-    worker.tell(start(1))
+    worker.instruct(start(1))
     assert worker.core.sequence == 1
     assert worker.core.leader(Epoch(9)) and worker.core.sequence == 0
     assert not worker.core.leader(Epoch(9)) and not worker.core.leader(Epoch(8))
@@ -175,8 +175,8 @@ def test_new_leader_resets_reported_sequence() -> None:
 def test_unstarted_attempt_is_withdrawn_without_report() -> None:
     """Work assigned in advance does not count as running, so no master waits for a report."""
     worker, item = Worker(), start(1)
-    worker.tell(item)
-    assert worker.tell(Stop(item.token, EndCause.SUPERSEDED)) == [todo.Unprepare(item.token)]
+    worker.instruct(item)
+    assert worker.instruct(Stop(item.token, EndCause.SUPERSEDED)) == [todo.Unprepare(item.token)]
     assert worker.core.prepared(item.token, 10) == []
     assert worker.core.held() == []
 
@@ -185,7 +185,7 @@ def test_stopped_attempt_is_killed_and_its_files_deleted() -> None:
     """Another attempt won, so this one only wastes time and space."""
     worker, item = Worker(), start(1)
     worker.run(item)
-    assert kinds(worker.tell(Stop(item.token, EndCause.SUPERSEDED))) == ["KillSlot", "DeleteFiles"]
+    assert kinds(worker.instruct(Stop(item.token, EndCause.SUPERSEDED))) == ["KillSlot", "DeleteFiles"]
     assert worker.core.slot_exited(1, EndCause.SIGNAL, "SIGKILL") == []
     assert worker.core.reports(10) == []
 
@@ -194,7 +194,7 @@ def test_late_report_of_stopped_attempt_is_ignored() -> None:
     """The message may have been in flight when the attempt was killed."""
     worker, item = Worker(), start(1)
     worker.run(item)
-    worker.tell(Stop(item.token, EndCause.PREEMPTED))
+    worker.instruct(Stop(item.token, EndCause.PREEMPTED))
     assert worker.core.ended(map_done(item)) == [] and worker.core.reports(10) == []
 
 
@@ -216,7 +216,7 @@ def test_stop_keeps_possible_winner() -> None:
     worker, item = Worker(), start(1, TaskKind.REDUCE)
     worker.run(item)
     worker.core.ended(sealable(item))
-    assert worker.tell(Stop(item.token, EndCause.SUPERSEDED)) == []
+    assert worker.instruct(Stop(item.token, EndCause.SUPERSEDED)) == []
     assert worker.core.reports(10) == [sealable(item)]
     lost = worker.core.verdicts([sealable(item)], [Verdict.LOST])
     assert lost == [todo.DeleteFiles(item)]
@@ -252,10 +252,10 @@ def test_forgotten_job_leaves_nothing_running() -> None:
     """A finished job's running and queued attempts, idle slots and reports are all obsolete."""
     worker = Worker(slots=3)
     waiting, running, over, kept = start(1), start(2), start(3), start(4, job=OTHER)
-    worker.tell(waiting)
+    worker.instruct(waiting)
     worker.run(running, over, kept)
     worker.core.ended(map_done(over))
-    actions = worker.tell(Forget(JOB))
+    actions = worker.instruct(Forget(JOB))
     assert sorted(kinds(actions)) == ["DeleteFiles", "ForgetJob", "KillSlot", "KillSlot", "Unprepare"]
     assert kinds(actions)[-1] == "ForgetJob"
     assert [held.token for held in worker.core.held()] == [4] and worker.core.reports(10) == []
@@ -265,9 +265,9 @@ def test_job_is_forgotten_again_after_its_slot_exits() -> None:
     """The kill is asynchronous, so the slot may have just written a block that would otherwise leak."""
     worker = Worker()
     worker.run(start(1), start(2))
-    assert kinds(worker.tell(Forget(JOB))).count("ForgetJob") == 1
+    assert kinds(worker.instruct(Forget(JOB))).count("ForgetJob") == 1
     assert worker.core.slot_exited(1, EndCause.SIGNAL, "killed") == [todo.ForgetJob(JOB)]
-    worker.tell(start(3))  # The job runs again under the same id.
+    worker.instruct(start(3))  # The job runs again under the same id.
     assert worker.core.slot_exited(2, EndCause.SIGNAL, "killed") == []
 
 
@@ -277,7 +277,7 @@ def test_session_expiry_stops_everything_but_keeps_possible_winners() -> None:
     running, preparing = start(1), start(2)
     mapped, sealed, broken, step = start(3), start(4, TaskKind.REDUCE), start(5), start(6, TaskKind.SETUP)
     worker.run(running, mapped, sealed, broken, step)
-    worker.tell(start(7))
+    worker.instruct(start(7))
     worker.core.ended(map_done(mapped))
     worker.core.ended(sealable(sealed))
     worker.core.ended(failed(broken))
@@ -346,7 +346,7 @@ def test_suspension_does_not_count_toward_timeout() -> None:
 def test_preparation_failure_is_reported() -> None:
     """If the user's modules fail to import, no slot ever runs the attempt."""
     worker, item = Worker(), start(1)
-    worker.tell(item)
+    worker.instruct(item)
     assert worker.core.ended(failed(item)) == []
     assert worker.core.reports(10) == [failed(item)]
 
@@ -380,8 +380,8 @@ def test_every_event_is_safe_in_every_phase(phase: Phase, event: str) -> None:
     if phase is Phase.CHAINED:
         before = start(1)
         item = msgspec.structs.replace(start(2), after=before.token)
-        worker.tell(before)
-    worker.tell(item)
+        worker.instruct(before)
+    worker.instruct(item)
     if phase not in (Phase.PREPARING, Phase.CHAINED):
         quick, blocker = start(2), start(3)
         if phase is Phase.PREFETCHED:
@@ -398,8 +398,8 @@ def test_every_event_is_safe_in_every_phase(phase: Phase, event: str) -> None:
         "ended": lambda: worker.core.ended(map_done(item)),
         "exited": lambda: worker.core.slot_exited(1, EndCause.EXITED, "status 0"),
         "recalled": lambda: worker.core.recalled(1, [item.token] if phase is Phase.PREFETCHED else []),
-        "stop": lambda: worker.tell(Stop(item.token, EndCause.OPERATOR)),
-        "forget": lambda: worker.tell(Forget(JOB)),
+        "stop": lambda: worker.instruct(Stop(item.token, EndCause.OPERATOR)),
+        "forget": lambda: worker.instruct(Forget(JOB)),
         "session": worker.core.session_ended,
         "verdict": lambda: worker.core.verdicts([map_done(item)], [Verdict.GONE]),
         "progress": lambda: worker.core.progress(item.token),

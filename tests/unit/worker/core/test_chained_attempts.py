@@ -33,7 +33,7 @@ def prepared(actions: list[todo.Action]) -> list[Start]:
 def test_chained_attempt_is_prepared_when_predecessor_has_result() -> None:
     """Any earlier, a reduce would find no map output and a map no staging directory."""
     worker, (set_up, map, *reduces) = Worker(slots=1), chain()
-    assert prepared(worker.tell(set_up, map, *reduces)) == [set_up]
+    assert prepared(worker.instruct(set_up, map, *reduces)) == [set_up]
     worker.core.prepared(set_up.token, 10)
     assert prepared(worker.core.ended(set_up_done(set_up))) == [map]
     worker.core.prepared(map.token, 10)
@@ -46,7 +46,7 @@ def test_job_keeps_its_slot_between_map_and_reduce() -> None:
     worker, (set_up, map, *reduces) = Worker(slots=1), chain()
     worker.run(set_up)
     worker.core.ended(set_up_done(set_up))
-    worker.tell(map, *reduces, other := start(9, job=OTHER))
+    worker.instruct(map, *reduces, other := start(9, job=OTHER))
     worker.core.prepared(map.token, 10)
     worker.core.prepared(other.token, 10)
     worker.core.ended(map_done(map))
@@ -58,10 +58,10 @@ def test_chained_attempts_are_dropped_if_predecessor_has_no_result() -> None:
     """The masters revoke them by the same rule, so they are not reported."""
     for end in ("failed", "refused", "stopped"):
         worker, (set_up, *others) = Worker(), chain()
-        worker.tell(set_up, *others)
+        worker.instruct(set_up, *others)
         worker.core.prepared(set_up.token, 10)
         if end == "stopped":
-            worker.tell(Stop(set_up.token, EndCause.OPERATOR))
+            worker.instruct(Stop(set_up.token, EndCause.OPERATOR))
         else:
             worker.core.ended(failed(set_up) if end == "failed" else set_up_done(set_up, "refused"))
         assert not any(worker.core.knows(other.token) for other in others), end
@@ -71,14 +71,14 @@ def test_chained_attempts_are_dropped_if_predecessor_has_no_result() -> None:
 def test_chained_attempt_with_unknown_predecessor_is_rejected() -> None:
     """It would wait forever. The next heartbeat shows the leader that the worker does not have it."""
     worker, (_, map, *_) = Worker(), chain()
-    assert isinstance(worker.tell(map)[0], todo.Refuse)
+    assert isinstance(worker.instruct(map)[0], todo.Refuse)
     assert not worker.core.held()
 
 
 def test_reports_of_chain_are_batched() -> None:
     """Each report is a log entry. The last one is sent without delay."""
     worker, (set_up, map, *reduces) = Worker(slots=2), chain()
-    worker.tell(set_up, map, *reduces)
+    worker.instruct(set_up, map, *reduces)
     delays = []
     for item, end in ((set_up, set_up_done(set_up)), (map, map_done(map)), *((one, sealable(one)) for one in reduces)):
         worker.core.prepared(item.token, 10)
@@ -97,7 +97,7 @@ def test_only_cleanup_report_may_wait_for_next_job() -> None:
         (TaskKind.PUBLISH, shared, 0.0),
     ):
         worker, item = Worker(), start(1, kind)
-        worker.tell(item)
+        worker.instruct(item)
         worker.core.prepared(item.token, 10, owner)
         worker.core.ended(set_up_done(item))
         assert worker.core.report_delay_s == delay_s

@@ -104,7 +104,7 @@ def test_attempts_behind_slow_attempt_are_recalled() -> None:
 def test_stopping_unstarted_attempt_drops_it() -> None:
     """Neither the slot nor its running attempt needs to be killed."""
     worker, items = busy(2)
-    assert worker.tell(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
+    assert worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == [todo.RunAttempt(1, items[2])]
     assert not worker.core.knows(items[1].token)
     assert phases(worker, [items[0], items[2]]) == [Phase.RUNNING, Phase.PREFETCHED]
@@ -113,7 +113,7 @@ def test_stopping_unstarted_attempt_drops_it() -> None:
 def test_stopping_attempt_that_already_started_kills_slot() -> None:
     """The previous attempt's report was still in flight."""
     worker, items = busy(2)
-    assert worker.tell(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
+    assert worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
     actions = worker.core.recalled(1, [items[2].token])
     assert kinds(actions) == ["KillSlot", "DeleteFiles", "StartSlot", "RunAttempt"]
@@ -124,7 +124,7 @@ def test_stopping_attempt_that_already_started_kills_slot() -> None:
 def test_attempt_that_finishes_while_being_stopped_is_discarded() -> None:
     """Its own report was in flight too. It is not forwarded, and its files are deleted."""
     worker, items = busy(1)
-    worker.tell(Stop(items[1].token, EndCause.SUPERSEDED))
+    worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED))
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
     assert todo.DeleteFiles(items[1]) in worker.core.ended(map_done(items[1]), run_us=QUICK_US)
     assert worker.core.recalled(1, []) == []
@@ -172,7 +172,7 @@ def test_timeout_starts_when_attempt_starts() -> None:
 def test_forgetting_job_recalls_attempts_and_kills_slot() -> None:
     """Queued attempts must not start while their slot is being killed."""
     worker, items = busy(2)
-    actions = worker.tell(Forget(JOB))
+    actions = worker.instruct(Forget(JOB))
     assert kinds(actions)[:2] == ["Recall", "KillSlot"] and actions[-1] == todo.ForgetJob(JOB)
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == []
     assert worker.core.held() == []

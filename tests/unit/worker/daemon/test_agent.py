@@ -157,7 +157,7 @@ def test_user_code_failure_is_reported_with_its_cause(
             assert report.cause is cause, report
             assert words in report.message
             if function is raises:
-                assert report.place is not None and report.place.offset == 5
+                assert report.position is not None and report.position.offset == 5
                 assert "raise ValueError" in report.traceback and "map_task.py" not in report.traceback
                 assert cluster.log(report, "traceback").decode() == report.traceback
             if function is segfaults:
@@ -372,7 +372,7 @@ def test_tiny_jobs_with_same_code_share_slot(
                 for kind in (TaskKind.SETUP, TaskKind.MAP):
                     await cluster.master.do(job, kind)
                 found.append(sealed_text(job, await cluster.master.do(job, TaskKind.REDUCE)).split())
-                cluster.master.tell(Forget(job.id))
+                cluster.master.instruct(Forget(job.id))
                 await until(lambda: not cluster.agent._core.jobs(), "the end of the job")
             assert [name for name, _ in found] == (["one", "two", "three"] if shared else ["pid"] * 3)
             pids = {int(pid) for _, pid in found}
@@ -468,10 +468,10 @@ def test_stopped_attempt_is_killed_with_its_children(tmp_path: Path, fork_server
             params = {"pids": str(tmp_path / "pids")}
             job = cluster.job(StepCode(leaves_a_child, Sum()), ["a\n"], params=params)
             start = job.start(cluster.master.token(), TaskKind.MAP)
-            cluster.master.tell(start)
+            cluster.master.instruct(start)
             pids = await _pids(tmp_path / "pids")
             assert all(alive(pid) for pid in pids)
-            cluster.master.tell(Stop(start.token, EndCause.SUPERSEDED))
+            cluster.master.instruct(Stop(start.token, EndCause.SUPERSEDED))
             await until(lambda: not any(alive(pid) for pid in pids), "the end of the slot and its child")
             await until(lambda: cluster.master.beats[-1].held == [], "a beat without the attempt")
             assert cluster.master.ended == []
@@ -500,9 +500,9 @@ def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, f
             beats = len(master.beats)
             await until(lambda: len(master.beats) > beats, "the last regular beat")
             start = job.start(master.token(), TaskKind.REDUCE, 0, version=1)
-            master.tell(start)
+            master.instruct(start)
             await until(reading.exists, "a reduce that has all its input")
-            master.tell(ask=True)
+            master.instruct(wants_heartbeat=True)
             await until(lambda: any(held.ready for held in master.beats[-1].held), "a beat with a ready reduce")
             assert [held.token for held in master.beats[-1].held] == [start.token]
 
@@ -528,21 +528,21 @@ def test_paginated_responses_are_joined(tmp_path: Path, fork_server: ForkServerH
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("encloses", [True, False])
-def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, fork_server: ForkServerHandle, encloses: bool) -> None:
+@pytest.mark.parametrize("piggybacks", [True, False])
+def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, fork_server: ForkServerHandle, piggybacks: bool) -> None:
     """A tiny job would spend more time on round trips than on its own work."""
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            master.encloses = encloses
+            master.piggybacks = piggybacks
             job = cluster.job(StepCode(words, Sum()), ["b a\na\n"])
             await master.do(job, TaskKind.SETUP)
             await master.do(job, TaskKind.MAP)
             assert sealed_text(job, await master.do(job, TaskKind.REDUCE, version=1)) == "a\t2\nb\t1\n"
             assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskDone)
             assert (job.output / "part-00000.txt").read_text() == "a\t2\nb\t1\n"
-            assert master.asked == ([] if encloses else ["blob", "blob", "GetMapOutputs", "GetWinners"])
+            assert master.asked == ([] if piggybacks else ["blob", "blob", "GetMapOutputs", "GetWinners"])
 
     asyncio.run(main())
 
@@ -625,7 +625,7 @@ def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, fork_server: 
         async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words, Sum()), ["a b\n"])
             start = job.start(cluster.master.token(), TaskKind.MAP)
-            cluster.master.tell(start)
+            cluster.master.instruct(start)
             cluster.master.mute = True
             await until(lambda: cluster.agent._core.reports(1), "the attempt's end")
             assert cluster.master.ended == []
@@ -645,7 +645,7 @@ def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
             master, params = cluster.master, {"pids": str(tmp_path / "pids")}
             done = await master.do(cluster.job(StepCode(words, Sum()), ["a b\n"]), TaskKind.MAP)
             endless = cluster.job(StepCode(leaves_a_child, Sum()), ["a\n"], params=params)
-            master.tell(endless.start(master.token(), TaskKind.MAP))
+            master.instruct(endless.start(master.token(), TaskKind.MAP))
             pids = await _pids(tmp_path / "pids")
             master.session_over = True
             await until(lambda: len(master.registered) == 2, "a second registration")
@@ -689,7 +689,7 @@ def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, fork_server: For
             await cluster.master.do(job, TaskKind.MAP)
             root = tmp_path / "worker-1"
             assert any((root / "blocks" / job.id).rglob("*.jrb")) and any((root / "blobs").iterdir())
-            cluster.master.tell(Forget(job.id))
+            cluster.master.instruct(Forget(job.id))
             left = ("blocks", "blobs", "scratch", "answers", "trash")
             await until(lambda: not any(any((root / name).iterdir()) for name in left), "an empty directory")
             assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)

@@ -94,7 +94,7 @@ def endless(line: str) -> Any:
 async def start_endless(master: FakeMaster, root: Path, *, maps: int = 1) -> list[int]:
     """Start an endless map and return its pids. With more than one map, the job gets a fork server."""
     job = master.add(FakeJob(root, StepCode(endless, Sum()), ["a\n"] * maps, params={"pids": str(root / "pids")}))
-    master.tell(job.start(master.token(), TaskKind.MAP))
+    master.instruct(job.start(master.token(), TaskKind.MAP))
     await until((root / "pids").exists, "the slot's pids")
     return [int(word) for word in (root / "pids").read_text().split()]
 

@@ -46,7 +46,7 @@ def test_prefetched_maps_have_separate_logs_and_crash_charges_only_one(
             job = cluster.job(StepCode(speaks, Sum()), [f"{number}\n" for number in range(count)], reuse_processes=True)
             await asyncio.gather(cluster.master.do(job, TaskKind.MAP, 99), cluster.master.do(job, TaskKind.MAP, 98))
             starts = [job.start(cluster.master.token(), TaskKind.MAP, number) for number in range(98)]
-            cluster.master.tell(*starts)
+            cluster.master.instruct(*starts)
             for start in starts:
                 ended = await cluster.master.end_of(start)
                 number = start.attempt.partition

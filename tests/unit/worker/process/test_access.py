@@ -77,11 +77,11 @@ def test_hung_mount_is_temporary_denial(
         (tmp_path / "a").symlink_to((tmp_path / "a").rename(point))
     monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
     mounts.MOUNTS.write_text(f"/dev/sda / ext4 rw 0 0\nfiles:/ {point} nfs rw 0 0\n")
-    answers = threading.Event()
+    responses = threading.Event()
     monkeypatch.setattr(commit_task, "HANG_S", 0.01)
-    monkeypatch.setattr(commit_task, "check_unchanged", lambda file: answers.wait())
+    monkeypatch.setattr(commit_task, "check_unchanged", lambda file: responses.wait())
     (denial,) = commit_task.check_paths(start_of(plan, check=0b010), plan)
-    answers.set()
+    responses.set()
     assert (denial.path, denial.kind) == (1, DenialKind.TEMPORARY) and "no response" in denial.reason
 
 
