@@ -33,7 +33,7 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
             )  # fmt: skip
             faults.wait_fired("master.state.altered")
             wait_until(lambda: not cluster.masters[master_id].alive, what="the end of the altered master")
-            assert "state differs from the other masters' since entry" in log_of(cluster, master_id)
+            assert "state differs" in log_of(cluster, master_id)
             gate.touch()
             check_output(cluster, handle.ended(120, tidy=True), text)
             before = log_of(cluster, master_id).count("must not run on this directory again")

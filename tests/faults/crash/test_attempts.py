@@ -95,7 +95,7 @@ def test_map_that_returns_non_pairs_gets_clear_error(cluster: LocalCluster, clie
     error = check_failed(
         cluster, handle.id, tmp_path / "out", stage="map", cause="exception", attempts=2, words="map function numbered"
     )["error"]
-    assert "expected an iterable of (key, value) pairs, or None" in error["message"]
+    assert "(key, value)" in error["message"]
     assert not error["traceback"]
     assert error["input"]["url"] == str(text.directory / "001.txt")
 

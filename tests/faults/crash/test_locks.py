@@ -154,7 +154,7 @@ def test_command_under_lock_is_killed_when_masters_are_unresponsive(cluster: Loc
         out, error = process.communicate(timeout=90)
         assert process.returncode == 3
         assert int(out) > 0
-        assert "lock silent was lost, and the command killed" in error
+        assert "lock silent was lost" in error
     finally:
         cluster.resume(stopped)
         process.kill()

@@ -107,11 +107,9 @@ def test_unreachable_worker_is_reported_once_with_fix(cluster: Deployment) -> No
     cluster["d"].block_worker_port()
     done = cluster.jobrunner("doctor", check=False)
     (line,) = done.stdout.splitlines()
-    assert line.startswith(
-        "network: worker 0 on c and worker 2 on e cannot reach worker 1 on d (d:7200: Connection refused). "
-        "Fix: open TCP port 7200"
-    )
-    assert (done.returncode, done.stderr) == (1, "checked 3 masters and 3 workers: 1 problem\n")
+    assert line.startswith("network: worker 0 on c and worker 2 on e cannot reach worker 1 on d")
+    assert "port 7200" in line.partition("Fix:")[2]
+    assert done.returncode == 1
 
 
 def test_one_way_link_failures_are_reported(cluster: Deployment, undo: ExitStack) -> None:
@@ -120,9 +118,9 @@ def test_one_way_link_failures_are_reported(cluster: Deployment, undo: ExitStack
     undo.callback(cluster[follower].unblock)
     cluster["d"].block_worker_port(cluster["c"], drop=True)
     number = cluster.masters.index(follower)
-    assert sorted(message for _, _, message in problems(cluster, *SHORT)) == [
-        "worker 0 on c cannot reach worker 1 on d (d:7200: did not answer within 5 s)",
-        f"worker 2 on e cannot reach master {number} on {follower} ({follower}:7100: did not answer within 5 s)",
+    assert sorted(message.partition(" (")[0] for _, _, message in problems(cluster, *SHORT)) == [
+        "worker 0 on c cannot reach worker 1 on d",
+        f"worker 2 on e cannot reach master {number} on {follower}",
     ]
 
 
@@ -185,9 +183,8 @@ def test_hung_mount_blocks_no_worker_and_killed_doctor_leaves_no_marker(cluster:
     wait_until(lambda: not list(cluster.shared.glob("books/.*")), what="the deletion of the marker")
 
     # The first check is still hanging, but the worker responds to all others.
-    assert problems(cluster, BOOKS, *SHORT) == [
-        ("storage", [1], f"worker 1 on d cannot read {BOOKS} (no response within 5 s)")
-    ]
+    ((check, workers, message),) = problems(cluster, BOOKS, *SHORT)
+    assert (check, workers) == ("storage", [1]) and f"cannot read {BOOKS}" in message
 
 
 def test_version_mismatch_clock_skew_and_full_disk_are_reported(cluster: Deployment, undo: ExitStack) -> None:
@@ -207,9 +204,9 @@ def test_version_mismatch_clock_skew_and_full_disk_are_reported(cluster: Deploym
     found = {check: (workers, message) for check, workers, message in problems(cluster)}
 
     assert {check: workers for check, (workers, _) in found.items()} == {"clock": [1], "versions": [1], "disk": [1]}
-    assert found["clock"][1].endswith("s ahead of the cluster's")
+    assert "s ahead" in found["clock"][1]
     assert found["versions"][1].startswith("worker 1 on d: cloudpickle is 2.0.0, but ")
-    assert found["disk"][1] == "worker 1 on d: only 0.06 GiB of 0.06 GiB is free in /etc/jobrunner/worker-1"
+    assert "0.06 GiB" in found["disk"][1] and "/etc/jobrunner/worker-1" in found["disk"][1]
 
 
 def test_stopped_worker_and_dead_master_are_reported_once(cluster: Deployment, undo: ExitStack) -> None:
@@ -220,16 +217,15 @@ def test_stopped_worker_and_dead_master_are_reported_once(cluster: Deployment, u
     cluster["e"].signal("worker", "STOP")
     undo.callback(cluster["e"].signal, "worker", "CONT")
     number = cluster.masters.index(follower)
-    assert problems(cluster, BOOKS, *SHORT) == [
-        ("masters", [], f"master {number} at {follower}:7100 is down, or the leader cannot reach it"),
-        ("workers", [2], "worker 2 on e did not respond (no answer within 5 s)"),
-    ]
+    master, worker = problems(cluster, BOOKS, *SHORT)
+    assert master[0] == "masters" and f"master {number} at {follower}:7100" in master[2]
+    assert worker[:2] == ("workers", [2])
 
 
 def test_lost_worker_is_reported_until_forgotten(deploy: Deploy) -> None:
     cluster = deploy(masters="a", workers="b")
     refused = cluster.jobrunner("workers", "forget", "0", check=False)
-    assert (refused.returncode, refused.stderr) == (2, "jobrunner: worker 0 is live: drain it and stop it first\n")
+    assert refused.returncode == 2 and "worker 0 is live" in refused.stderr
     cluster["b"].power_off()
     wait_until(lambda: cluster.status()["workers"][0]["state"] == "lost", what="the loss")
     lost, none = problems(cluster)

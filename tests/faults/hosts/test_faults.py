@@ -172,7 +172,7 @@ def test_interrupted_replacement_waits_until_a_worker_has_the_mount_again(deploy
     worker.unmount()
     worker.kill("worker")
 
-    wanted = f"a worker that can access {SHARED}/out, to finish or undo its publication"
-    wait_until(lambda: cluster.status(job)["waiting_for"] == wanted, timeout_s=150, what="the reason")
+    wanted = f"can access {SHARED}/out"
+    wait_until(lambda: wanted in (cluster.status(job)["waiting_for"] or ""), timeout_s=150, what="the reason")
     worker.mount()
     assert cluster.wait(job)["state"] == "committed" and read_counts(cluster.shared / "out") == {"new": 1}

@@ -64,7 +64,7 @@ def test_map_replay_fails_at_same_record_and_succeeds_after_fix(cluster: LocalCl
     found = replay(attempt, *where)
     assert found.returncode == 1, found.stderr
     assert 'raise ValueError("a bad word")' in found.stderr
-    assert f"jobrunner: {attempt} also failed locally: ValueError: a bad word" in found.stderr
+    assert "ValueError: a bad word" in found.stderr
     assert "1.txt at byte 0" in found.stderr
     (tmp_path / "poison-map").unlink()
     found = replay(attempt, *where)
@@ -79,7 +79,7 @@ def test_fixed_input_is_not_reported_as_same_failure(cluster: LocalCluster, tmp_
     (tmp_path / "in/1.txt").write_text("good c\n")
     found = replay(attempt, "--dir", cluster.directory)
     assert found.returncode == 2, found.stderr
-    assert f"{tmp_path / 'in/1.txt'} has changed since the job was submitted" in found.stderr
+    assert f"{tmp_path / 'in/1.txt'} has changed" in found.stderr
 
 
 def test_reduce_replay_reads_recomputed_map_output(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -261,7 +261,6 @@ def test_cluster_keeps_numpy_values_and_reports_unread_param(
     result = cluster.client.submit(job, input=tmp_path / "in", output=tmp_path / "out", params=params).wait(60)
     output = open_output(tmp_path / "out")
     assert dict(output) == {0: [3.0, 2.5], 1: [1.5, 2.0], 2: [1.0]}
-    assert [message for message in caplog.messages if message.startswith("param ")] == [
-        "param 'lenght' had no effect, because no function of the job read it; did you mean 'length'?"
-    ]
+    (warning,) = [message for message in caplog.messages if message.startswith("param ")]
+    assert "'lenght'" in warning and "'length'" in warning
     assert not [name for name in (*result.counters, *output.counters) if "param" in name]

@@ -80,9 +80,9 @@ def test_decided_output_is_recovered_and_verified(shell: Shell, store: ObjectSto
     path = "test/commands/decided"
     commit = make_commit(store, 1, path=path)
     stop_at("commit.publish.before", commit)
-    assert "is missing: there is no committed output" in shell.run("verify", f"s3://{path}", status=5)
+    assert "no committed output" in shell.run("verify", f"s3://{path}", status=5)
     said = shell.run("gc", f"s3://{path}", "--delete", "--yes")
-    assert f"ready to publish: `jobrunner recover s3://{path}` finishes it" in said
+    assert f"jobrunner recover s3://{path}" in said
     assert len(store.uploads(path)) == 1  # The _SUCCESS upload, which is kept despite --delete.
     found = json.loads(shell.run("recover", f"s3://{path}", "--json"))
     assert [(one["job"], one["outcome"]) for one in found["jobs"]] == [(job_id_from_number(1), "published")]

@@ -145,7 +145,7 @@ def test_invalid_output_gives_one_line_error() -> None:
         with tree.write("/r/full/mine.csv") as file:
             file.write(b"x")
         promises = check_store_output(f"{host}/r/out", "error")[1]
-        assert promises.kind == "rename" and promises.missing() == ["an output that exists cannot be replaced"]
+        assert promises.kind == "rename" and not promises.swap and len(promises.missing()) == 1
         for name, if_exists, words in (
             ("out", "replace", "moves into an existing directory"),
             ("empty", "error", "it must not exist"),

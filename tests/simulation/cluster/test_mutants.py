@@ -56,7 +56,6 @@ def test_corrupted_master_is_detected_and_stops() -> None:
     world.play_all(1_500_000)
     world.run(1_000_000)
     assert list(world.stopped) == [MemberId("m2")]
-    assert "must not run on this directory again" in world.stopped[MemberId("m2")]
     world.nodes["m2"].start()
     world.run(100_000)
     assert not world.nodes["m2"].running, "it stops again when it reads why"

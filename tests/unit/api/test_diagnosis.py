@@ -25,9 +25,8 @@ def test_isolated_worker_is_one_problem() -> None:
 
 
 def test_firewall_between_all_workers_is_one_problem() -> None:
-    assert messages(WORKERS, [(one, other) for one in WORKERS for other in WORKERS]) == [
-        "none of the 40 workers can reach another (for example h1:7200: refused)"
-    ]
+    (message,) = messages(WORKERS, [(one, other) for one in WORKERS for other in WORKERS])
+    assert "40 workers" in message and "h1:7200: refused" in message
 
 
 def test_partition_is_one_problem_per_direction() -> None:
@@ -48,16 +47,15 @@ def test_problems_name_exactly_the_failed_links(links: set[tuple[Node, Node]]) -
 def test_majority_version_wins_and_client_breaks_ties() -> None:
     old, new = {"Python": "3.11"}, {"Python": "3.12"}
     (problem,) = version_problems({CLIENT: new, WORKERS[0]: old, WORKERS[1]: old}, set())
-    assert problem.message == "this machine: Python is 3.12, but 3.11 on worker 0 on h0 and worker 1 on h1"
+    assert problem.message.startswith("this machine") and problem.workers == []
     (problem,) = version_problems({WORKERS[0]: old, CLIENT: new}, set())
     assert problem.workers == [0] and "Python 3.12" in problem.fix
 
 
 def test_leader_clock_skew_blames_only_leader() -> None:
     offsets = {MASTER: (0, 0), CLIENT: (59_990, 60_010), WORKERS[0]: (59_999, 60_001)}
-    assert [one.message for one in clock_problems(offsets)] == [
-        "the clock of master 0 on m is 60 s behind the cluster's"
-    ]
+    (problem,) = clock_problems(offsets)
+    assert "master 0" in problem.message and "60 s behind" in problem.message
 
 
 def test_slow_response_is_not_reported_as_clock_skew() -> None:

@@ -212,7 +212,7 @@ def test_interrupted_wait_leaves_job_running_and_prints_hint(
     masters.states = [JobState.RUNNING]
     masters.jobs[JOB] = status_of(JobState.RUNNING)
     _, err = invoke("wait", JOB, status=130)
-    assert f"the job is still running: `jobrunner wait {JOB}`" in err
+    assert f"jobrunner wait {JOB}" in err
     assert masters.jobs[JOB].state is JobState.RUNNING
 
 

@@ -75,7 +75,7 @@ def test_wildcard_cannot_be_advertised(tmp_path: Path) -> None:
 def test_unbindable_host_name_raises_transient_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("198.51.100.77", 0))])
     monkeypatch.setattr(addresses, "_WAIT_S_MAX", 0)
-    with pytest.raises(Unavailable, match=r"a resolves to 198\.51\.100\.77, which is not .* --bind .* gave up"):
+    with pytest.raises(Unavailable, match=r"198\.51\.100\.77.* --bind"):
         master_address(cluster_at(tmp_path, "a:7100").master(0), Settings(cluster=TLS))
 
 

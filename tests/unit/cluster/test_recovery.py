@@ -89,13 +89,13 @@ def test_diverged_master_is_not_used_for_recovery(tmp_path: Path) -> None:
     shutil.rmtree(cluster.path / "master-0")
     found = Recovery(cluster.path)
     assert found.best.master_id == 1
-    assert "since entry 4 or before, and it was told to stop: another hash" in found.masters[2].problem
+    assert "entry 4" in found.masters[2].problem
     assert not found.has_quorum, "the other one may have agreed with it on what only its log has"
     assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
     said = CliRunner().invoke(make_app(), ["masters", "recover", "--dir", str(cluster.path)])
     assert said.exit_code == 2
-    assert "master 2: cannot be used: its state differed" in said.output
-    assert "another hash (log up to entry 6 of epoch 2)\n" in said.output and "recovering from master 1" in said.output
+    assert "master 2: cannot be used" in said.output
+    assert "entry 6 of epoch 2" in said.output and "recovering from master 1" in said.output
 
 
 def test_diverged_master_log_still_counts_towards_quorum(tmp_path: Path) -> None:

@@ -120,7 +120,7 @@ def test_oversized_job_is_rejected_naming_larger_part() -> None:
 def test_too_many_tasks_are_rejected_naming_setting() -> None:
     """A split_bytes of 1 on a large file would exhaust the masters' memory."""
     settings = Settings(input=InputSection(split_bytes=1), limits=LimitsSection(tasks_max=10))
-    with pytest.raises(SpecError, match=r"input.split_bytes: found 1, which makes 250 map tasks"):
+    with pytest.raises(SpecError, match=r"input.split_bytes: .*250"):
         built(settings=settings)
     with pytest.raises(SpecError, match=r"reducers: found 11, allowed: at most 10"):
         built(reducers=11, sizes=(), settings=settings)

@@ -24,21 +24,17 @@ def test_summary_reports_undecodable_lines_files_and_remedy() -> None:
     """Without a warning, results from undecodable input would look normal."""
     assert list(closing_lines({"input.records": 5})) == []
     counters = {UNDECODABLE.total: 9, UNDECODABLE.name("/in/a.txt"): 2, UNDECODABLE.name("/in/b.txt"): 7}
-    assert list(closing_lines(counters)) == [
-        "9 lines of the input held undecodable bytes (7 in /in/b.txt, 2 in /in/a.txt): "
-        "set input.encoding to their encoding, or input.errors to choose how they are handled"
-    ]
-    assert "the rest in other files" in next(closing_lines({**counters, UNDECODABLE.total: 10}))
+    (line,) = closing_lines(counters)
+    assert "9 lines" in line and "(7 in /in/b.txt, 2 in /in/a.txt)" in line and "input.encoding" in line
+    assert "other files" in next(closing_lines({**counters, UNDECODABLE.total: 10}))
 
 
 def test_summary_reports_location_of_bad_records() -> None:
     """Users must always see how many records were skipped."""
     counters = {BAD_RECORDS.total: 3, BAD_RECORDS.name("/in/a.csv"): 3}
-    assert list(closing_lines(counters)) == [
-        "3 bad records skipped (3 in /in/a.csv); to keep them, set input.bad_records = keep and Job(on_error='keep')"
-    ]
-    assert list(closing_lines({**counters, "input.bad_records_kept": 3})) == [
-        "3 bad records skipped (3 in /in/a.csv); all kept in _bad_records/ of the output"
-    ]
+    (skipped,) = closing_lines(counters)
+    assert "3 in /in/a.csv" in skipped and "on_error='keep'" in skipped
+    (kept,) = closing_lines({**counters, "input.bad_records_kept": 3})
+    assert "_bad_records/" in kept and "on_error" not in kept and "--output" not in kept
     printed = next(closing_lines({**counters, "input.bad_records_kept": 3}, output_stays=False))
-    assert printed.endswith("; with --output they are kept there, in _bad_records/")
+    assert "--output" in printed

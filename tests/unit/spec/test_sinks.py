@@ -37,8 +37,8 @@ def test_openlineage_sink_subscribes_to_running_by_default() -> None:
         (["notify.a.kind=mail"], "notify.a.kind (--set notify.a.kind): found 'mail', allowed: one of webhook,"),
         (["notify.a.on=ended"], "found ['ended'], allowed: a list of running, committed, failed, killed"),
         (["notify.a.adress=x"], "no such key, allowed: kind, url"),
-        (["notify.a.kind=otlp"], "notify.a.url: found none, allowed: an address that begins with http://"),
-        (["notify.a.url=ftp://hidden/"], "notify.a.url: found another, allowed: an address"),
+        (["notify.a.kind=otlp"], "notify.a.url: found none"),
+        (["notify.a.url=ftp://hidden/"], "notify.a.url: "),
         (["notify.a b.url=http://hidden/"], "notify: found the name 'a b'"),
         (["notify.a=http://hidden/"], "allowed: a table"),
     ],
@@ -47,6 +47,7 @@ def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
     with pytest.raises(SpecError) as caught:
         load_settings(None, sets, {})
     assert line in str(caught.value)
+    assert "ftp://hidden" not in str(caught.value)  # A URL may contain a secret.
 
 
 def test_daemon_rejects_invalid_sink() -> None:

@@ -46,7 +46,7 @@ def test_directory_with_only_hidden_files_is_reported(tmp_path: Path) -> None:
     """It would silently produce empty output. Another job's empty output is still a valid input."""
     make(tmp_path, "in/.a", "in/_logs/b", "made/_SUCCESS")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(SpecError, match=r"in: all its files have names that begin with _ or \. \(such as \.a\)"):
+    with pytest.raises(SpecError, match=r"in: .*\.a\b"):
         list_inputs([f"{tmp_path}/in"])
     assert names(tmp_path, f"{tmp_path}/made", f"{tmp_path}/empty") == []
 

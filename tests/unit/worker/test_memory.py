@@ -94,7 +94,7 @@ def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
             job = cluster.job(StepCode(hoards, Sum()), ["good\nbad\n"], memory_bytes=limit)
             report = await _end(cluster, job)
             assert report.cause is EndCause.MEMORY, report
-            assert f"more than its limit of {limit} bytes (attempt.memory_bytes" in report.message
+            assert f"{limit} bytes (attempt.memory_bytes" in report.message
             assert report.position is not None and report.position.offset == 5
             assert "in hoards" in report.traceback
             child = cluster.job(

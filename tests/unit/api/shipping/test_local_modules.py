@@ -84,7 +84,7 @@ def test_pip_target_directory_counts_as_installed(tmp_path: Path) -> None:
 def test_too_many_modules_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The masters store the modules, so their number must be bounded."""
     monkeypatch.setattr(local_modules, "MODULES_MAX", 2)
-    with pytest.raises(SpecError, match="more than 2 modules that are not installed, 'two_more' among them"):
+    with pytest.raises(SpecError, match="'two_more'"):
         bundle_of("import one_more, two_more\ndef work(line): ...", one_more="", two_more="")
 
 

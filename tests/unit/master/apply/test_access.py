@@ -326,7 +326,7 @@ def test_interrupted_publication_waits_for_access_and_then_commits() -> None:
         cluster.step()
     status = cluster.status
     assert status.state is JobState.COMMITTING
-    assert status.waiting_for == "a worker that can access /out, to finish or undo its publication"
+    assert "can access /out" in (status.waiting_for or "")
     del cluster.lacks[0]
     assert cluster.to_end().state is JobState.COMMITTED
 

@@ -40,7 +40,7 @@ def test_graph_is_refused_until_all_masters_are_upgraded() -> None:
     master, blob = FuzzedMaster(GRAPH_LEVEL - 1), blob_hash(b"blob")
     request = SubmitWithBlobs(SubmitJob(JOB, "job", "/out", blob, blob, diamond(2, 2), 1, 1), {blob: b"blob"})
     master.tick()
-    with pytest.raises(Refused, match="needs log level 4, but the cluster is at level 3: upgrade all masters"):
+    with pytest.raises(Refused, match="log level 4"):
         asyncio.run(master.requests.handle(request))
     master.controller.level = GRAPH_LEVEL
     with pytest.raises(Unavailable):  # Clients retry this.

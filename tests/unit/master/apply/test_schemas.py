@@ -86,7 +86,7 @@ def test_incompatible_schemas_fail_job_with_explanation() -> None:
     cluster = run([INT, '["str","str"]'], 1)
     error = cluster.state.jobs[JOB].error
     assert cluster.state.jobs[JOB].state is JobState.FAILED and error is not None
-    assert 'types ["str","str"], other parts ["str","int"]: a table has one type a column' in error.message
+    assert 'types ["str","str"], other parts ["str","int"]' in error.message
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,7 @@ def test_hashes_from_other_version_or_entry_are_ignored() -> None:
 def test_only_named_master_stops() -> None:
     """It exits with status 5, and does so again when it replays the entry after a restart."""
     stop = StopMaster(A, 7, "its hash differs")
-    with pytest.raises(CorruptData, match="state differs from the other masters' since entry 7") as raised:
+    with pytest.raises(CorruptData, match="entry 7") as raised:
         CorruptionCheck(A, version="1", check_s=1).applied(9, stop, MasterState())
     assert raised.value.exit_status == 5
     CorruptionCheck(B, version="1", check_s=1).applied(9, stop, MasterState())

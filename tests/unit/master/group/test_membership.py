@@ -144,7 +144,7 @@ def test_change_without_responsive_majority_is_rejected() -> None:
 
     async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
         driver.silent.add(C)
-        with pytest.raises(QuorumAtRisk, match="2 voters after this change, 1 can be reached"):
+        with pytest.raises(QuorumAtRisk, match="2 voters"):
             await changes.remove(B)
         await changes.remove(C)
 

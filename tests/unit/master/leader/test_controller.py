@@ -319,18 +319,6 @@ def test_failing_setup_does_not_block_other_jobs(cluster: FakeCluster) -> None: 
     assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[JOBS_AHEAD:]
 
 
-def test_jobs_set_up_in_same_report_both_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
-    """Regression test: both jobs got the same number, so the leader could not order them and rejected the report."""
-    session = cluster.register(1, slots=1)
-    cluster.tick()
-    queue_jobs(cluster, 3)
-    cluster.tick()
-    cluster.tick()
-    ends = [CommitTaskDone(start.attempt, start.token, "done") for _, start in cluster.running("setup")]
-    assert len(ends) == 3
-    assert cluster.leader.follow_ups(cluster.state, EndAttempts(session, list(ends)), cluster.now)
-
-
 def test_finished_commit_task_frees_no_slot(cluster: FakeCluster) -> None:  # noqa: F811
     """Otherwise a second job's map would displace the first job's reduce, and both would start their process twice."""
     session = cluster.register(0, slots=1)

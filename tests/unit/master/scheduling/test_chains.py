@@ -153,12 +153,13 @@ def test_winning_speculative_setup_revokes_original_chain(cluster: FakeCluster) 
     assert cluster.job == JobState.RUNNING and not cluster.state.attempts[session]
 
 
-def test_jobs_set_up_in_same_report_both_get_slots(cluster: FakeCluster) -> None:  # noqa: F811
+@pytest.mark.parametrize("maps", [1, 2])
+def test_jobs_set_up_in_same_report_both_get_slots(cluster: FakeCluster, maps: int) -> None:  # noqa: F811
     """Regression test: both jobs got the same number, so the leader could not order them and rejected the report."""
     session = cluster.register(1, slots=1)
     cluster.tick()
     for number in range(3):
-        cluster.submit(maps=2, reduces=1, job=JobId(f"j-{number:026}"), output=f"/out{number}")
+        cluster.submit(maps=maps, reduces=1, job=JobId(f"j-{number:026}"), output=f"/out{number}")
     cluster.tick()
     cluster.tick()
     ends = [CommitTaskDone(start.attempt, start.token, "done") for _, start in cluster.running("setup")]

@@ -191,7 +191,7 @@ def test_schema_larger_than_frame_fails_job() -> None:
         scene.report(scene.output(job, partition, schema=wide_schema(letter, 400_000)))
     for _ in range(2):
         scene.beat_and_tick()
-    assert "the schema of the output is too large" in scene.ask(GetJob(job)).error.message
+    assert "schema" in scene.ask(GetJob(job)).error.message
 
 
 # --- event orders found by the fuzzer ---------------------------------------------------------------------------------

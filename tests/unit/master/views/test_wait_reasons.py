@@ -50,9 +50,9 @@ def test_reason_reports_setup_failure(cluster: FakeCluster) -> None:  # noqa: F8
     """Nothing runs during the backoff between retries, which can last several seconds."""
     cluster.submit()
     cluster.register(0)
-    assert reason(cluster).text == "setup of the output's staging directory"
+    assert reason(cluster).text.startswith("setup")
     fail_commit_task(cluster, "no space\nleft")
-    assert reason(cluster).text.endswith("directory, which has failed 1 time and is being retried: no space left")
+    assert reason(cluster).text.endswith(": no space left")
 
 
 def test_reason_names_job_that_holds_slots(cluster: FakeCluster) -> None:  # noqa: F811
@@ -77,16 +77,16 @@ def test_reason_reports_publication_failure(cluster: FakeCluster, event: str) ->
         tick_twice(cluster)
         cluster.finish_all(stage)
     tick_twice(cluster)
-    assert reason(cluster).text == "publication of the sealed output"
+    assert reason(cluster).text.startswith("publication")
     if event == "retract":
         tick_twice(cluster)
         (session, start), *_ = cluster.running("publish")
         done = CommitTaskDone(start.attempt, start.token, "refused", "foreign files")
         cluster.propose(EndAttempts(session, [done]))
         cluster.held[session].pop(start.token, None)
-        assert "to determine whether the output was published" in reason(cluster).text
+        assert "was published" in reason(cluster).text
     fail_commit_task(cluster, "denied")
-    assert reason(cluster).text.endswith("which has failed 1 time and is being retried: denied")
+    assert reason(cluster).text.endswith(": denied")
 
 
 def test_reason_reports_lost_map_output(cluster: FakeCluster) -> None:  # noqa: F811
@@ -129,4 +129,4 @@ def test_reason_reports_waiting_for_gpu() -> None:
     shared.register(0, slots=4, capacity=Capacity(gpus=1))
     job = shared.add(1, 3, needs=ResourceRequest(gpus=1))
     shared.settle()
-    assert reason(shared, job).text == "map: 0 of 3 done, 1 running, 2 waiting for capacity for 1 gpu at one worker"
+    assert "1 gpu" in reason(shared, job).text

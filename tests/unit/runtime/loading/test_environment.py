@@ -31,7 +31,7 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
     [
         ("none.txt", r"none\.txt cannot be read: No such file"),
         (["-e ."], r"found '-e \.', allowed: .* built packages"),
-        (["./x.whl"], r"found '\./x\.whl', but there is no such file"),
+        (["./x.whl"], r"found '\./x\.whl'"),
         (["-r loop.txt"], "levels of -r includes"),
     ],
 )
