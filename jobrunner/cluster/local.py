@@ -236,12 +236,13 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
 
 def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
     """Describe the daemons that are running but have not yet joined."""
-    live = {(worker.id, worker.pid) for worker in info.workers if worker.state == "live"}
-    joined = live | {(worker.id, worker.pid) for worker in info.workers if worker.state in ("draining", "avoided")}
+    live = [worker for worker in info.workers if worker.state == "live"]
+    # By pid, since a worker is given another id if its own is taken, for example by a session in a restored backup.
+    joined = {worker.pid for worker in info.workers if worker.state in ("live", "draining", "avoided")}
     down = {master.member for master in info.masters if master.role == "down"}
     # Do not wait for masters started by an earlier command: they may be down for a long time.
     late = [("master", one) for one in cluster.file.masters if one.member in down and one.pid in _CHILDREN]
-    late += [("worker", one) for one in cluster.file.workers if (one.id, one.pid) not in joined]
+    late += [("worker", one) for one in cluster.file.workers if one.pid not in joined]
     missing = [
         f"{role} {daemon.id} (pid {daemon.pid}) has not joined the cluster (see {_log_of(cluster, role, daemon)})"
         for role, daemon in late

@@ -1,7 +1,8 @@
 """Real masters survive extreme values, both in requests and in an existing log.
 
-`fixtures/counter-overflow` is a master's directory from commit d6f242f. All three masters of that cluster crashed with
-an OverflowError, because a job's `nanoseconds` counter exceeded 64 bits.
+`data/counter-overflow` is a master's directory from commit d6f242f. All three masters of that cluster crashed with
+an OverflowError, because a job's `nanoseconds` counter exceeded 64 bits. The log also has a live session of
+worker 0 on another machine, so the new worker joins under another id.
 """
 
 import asyncio
