@@ -45,9 +45,10 @@ class Recorder:
 
     def seen(self, family: str, key: str, kind: str, output: Any, started: float) -> None:
         """Record an observation from the response to a call that began at `started`."""
-        number = next(self._numbers)
-        self._write(id=number, family=family, key=key, kind=kind, input=None, call=started)
-        self._write(id=number, output=output, returned=time.monotonic())
+        self._write(  # One line, so that a kill cannot leave an observation without its output.
+            id=next(self._numbers), family=family, key=key, kind=kind, input=None, call=started, output=output,
+            returned=time.monotonic(),
+        )  # fmt: skip
 
     def holds(self, key: str, token: int, since: float) -> None:
         """Record that this process was confirmed as the lock's holder at some time after `since`."""
@@ -87,7 +88,7 @@ class History:
             line["process"], line["key"], line["kind"], _value(line["input"]), _value(line.get("output")),
             line["call"], line.get("returned", OPEN),
         )  # fmt: skip
-        reads_only = operation.kind in ("get", "seen", "status")
+        reads_only = operation.kind in ("get", "status")
         if operation.is_open and (reads_only or operation.kind == "acquire"):
             return  # It had no effect, or acquired a token that was never observed and has expired.
         self.operations[line["family"]].append(operation)
